@@ -26,26 +26,26 @@ if TYPE_CHECKING:
         StateError,
         ZmqAgentsError,
     )
-    from zmqagents.runtime.autogen.deadlines import call_timeout
-    from zmqagents.runtime.codecs import CborSerializer, MsgpackSerializer
-    from zmqagents.runtime.delivery.streaming import send_part
+    from zmqagents.runtime.agents.dead_letters import DeadLetter
+    from zmqagents.runtime.agents.deadlines import call_timeout
+    from zmqagents.runtime.agents.persistence import persistent
+    from zmqagents.runtime.agents.placement import idempotent, placement
     from zmqagents.runtime.factory import create_distributed_runtime
-    from zmqagents.runtime.hosting.dead_letters import DeadLetter
-    from zmqagents.runtime.hosting.persistence import persistent
-    from zmqagents.runtime.hosting.policies import idempotent, placement
+    from zmqagents.runtime.messaging.streaming import send_part
     from zmqagents.runtime.peer_info import PeerInfo
     from zmqagents.runtime.runtime import ZmqAgentRuntime
+    from zmqagents.runtime.serialization import CborSerializer, MsgpackSerializer
 
 # Where they are defined; what needs no AutoGen comes first.
 _MODULES = (
     "errors",
     "config",
-    "runtime.autogen.deadlines",
-    "runtime.codecs",
-    "runtime.delivery.streaming",
-    "runtime.hosting.dead_letters",
-    "runtime.hosting.persistence",
-    "runtime.hosting.policies",
+    "runtime.agents.deadlines",
+    "runtime.serialization",
+    "runtime.messaging.streaming",
+    "runtime.agents.dead_letters",
+    "runtime.agents.persistence",
+    "runtime.agents.placement",
     "runtime.peer_info",
     "runtime.runtime",
     "runtime.factory",

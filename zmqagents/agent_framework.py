@@ -51,7 +51,7 @@ from pydantic.json_schema import GenerateJsonSchema
 from pydantic_core.core_schema import ModelSchema
 from typing_extensions import Self
 
-from zmqagents.runtime.delivery.streaming import send_part
+from zmqagents.runtime.messaging.streaming import send_part
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 Inputs: TypeAlias = str | Content | Message | Sequence[str | Content | Message]

@@ -43,10 +43,10 @@ from typing_extensions import Self
 
 from zmqagents.errors import SerializationError, StateError
 from zmqagents.protocol.wire.ids import ChainId
-from zmqagents.runtime.codecs.names import class_key, loaded_subclass
-from zmqagents.runtime.delivery.call_chains import current_chain
-from zmqagents.runtime.delivery.streaming import send_part
+from zmqagents.runtime.agents.context import current_chain
+from zmqagents.runtime.messaging.streaming import send_part
 from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.serialization.names import class_key, loaded_subclass
 
 logger = logging.getLogger("zmqagents")
 

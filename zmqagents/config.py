@@ -12,11 +12,11 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, TypedDict
 
+from zmqagents._logging import get_logger
+from zmqagents._text import has_control
 from zmqagents.endpoints import ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
 from zmqagents.keys import check_key, curve_secret
-from zmqagents.logs import get_logger
-from zmqagents.texts import has_control
 
 logger = get_logger()
 

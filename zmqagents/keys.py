@@ -26,8 +26,8 @@ import zlib
 from contextlib import suppress
 from pathlib import Path
 
+from zmqagents._logging import get_logger
 from zmqagents.errors import ConfigError
-from zmqagents.logs import get_logger
 
 logger = get_logger()
 

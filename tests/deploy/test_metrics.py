@@ -74,7 +74,7 @@ async def exposition(cluster: Cluster) -> str:
     unheard = asyncio.ensure_future(host.send_message(Text("hi"), AgentId("nobody", "x"), timeout_s=0.2))
     await asyncio.wait([unheard])
     waiting = asyncio.ensure_future(host.send_message(Text("hi"), AgentId("nobody", "x")))
-    await eventually(lambda: host._registered.counts.seeking)
+    await eventually(lambda: host._registry.counts.seeking)
     page: Any = host._lifecycle._page
     text = await asyncio.to_thread(lambda: urllib.request.urlopen(page.url, timeout=30).read().decode())
     waiting.cancel()

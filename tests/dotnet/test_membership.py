@@ -56,7 +56,7 @@ async def test_messages_sent_to_it_by_mistake_find_their_agent_elsewhere(
 
     assert await within(python.send_message(Number(1), agent("sharp", "called"))) == Number(1)
     await python.publish_message(Number(2), TopicId("news", "told"))
-    await eventually(lambda: "sharp/told" in python._registered.agents.instances)
+    await eventually(lambda: "sharp/told" in python._registry.catalog.instances)
     await eventually(lambda: instance_of(python, "sharp/told").total == 2)
 
 

@@ -82,7 +82,7 @@ def strays_of(runtime: ZmqAgentRuntime) -> int:
 
 def instance_of(runtime: ZmqAgentRuntime, key: str) -> Any:
     """The agent ``type/key`` that is active in that runtime."""
-    return runtime._registered.agents.instances[key]
+    return runtime._registry.catalog.instances[key]
 
 
 @contextlib.asynccontextmanager

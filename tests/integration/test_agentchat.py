@@ -339,7 +339,7 @@ async def test_closed_conversation_and_its_agent_are_gone_at_the_host(pair: Pair
     agent = RemoteAgent(here, "ann")
     await within(agent.run(task="begin"))
     await within(agent.close())
-    await eventually(lambda: closed and not there._registered.agents.instances)
+    await eventually(lambda: closed and not there._registry.catalog.instances)
 
 
 def test_missing_agentchat_is_an_error_that_says_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:

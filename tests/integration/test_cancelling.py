@@ -56,7 +56,7 @@ class Scene:
 
     async def patient(self) -> Patient:
         """The patient agent, once its handler has begun."""
-        await eventually(lambda: "patient/default" in self.host._registered.agents.instances)
+        await eventually(lambda: "patient/default" in self.host._registry.catalog.instances)
         patient: Patient = instance_of(self.host, "patient/default")
         await within(patient.begun.wait())
         return patient

@@ -138,7 +138,7 @@ async def test_call_that_is_interrupted_cancels_the_handler_leaves_and_says_so(
     host = await cluster.host(Patient)
     sent = ["call", "patient", '{"content": ""}', "--message-type", "Text", *at(host)]
     async with command(*sent) as process:
-        await eventually(lambda: "patient/default" in host._registered.agents.instances)
+        await eventually(lambda: "patient/default" in host._registry.catalog.instances)
         agent = instance_of(host, "patient/default")
         await eventually(agent.begun.is_set)
         process.send_signal(number)

@@ -14,7 +14,7 @@ from playwright.async_api import Page, Route, async_playwright, expect
 from tests.requirements import require_tool
 from zmqagents.dashboard.serving import STATIC
 from zmqagents.dashboard.watching import Look, Seen
-from zmqagents.runtime.figures.document import Figures, Lag, Row, Run, Runs, Waiting
+from zmqagents.runtime.telemetry.stats import Lag, Row, Run, Runs, Stats, Waiting
 
 pytestmark = [pytest.mark.integration]
 
@@ -58,13 +58,11 @@ async def show() -> AsyncIterator[Show]:
     assert errors == []
 
 
-def figures(second: int, handled: Iterable[Row], process: str = "field", **more: Any) -> Figures:
-    return Figures(
-        process, process, now_ms=BEGAN_MS + 1_000 * second, handled=[*handled], agents={"browser": 1}, **more
-    )
+def figures(second: int, handled: Iterable[Row], process: str = "field", **more: Any) -> Stats:
+    return Stats(process, process, now_ms=BEGAN_MS + 1_000 * second, handled=[*handled], agents={"browser": 1}, **more)
 
 
-def look(second: int, *told: Figures | Seen) -> Look:
+def look(second: int, *told: Stats | Seen) -> Look:
     seen = [one if isinstance(one, Seen) else Seen(one.process, one.node, "up", "direct", figures=one) for one in told]
     return Look("shop", BEGAN_MS + 1_000 * second, seen)
 

@@ -17,7 +17,7 @@ from tests.integration.agents import Echo, Patient, agent
 from tests.integration.clusters import Cluster, eventually, within
 from tests.integration.messages import Text
 from zmqagents import ZmqAgentRuntime
-from zmqagents.runtime.figures.document import Figures, Row
+from zmqagents.runtime.telemetry.stats import Row, Stats
 
 pytestmark = pytest.mark.integration
 
@@ -35,7 +35,7 @@ class Relay(RoutedAgent):
         return answer
 
 
-async def seen(viewer: ZmqAgentRuntime, runs_behind: int | None = None) -> Figures:
+async def seen(viewer: ZmqAgentRuntime, runs_behind: int | None = None) -> Stats:
     """The figures of the only other process."""
     [peer] = viewer.peers()
     return await within(viewer.figures(peer, runs_behind=runs_behind))
@@ -72,7 +72,7 @@ async def test_handlers_at_work_and_calls_without_answer_are_told(cluster: Clust
     host, caller = await cluster.pair(Patient)
     await within(host.get("patient", lazy=False))
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
-    await eventually(host._registered.counts.handled.rows)
+    await eventually(host._registry.counts.handled.rows)
     assert [row.running for row in (await seen(caller)).handled] == [1]
     assert (await caller.figures()).calls_pending == 1
     (await host.try_get_underlying_agent_instance(agent("patient"), Patient)).go_on.set()
@@ -83,7 +83,7 @@ async def test_handlers_at_work_and_calls_without_answer_are_told(cluster: Clust
 async def test_call_that_reaches_nobody_is_told_by_its_caller(cluster: Cluster) -> None:
     caller = await cluster.host(discovery_timeout_s=0.3)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), AgentId("nobody", "x")))
-    await eventually(lambda: caller._registered.counts.seeking)
+    await eventually(lambda: caller._registry.counts.seeking)
     [waiting] = (await caller.figures()).waiting
     assert (waiting.to, waiting.why, waiting.count) == ("nobody", "host", 1)
     with pytest.raises(UndeliverableException):
@@ -153,7 +153,7 @@ async def test_blocked_event_loop_is_the_only_metric_while_it_is(
 
 async def test_thread_that_asks_a_blocked_event_loop_gets_a_timeout(cluster: Cluster) -> None:
     host = await cluster.host()
-    own = host._lifecycle.require_running().figures
+    own = host._lifecycle.require_running().stats
     with ThreadPoolExecutor(1) as pool:
         asked = pool.submit(own.take_elsewhere, 0.05)
         assert isinstance(asked.exception(30), TimeoutError)  # this waits in the event loop's own thread

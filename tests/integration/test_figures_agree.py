@@ -15,7 +15,7 @@ from tests.integration.clusters import Cluster, endpoint_of, eventually, node_of
 from tests.integration.commands import run
 from tests.integration.messages import Number, Text
 from tests.integration.processes import Launch
-from zmqagents.runtime.figures.document import Row
+from zmqagents.runtime.telemetry.stats import Row
 
 pytestmark = pytest.mark.integration
 

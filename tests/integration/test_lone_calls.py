@@ -176,7 +176,7 @@ async def test_lone_call_that_is_taken_back_before_its_handler_has_begun_is_not_
     await eventually(lambda: not pair.host._lifecycle.running.tasks)  # type: ignore[union-attr]
     go_on.set()
     assert await pair.call() == Text("hi")
-    assert not getattr(pair.host._registered.agents.instances.get("slow/default"), "tasks", [])
+    assert not getattr(pair.host._registry.catalog.instances.get("slow/default"), "tasks", [])
 
 
 async def test_lone_call_whose_task_is_cancelled_ends_its_handler_too(pair: Pair) -> None:
@@ -227,7 +227,7 @@ async def test_parked_task_keeps_nothing_from_stopping_and_is_gone_after_it(pair
 async def test_stop_ends_a_lone_call_under_way(cluster: Cluster) -> None:
     pair = Pair(*await cluster.pair(Handler, drain_timeout_s=0.1))
     call = asyncio.ensure_future(pair.call("wait"))
-    await eventually(lambda: "handler/default" in pair.host._registered.agents.instances and pair.handler.tasks)
+    await eventually(lambda: "handler/default" in pair.host._registry.catalog.instances and pair.handler.tasks)
     await within(pair.caller.stop())
     with pytest.raises(RuntimeNotStartedError, match="stopped while the call was in flight"):
         await call

@@ -118,7 +118,7 @@ class Scene:
             runtime.add_message_serializer(OddSerializer())
         await self.caller.wait_for_agents("given")
         self.bystander = asyncio.ensure_future(self.caller.send_message(Text("still there"), agent("patient")))
-        await eventually(lambda: "patient/default" in self.host._registered.agents.instances)
+        await eventually(lambda: "patient/default" in self.host._registry.catalog.instances)
 
     async def close(self) -> None:
         """The bystander is answered, and neither node has read anything that is not legal."""
@@ -246,7 +246,7 @@ async def test_state_over_the_limit_of_its_next_home_is_lost_with_the_reason_and
     await within(host.send_message(Number(1), agent("hoarder")))
     next_home = await cluster.host(Hoarder, max_message_bytes=100_000)
     other = asyncio.ensure_future(next_home.send_message(Text("still there"), agent("patient")))
-    await eventually(lambda: "patient/default" in host._registered.agents.instances)
+    await eventually(lambda: "patient/default" in host._registry.catalog.instances)
     stopping = asyncio.ensure_future(host.stop())
     await eventually(lambda: "over that process's max_message_bytes=100,000" in caplog.text)
     instance_of(host, "patient/default").go_on.set()

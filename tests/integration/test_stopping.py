@@ -101,7 +101,7 @@ def descriptors() -> set[str]:
 
 async def patient_of(host: ZmqAgentRuntime) -> Patient:
     """The patient agent of a host, once its handler has begun."""
-    await eventually(lambda: "patient/default" in host._registered.agents.instances)
+    await eventually(lambda: "patient/default" in host._registry.catalog.instances)
     patient: Patient = instance_of(host, "patient/default")
     await within(patient.begun.wait())
     return patient
@@ -389,7 +389,7 @@ async def test_handler_may_still_call_agents_of_its_own_process_while_that_stops
 ) -> None:
     host, caller = await cluster.pair(Relay, Echo, intervention_handlers=handlers)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("relay")))
-    await eventually(lambda: "relay/default" in host._registered.agents.instances)
+    await eventually(lambda: "relay/default" in host._registry.catalog.instances)
     relay: Relay = instance_of(host, "relay/default")
     await within(relay.begun.wait())
     stop = await stopping(host)
@@ -481,7 +481,7 @@ async def test_handler_that_stops_its_own_runtime_is_neither_waited_for_nor_canc
 ) -> None:
     host, caller = await cluster.pair(Stopping, Patient, drain_timeout_s=0.2)
     call = asyncio.ensure_future(caller.send_message(Text(method), agent("stopping")))
-    await eventually(lambda: "stopping/default" in host._registered.agents.instances)
+    await eventually(lambda: "stopping/default" in host._registry.catalog.instances)
     stopping: Stopping = instance_of(host, "stopping/default")
     await within(stopping.stopped.wait())
     assert not stopping.closed.is_set()

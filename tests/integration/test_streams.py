@@ -115,7 +115,7 @@ class Scene:
                 yield part
 
     async def teller(self) -> Teller:
-        await eventually(lambda: "teller/default" in self.host._registered.agents.instances)
+        await eventually(lambda: "teller/default" in self.host._registry.catalog.instances)
         teller: Teller = instance_of(self.host, "teller/default")
         return teller
 

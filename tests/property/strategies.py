@@ -8,11 +8,11 @@ import msgpack
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from zmqagents._text import has_control
 from zmqagents.protocol.wire import bounds, codec
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import ANYONE, NodeId
 from zmqagents.protocol.wire.records import HostedType, Phase, Record, SubscriptionEntry, SubscriptionKind
-from zmqagents.texts import has_control
 
 # The edges of msgpack's and CBOR's forms of a number are drawn more often than chance would.
 uints = st.one_of(

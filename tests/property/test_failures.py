@@ -14,7 +14,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from zmqagents.protocol.wire.frames import Error, ErrorCode
-from zmqagents.runtime.autogen.exceptions import ExceptionRegistry
+from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 
 REGISTRY = ExceptionRegistry()
 REGISTRY._add_tools()

@@ -19,7 +19,7 @@ from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 from msgspec import json as msgspec_json
 
-from zmqagents.runtime.codecs import large_json
+from zmqagents.runtime.serialization import large_json
 
 LONG = "x" * (2 * large_json.LARGE)
 PADDING = b" " * large_json.LARGE  # legal before a document, and not unlike text

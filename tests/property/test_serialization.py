@@ -21,10 +21,10 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, create_model
 
 from zmqagents.errors import SerializationError
-from zmqagents.runtime.codecs import CborSerializer, MsgpackSerializer
-from zmqagents.runtime.codecs.content_types import JSON, TAGGED_JSON
-from zmqagents.runtime.codecs.json_codecs import StructuredSerializer
-from zmqagents.runtime.codecs.registry import PayloadRegistry
+from zmqagents.runtime.serialization import CborSerializer, MsgpackSerializer
+from zmqagents.runtime.serialization.content_types import JSON, TAGGED_JSON
+from zmqagents.runtime.serialization.json_codecs import StructuredSerializer
+from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 NUMBERS = count()
 

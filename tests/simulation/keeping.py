@@ -27,18 +27,18 @@ from zmqagents.protocol import effects as e
 from zmqagents.protocol.link.events import Receipt
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
-from zmqagents.runtime.autogen.event_log import EventLog
-from zmqagents.runtime.autogen.exceptions import ExceptionRegistry
-from zmqagents.runtime.autogen.identities import is_made_here
-from zmqagents.runtime.autogen.interventions import Interventions
-from zmqagents.runtime.autogen.telemetry import Telemetry
-from zmqagents.runtime.codecs.registry import PayloadRegistry
-from zmqagents.runtime.hosting.activation import Agents
-from zmqagents.runtime.hosting.handling import Handling
-from zmqagents.runtime.hosting.outcomes import Outcomes
-from zmqagents.runtime.hosting.policies import idempotent
-from zmqagents.runtime.hosting.states import States
-from zmqagents.runtime.hosting.tasks import Tasks
+from zmqagents.runtime.agents.catalog import Catalog
+from zmqagents.runtime.agents.deduplication import Deduplicator
+from zmqagents.runtime.agents.dispatcher import Dispatcher
+from zmqagents.runtime.agents.handoff import Handoff
+from zmqagents.runtime.agents.interventions import Interventions
+from zmqagents.runtime.agents.placement import idempotent
+from zmqagents.runtime.agents.tasks import Tasks
+from zmqagents.runtime.identities import is_made_here
+from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.telemetry.event_log import EventLog
+from zmqagents.runtime.telemetry.tracing import Telemetry
 from zmqagents.state.group_commit import GroupCommit
 
 if TYPE_CHECKING:
@@ -125,18 +125,18 @@ class KeepingProcess(Process):
         log, telemetry = EventLog(payloads), Telemetry(None)
         with self.loop.running():
             kept = GroupCommit(connection, "the store", timeout_s=STORE_TIMEOUT_S)
-            self._agents = Agents(mock.Mock(spec=AgentRuntime), log, kept, MAX_STATE_BYTES)
+            self._agents = Catalog(mock.Mock(spec=AgentRuntime), log, kept, MAX_STATE_BYTES)
             for agent_type in self.node.record.types:
                 self._agents.add_factory(agent_type, lambda: Chronicler(self), Chronicler, keyed=agent_type != "any")
-            assert self._agents.keeping is not None
-            outcomes = Outcomes(self._agents.keeping, kept, payloads, ExceptionRegistry())
+            assert self._agents.state_manager is not None
+            outcomes = Deduplicator(self._agents.state_manager, kept, payloads, ExceptionRegistry())
             interventions = Interventions(None, telemetry)
-            self._handling = Handling(self._agents, log, telemetry, interventions, self._unhandled, outcomes)
+            self._handling = Dispatcher(self._agents, log, telemetry, interventions, self._unhandled, outcomes)
             self._background = Tasks(lambda: None)
             driver = cast("Driver", _Driver(self))
-            self._states = States(self._agents, driver, self._background, MAX_STATE_BYTES)
+            self._states = Handoff(self._agents, driver, self._background, MAX_STATE_BYTES)
             # It is open: a start that fails is no matter here.
-            self._agents.keeping.identity = kept._identity = store.data.identity
+            self._agents.state_manager.identity = kept._identity = store.data.identity
             kept._is_open = True
             if idle_s is not None:
                 self._states.retire_idle(idle_s)

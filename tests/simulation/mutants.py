@@ -35,8 +35,8 @@ from zmqagents.protocol.liveness import failure_detector as detector
 from zmqagents.protocol.members.membership import Membership
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.records import decode_record
-from zmqagents.runtime.hosting.keeping import Keeping
-from zmqagents.runtime.hosting.outcomes import Outcomes
+from zmqagents.runtime.agents.deduplication import Deduplicator
+from zmqagents.runtime.agents.state_manager import StateManager
 from zmqagents.state import Row
 from zmqagents.state.group_commit import GroupCommit
 
@@ -268,7 +268,7 @@ AGENTS = [
 
 
 def answer_at_once(original: Function) -> Function:
-    async def keep(self: Keeping, activation: Any, *arguments: Any, **named: Any) -> None:
+    async def keep(self: StateManager, activation: Any, *arguments: Any, **named: Any) -> None:
         self.touch(activation)
 
     return keep
@@ -300,14 +300,14 @@ def take_lost_answers_for_kept(original: Function) -> Function:
 
 
 def know_no_outcome(original: Function) -> Function:
-    async def kept(self: Outcomes, key: str, identity: str) -> None:
+    async def kept(self: Deduplicator, key: str, identity: str) -> None:
         return None
 
     return kept
 
 
 def answer_with_the_commit_before(original: Function) -> Function:
-    def kept(self: Keeping, activation: Any, request: Any) -> None:
+    def kept(self: StateManager, activation: Any, request: Any) -> None:
         if activation.request is not None:
             request.waiters += activation.request.waiters
         original(self, activation, request)
@@ -316,13 +316,13 @@ def answer_with_the_commit_before(original: Function) -> Function:
 
 
 STORE = [
-    Mutant("calls are answered before their state is kept", Keeping, "keep", answer_at_once, "kept"),
-    Mutant("a commit keeps what came after its snapshot", Keeping, "_kept", answer_with_the_commit_before, "kept"),
+    Mutant("calls are answered before their state is kept", StateManager, "keep", answer_at_once, "kept"),
+    Mutant("a commit keeps what came after its snapshot", StateManager, "_kept", answer_with_the_commit_before, "kept"),
     Mutant("an activation does not claim its row", MemoryStore, "claim", claim_nothing, "kept-all"),
     Mutant("a refused write is taken for kept", GroupCommit, "commit", take_all_for_kept, "kept-all"),
     Mutant("a lost answer is taken for kept", GroupCommit, "commit", take_lost_answers_for_kept, "kept-all"),
-    Mutant("nothing is checked after a freeze", Keeping, "is_fresh", nothing(True), "pause,slow-store"),
-    Mutant("outcomes are not looked for", Outcomes, "_kept", know_no_outcome, "kept-lives"),
+    Mutant("nothing is checked after a freeze", StateManager, "is_fresh", nothing(True), "pause,slow-store"),
+    Mutant("outcomes are not looked for", Deduplicator, "_kept", know_no_outcome, "kept-lives"),
 ]
 
 MUTANTS = [*LINKS, *MESSAGES, *MEMBERS, *AGENTS, *STORE]

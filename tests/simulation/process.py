@@ -21,7 +21,7 @@ from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId, short
 from zmqagents.protocol.wire.records import HostedType, Phase, SubscriptionKind
-from zmqagents.runtime.autogen.identities import is_made_here
+from zmqagents.runtime.identities import is_made_here
 
 JOIN_TIMEOUT_S = 3.0
 DRAIN_TIMEOUT_S = 10.0  # the default of the runtime

@@ -19,7 +19,7 @@ from tests.simulation.campaign import explain
 from tests.simulation.faults import ALL, PROFILES, Fault, faults_named, name_of
 from tests.simulation.invariants import ALWAYS, KEPT
 from tests.simulation.world import Report, Scenario, World, run_seed
-from zmqagents.runtime.delivery.call_chains import RunningHandler
+from zmqagents.runtime.agents.context import RunningHandler
 
 ROOT = Path(__file__).resolve().parents[2]
 CHUNK = 25

@@ -36,7 +36,7 @@ GROUPS = (
     ("zmqagents/driver.py", "driver"),
     ("zmqagents/transport/", "transport: sockets"),
     ("/zmq/", "transport: sockets"),
-    ("zmqagents/runtime/codecs", "payloads"),
+    ("zmqagents/runtime/serialization", "payloads"),
     ("/msgspec/", "payloads"),
     ("zmqagents/runtime/", "runtime"),
     ("/autogen_", "AutoGen"),

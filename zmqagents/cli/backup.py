@@ -17,12 +17,12 @@ from typing import Any, BinaryIO
 import msgspec
 import typer
 
+from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.kept import Place, agents_of, reminders_of
 from zmqagents.cli.output import print_json, progress
 from zmqagents.cli.session import FAILED, CommandError
 from zmqagents.errors import StoreError
-from zmqagents.runtime.hosting import reminders
-from zmqagents.runtime.raw import parse_agent
+from zmqagents.runtime.agents import reminders
 from zmqagents.state.store import Change, Store
 
 BATCH = 500  # rows written at a time

@@ -8,12 +8,12 @@ from typing import Any
 
 import typer
 
+from zmqagents.admin.raw import describe_answer, parse_agent
 from zmqagents.cli.messages import read_id, read_message, unreading_hosts
 from zmqagents.cli.output import print_json, print_note
 from zmqagents.cli.session import Hinted
 from zmqagents.cli.target import Target
 from zmqagents.runtime.peer_info import PeerInfo
-from zmqagents.runtime.raw import describe_answer, parse_agent
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 import typer
 
+from zmqagents._text import printable
 from zmqagents.cli.checks import cluster as around
 from zmqagents.cli.checks import host, key, network
 from zmqagents.cli.checks.findings import Finding, Status, fail, ok
@@ -18,7 +19,6 @@ from zmqagents.cli.target import Target
 from zmqagents.config import RuntimeConfig
 from zmqagents.discovery.interfaces import Adapter, choose, list_adapters, multicast_error
 from zmqagents.errors import ConfigError
-from zmqagents.texts import printable
 
 SETTINGS = "settings"
 

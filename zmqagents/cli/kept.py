@@ -10,13 +10,13 @@ from datetime import datetime, timezone
 
 import typer
 
+from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.messages import read_id
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import CommandError
 from zmqagents.config import make_config
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.hosting import reminders
-from zmqagents.runtime.raw import parse_agent
+from zmqagents.runtime.agents import reminders
 from zmqagents.state import default_url, describe_store, file_of, open_store
 from zmqagents.state.store import Store
 

@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Any, cast
 import typer
 
 from zmqagents._version import __version__
+from zmqagents.admin.raw import DEFAULT, describe_answer, json_message, parse_agent
 from zmqagents.cli.output import print_note
 from zmqagents.cli.peers import settled_peers
 from zmqagents.cli.session import FAILED
 from zmqagents.cli.target import Target
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime.peer_info import PeerInfo
-from zmqagents.runtime.raw import DEFAULT, describe_answer, json_message, parse_agent
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 if TYPE_CHECKING:

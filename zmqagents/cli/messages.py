@@ -8,10 +8,10 @@ from typing import Any, TypeVar
 
 import typer
 
+from zmqagents.admin.raw import JSON, json_message
 from zmqagents.errors import SerializationError
-from zmqagents.runtime.codecs.content_types import read_as
 from zmqagents.runtime.peer_info import PeerInfo
-from zmqagents.runtime.raw import JSON, json_message
+from zmqagents.runtime.serialization.content_types import read_as
 
 T = TypeVar("T")
 

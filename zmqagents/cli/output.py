@@ -13,7 +13,7 @@ from typing import Any
 
 import typer
 
-from zmqagents.texts import printable
+from zmqagents._text import printable
 
 
 def print_json(document: Any) -> None:

@@ -8,14 +8,14 @@ from typing import Any
 
 import typer
 
+from zmqagents._text import printable
+from zmqagents.admin.raw import parse_topic
 from zmqagents.cli.messages import read_id, read_message, unreading_hosts
 from zmqagents.cli.output import print_json, print_note
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.target import Target
-from zmqagents.runtime.hosting.dead_letters import DeadLetter
-from zmqagents.runtime.raw import parse_topic
+from zmqagents.runtime.agents.dead_letters import DeadLetter
 from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.texts import printable
 
 POLL_S = 0.05
 

@@ -13,13 +13,13 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from zmqagents._text import counted, printable
+from zmqagents.admin.monitor import CallLook, ClusterWatch, Look, ProcessLook, TypeLook
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.peers import settled_peers
 from zmqagents.cli.target import Target
-from zmqagents.runtime.figures.document import BOUNDS_S
 from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.watching import CallLook, ClusterWatch, Look, ProcessLook, TypeLook
-from zmqagents.texts import counted, printable
+from zmqagents.runtime.telemetry.stats import BOUNDS_S
 
 PERIOD_S = 1.0
 HEADS = 6  # lines that are no rows: the title, and a heading and an empty line for each table

@@ -16,10 +16,10 @@ from collections.abc import AsyncIterator
 import msgspec
 from msgspec import Struct
 
-from zmqagents.runtime.figures.document import Figures
+from zmqagents.admin.monitor import NO_FIGURES
 from zmqagents.runtime.peer_info import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.watching import NO_FIGURES
+from zmqagents.runtime.telemetry.stats import Stats
 
 EVERY_S = 1.0
 AT_REST_S = 2.0
@@ -38,7 +38,7 @@ class Seen(Struct, omit_defaults=True):
     path: str
     late_s: float = 0.0
     """For how long it has not answered; 0 if it answers."""
-    figures: Figures | None = None
+    figures: Stats | None = None
 
 
 class Look(Struct):
@@ -60,7 +60,7 @@ class Watch:
         self._looking: asyncio.Task[None] | None = None
         self._looks: deque[tuple[int, bytes]] = deque(maxlen=KEPT)
         self._news = asyncio.Condition()
-        self._asked: dict[str, tuple[float, asyncio.Task[Figures | None]]] = {}
+        self._asked: dict[str, tuple[float, asyncio.Task[Stats | None]]] = {}
         """By node id: since when an answer is awaited."""
         self._last_run: dict[str, int] = {}
         self._closed = False
@@ -173,7 +173,7 @@ class Watch:
         except NO_FIGURES:
             return None
 
-    async def _figures(self, peer: PeerInfo) -> Figures | None:
+    async def _figures(self, peer: PeerInfo) -> Stats | None:
         """None for a process that can't tell: it has just gone, or is of another version or language."""
         figures = None
         with contextlib.suppress(*NO_FIGURES):

@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
+from zmqagents._logging import get_logger
 from zmqagents.discovery.base import Sighting
 from zmqagents.endpoints import Endpoint, IPAddress, ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
-from zmqagents.logs import get_logger
 from zmqagents.protocol.wire.ids import NODE_ID_BYTES, is_node_id
 
 if TYPE_CHECKING:

@@ -38,12 +38,12 @@ from zeroconf import (  # type: ignore[attr-defined]  # the DNS classes are expo
 )
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
+from zmqagents._logging import get_logger
 from zmqagents.discovery.advert import SightingFilter, clusters_seen, dialable, write_txt
 from zmqagents.discovery.interfaces import MAX_INTERFACES, Adapter, LocalAddress, choose, list_adapters, multicast_error
 from zmqagents.discovery.oneshot import ask
 from zmqagents.discovery.threaded import ThreadedDiscovery
 from zmqagents.errors import ConfigError
-from zmqagents.logs import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

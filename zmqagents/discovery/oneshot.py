@@ -19,8 +19,8 @@ import asyncio
 import socket
 from collections.abc import Callable
 
+from zmqagents._logging import get_logger
 from zmqagents.discovery.interfaces import MDNS_PORT, LocalAddress, bind_for_multicast, group_address
-from zmqagents.logs import get_logger
 
 _log = get_logger(__name__)
 

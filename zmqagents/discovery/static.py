@@ -15,10 +15,10 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 
+from zmqagents._logging import get_logger
 from zmqagents.discovery.base import Advertisement, Found, Sighting
 from zmqagents.endpoints import Endpoint, ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
-from zmqagents.logs import get_logger
 
 __all__ = ["MAX_ADDRESSES_PER_NAME", "Resolver", "StaticDiscovery", "parse_endpoint", "resolve"]
 

@@ -20,8 +20,8 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from zmqagents._logging import get_logger
 from zmqagents.discovery.base import Advertisement, Finder, Found, Sighting
-from zmqagents.logs import get_logger
 
 _log = get_logger(__name__)
 

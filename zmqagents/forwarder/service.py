@@ -8,10 +8,10 @@ import math
 import os
 from typing import Any
 
+from zmqagents._logging import get_logger
 from zmqagents.forwarder.health import HealthServer
 from zmqagents.forwarder.metrics import Status
 from zmqagents.forwarder.settings import ForwarderSettings, parse_health
-from zmqagents.logs import get_logger
 from zmqagents.protocol.relay.relay import Relay
 from zmqagents.protocol.relay.state import Attached, Detached, Refused, RelayLimits, Stray
 from zmqagents.protocol.wire.ids import NodeId, make_node_id, short

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import grpc
 
+from zmqagents._logging import get_logger
 from zmqagents.config import Settings
 from zmqagents.errors import ConfigError
+from zmqagents.gateway.runtime import OpaqueRuntime
 from zmqagents.gateway.service import ENVELOPE_BYTES, Service
 from zmqagents.gateway.settings import GatewaySettings, is_loopback
-from zmqagents.logs import get_logger
-from zmqagents.runtime.opaque import OpaqueRuntime
 
 logger = get_logger("zmqagents.gateway")
 

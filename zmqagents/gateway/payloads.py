@@ -7,8 +7,8 @@ from autogen_ext.runtimes.grpc.protos.agent_worker_pb2 import AgentId as AgentId
 from autogen_ext.runtimes.grpc.protos.agent_worker_pb2 import Message, Payload, RpcRequest, RpcResponse
 from autogen_ext.runtimes.grpc.protos.cloudevent_pb2 import CloudEvent
 
-from zmqagents.runtime.autogen.exceptions import wire_text
-from zmqagents.runtime.opaque import JSON, PROTOBUF, OpaquePayload
+from zmqagents.gateway.runtime import JSON, PROTOBUF, OpaquePayload
+from zmqagents.runtime.serialization.exceptions import wire_text
 
 PYTHON_READS = JSON, PROTOBUF
 DOTNET_READS = (PROTOBUF,)

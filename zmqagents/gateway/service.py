@@ -17,14 +17,14 @@ from autogen_ext.runtimes.grpc._utils import subscription_from_proto, subscripti
 from autogen_ext.runtimes.grpc.protos import agent_worker_pb2 as pb2
 from google.protobuf.message import DecodeError
 
+from zmqagents._logging import get_logger
 from zmqagents.config import Settings
 from zmqagents.gateway.client import Client
 from zmqagents.gateway.outbox import Outbox
 from zmqagents.gateway.payloads import DOTNET_READS, PYTHON_READS
+from zmqagents.gateway.runtime import OpaqueRuntime
 from zmqagents.gateway.settings import GatewaySettings
 from zmqagents.gateway.worker import Worker
-from zmqagents.logs import get_logger
-from zmqagents.runtime.opaque import OpaqueRuntime
 
 logger = get_logger("zmqagents.gateway")
 

@@ -15,6 +15,7 @@ from autogen_core.exceptions import UndeliverableException
 from autogen_ext.runtimes.grpc.protos.agent_worker_pb2 import Message, RpcRequest, RpcResponse
 from google.protobuf.message import DecodeError
 
+from zmqagents._logging import get_logger
 from zmqagents.errors import (
     BackpressureError,
     CallTimeoutError,
@@ -25,8 +26,7 @@ from zmqagents.errors import (
 )
 from zmqagents.gateway import payloads
 from zmqagents.gateway.outbox import Outbox
-from zmqagents.logs import get_logger
-from zmqagents.runtime.opaque import OpaquePayload, OpaqueRuntime
+from zmqagents.gateway.runtime import OpaquePayload, OpaqueRuntime
 
 logger = get_logger("zmqagents.gateway")
 

@@ -14,6 +14,7 @@ from functools import cache
 
 from msgspec.structs import replace
 
+from zmqagents._text import printable
 from zmqagents.config import RuntimeConfig
 from zmqagents.discovery import Advertisement, CombinedDiscovery, Discovery, Sighting, StaticDiscovery
 from zmqagents.discovery.addresses import advertised_as, this_host, to_advertise, to_bind
@@ -27,7 +28,6 @@ from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire.ids import make_node_id
 from zmqagents.protocol.wire.records import ANSWERS_IN_PARTS, Phase, Record
 from zmqagents.runtime.peer_info import PeerInfo, info_of
-from zmqagents.texts import printable
 from zmqagents.transport.base import Bound, Transport, TransportOptions
 from zmqagents.transport.zeromq import ZeroMqTransport
 

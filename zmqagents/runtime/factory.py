@@ -11,7 +11,7 @@ from opentelemetry.trace import TracerProvider
 from typing_extensions import Unpack
 
 from zmqagents.config import RuntimeConfig, Settings, make_config
-from zmqagents.runtime.hosting.dead_letters import DeadLetter
+from zmqagents.runtime.agents.dead_letters import DeadLetter
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.state import default_url
 

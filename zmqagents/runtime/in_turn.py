@@ -1,4 +1,4 @@
-"""Messages that wait for the start of the runtime, or for its intervention handlers: see ``WaitingRoom``."""
+"""Messages that wait for the start of the runtime, or for its intervention handlers: see ``StartupQueue``."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from autogen_core import AgentId, CancellationToken, MessageContext, TopicId
 from autogen_core.exceptions import MessageDroppedException
 from autogen_core.logging import MessageKind
 
+from zmqagents._text import printable
 from zmqagents.errors import CallTimeoutError
-from zmqagents.runtime.autogen.interventions import DROPPED
-from zmqagents.runtime.delivery.outbound import Call
-from zmqagents.runtime.hosting.registered import Registered
+from zmqagents.runtime.agents.interventions import DROPPED
+from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.lifecycle import Lifecycle
-from zmqagents.texts import printable
+from zmqagents.runtime.messaging.rpc_client import Call
 
 logger = logging.getLogger("autogen_core")
 
@@ -24,10 +24,10 @@ logger = logging.getLogger("autogen_core")
 class InTurn:
     """Sends messages one after the other."""
 
-    def __init__(self, lifecycle: Lifecycle, registered: Registered) -> None:
+    def __init__(self, lifecycle: Lifecycle, registry: Registry) -> None:
         self._lifecycle = lifecycle
-        self._registered = registered
-        self._room = lifecycle.room
+        self._registry = registry
+        self._startup_queue = lifecycle.startup_queue
 
     async def call(self, call: Call) -> Any:
         """Send a call when its turn comes; returns the answer, or raises what the call ended with."""
@@ -37,16 +37,16 @@ class InTurn:
         async def admit(context: Context) -> None:
             if answer.done():
                 return
-            if self._registered.interventions:
+            if self._registry.interventions:
                 token = call.token or CancellationToken()
                 message_context = MessageContext(call.sender, None, True, token, call.message_id)
-                changed = await self._registered.interventions.on_send(call.message, message_context, call.recipient)
+                changed = await self._registry.interventions.on_send(call.message, message_context, call.recipient)
                 if changed is DROPPED:
-                    self._registered.log.dropped(call.message, call.sender, call.recipient, MessageKind.DIRECT)
+                    self._registry.log.dropped(call.message, call.sender, call.recipient, MessageKind.DIRECT)
                     raise MessageDroppedException
                 call.message = changed
             running = self._lifecycle.require_running()
-            task = running.tasks.spawn(running.outbound.call(call), context)
+            task = running.tasks.spawn(running.client.call(call), context)
             task.add_done_callback(lambda done: running.tasks.relay(done, answer))
             answer.add_done_callback(lambda done: task.cancel() if done.cancelled() else None)
 
@@ -54,7 +54,7 @@ class InTurn:
             if not answer.done():
                 answer.set_exception(error)
 
-        await self._room.enter(admit, refuse)
+        await self._startup_queue.enter(admit, refuse)
         if call.token is not None:
             call.token.link_future(answer)
         if call.deadline_s is None:
@@ -80,18 +80,18 @@ class InTurn:
 
         async def admit(context: Context) -> None:
             outgoing = message
-            if self._registered.interventions:
+            if self._registry.interventions:
                 message_context = MessageContext(sender, topic, False, token or CancellationToken(), message_id)
-                outgoing = await self._registered.interventions.on_publish(message, message_context)
+                outgoing = await self._registry.interventions.on_publish(message, message_context)
                 if outgoing is DROPPED:
-                    self._registered.log.dropped(message, sender, topic, MessageKind.PUBLISH)
+                    self._registry.log.dropped(message, sender, topic, MessageKind.PUBLISH)
                     return
             running = self._lifecycle.require_running()
-            work = running.publishing.publish(outgoing, topic, sender, token, message_id)
+            work = running.pubsub.publish(outgoing, topic, sender, token, message_id)
             task = running.tasks.spawn(work, context)
             task.add_done_callback(lambda done: self._publishing_ended(running.tasks.error_of(done)))
 
-        await self._room.enter(admit, self._publish_refused)
+        await self._startup_queue.enter(admit, self._publish_refused)
 
     def _publishing_ended(self, error: BaseException | None) -> None:
         if error is not None:

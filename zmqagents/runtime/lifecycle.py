@@ -15,18 +15,18 @@ from zmqagents.config import RuntimeConfig
 from zmqagents.discovery.addresses import resolved
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
 from zmqagents.protocol.wire.ids import agent_type_of
-from zmqagents.runtime.arguments import check_signals
-from zmqagents.runtime.autogen.deadlines import until
-from zmqagents.runtime.autogen.telemetry import outside_of_spans
-from zmqagents.runtime.delivery.call_chains import caller_of
-from zmqagents.runtime.delivery.waiting_room import WaitingRoom
-from zmqagents.runtime.figures.prometheus import PrometheusPage
-from zmqagents.runtime.hosting.dead_letters import DeadLetters
-from zmqagents.runtime.hosting.registered import Registered
+from zmqagents.runtime.agents.context import caller_of
+from zmqagents.runtime.agents.dead_letters import DeadLetters
+from zmqagents.runtime.agents.deadlines import until
+from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.loop_end import LoopEnd
+from zmqagents.runtime.messaging.startup_queue import StartupQueue
 from zmqagents.runtime.neighbours import enter, stop_conflicting
-from zmqagents.runtime.own_figures import OwnFigures
-from zmqagents.runtime.running import Running
+from zmqagents.runtime.services import Services
+from zmqagents.runtime.stats_collector import StatsCollector
+from zmqagents.runtime.telemetry.prometheus import PrometheusPage
+from zmqagents.runtime.telemetry.tracing import outside_of_spans
+from zmqagents.runtime.validation import check_signals
 
 logger = logging.getLogger("zmqagents")
 
@@ -70,12 +70,12 @@ class _Starting(Awaitable[None]):
 class Lifecycle:
     """Whether one runtime is stopped, starting, joined or stopping, and the steps between these."""
 
-    def __init__(self, config: RuntimeConfig, registered: Registered, *, ignore_unhandled: bool) -> None:
+    def __init__(self, config: RuntimeConfig, registry: Registry, *, ignore_unhandled: bool) -> None:
         self._given = config
         self._ignore_unhandled = ignore_unhandled
         self.config = config.labelled()
-        self._registered = registered
-        self.room = WaitingRoom(self.changed)
+        self._registry = registry
+        self.startup_queue = StartupQueue(self.changed)
         """Messages that wait for a start, or for intervention handlers."""
         self._starting: asyncio.Task[None] | None = None
         self._stopping: asyncio.Task[None] | None = None
@@ -92,13 +92,13 @@ class Lifecycle:
         self._told_of_waiting = False
         self._delivery_s = 0.0
         """What was sent has at least so long to arrive when this stops."""
-        self.running: Running | None = None
+        self.running: Services | None = None
         """Set as soon as the sockets are open."""
-        self.joined: Running | None = None
+        self.joined: Services | None = None
         """Set as soon as messages may be sent."""
         self.dead_letters: DeadLetters | None = None
         """Those since the last start."""
-        self.figures: OwnFigures | None = None
+        self.stats: StatsCollector | None = None
         """Those since the last start."""
         self._page: PrometheusPage | None = None
         self.process_id = _process.id
@@ -112,7 +112,7 @@ class Lifecycle:
     @property
     def hosted_types(self) -> set[str]:
         """The agent types that are registered."""
-        return {*self._registered.agents.factory_classes, *map(agent_type_of, self._registered.agents.pinned)}
+        return {*self._registry.catalog.factory_classes, *map(agent_type_of, self._registry.catalog.pinned)}
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
@@ -137,7 +137,7 @@ class Lifecycle:
             reason = f": {self._failure}" if self._failure is not None else ""
             raise RuntimeNotStartedError(f"Runtime is not started{reason}") from self._failure
 
-    def require_running(self) -> Running:
+    def require_running(self) -> Services:
         """The running parts. Raises RuntimeNotStartedError if there are none."""
         self.check_process()
         if self.running is None:
@@ -200,8 +200,8 @@ class Lifecycle:
         if stopping is not None:
             await asyncio.wait([stopping])
         if self._closed:  # else it has been started again meanwhile
-            await self.room.close(RuntimeNotStartedError("the runtime was closed before the message was sent"))
-        await self._registered.agents.close()
+            await self.startup_queue.close(RuntimeNotStartedError("the runtime was closed before the message was sent"))
+        await self._registry.catalog.close()
 
     # -- start -------------------------------------------------------------------------------------------------
 
@@ -222,25 +222,25 @@ class Lifecycle:
         return _Starting(self._starting)
 
     async def _start(self) -> None:
-        self._registered.telemetry.refresh(self.config.instance_id)
+        self._registry.telemetry.refresh(self.config.instance_id)
         try:
             await stop_conflicting(self)
             config = replace(self.config, advertise=await resolved(self.config.advertise))
-            await self._registered.agents.open_store()
-            running = self.running = Running(config, self._registered, self.room)
-            self.dead_letters, self.figures = running.publishing.dead_letters, running.figures
+            await self._registry.catalog.open_store()
+            running = self.running = Services(config, self._registry, self.startup_queue)
+            self.dead_letters, self.stats = running.pubsub.dead_letters, running.stats
             if config.metrics:
-                self._page = PrometheusPage(config.metrics, running.figures.take_elsewhere)
+                self._page = PrometheusPage(config.metrics, running.stats.take_elsewhere)
             self._loop_end = LoopEnd(asyncio.get_running_loop(), self._loop_closed)
             running.refresh_record()
-            await running.cluster.join(running.inbound)
+            await running.cluster.join(running.server)
         except BaseException as error:
             await self._abort(error)
             raise
         self.joined = running
         running.reminding.look()
         self._watch = asyncio.get_running_loop().create_task(self._watch_loop(running))
-        self.room.open()
+        self.startup_queue.open()
 
     async def _abort(self, error: BaseException) -> None:
         running, self.running = self.running, None
@@ -250,14 +250,14 @@ class Lifecycle:
         if running is not None:
             running.tasks.close()
             await running.cluster.leave(0.0)
-        await self._registered.agents.close_store()
+        await self._registry.catalog.close_store()
         if self._loop_end is not None:
             self._loop_end.dismiss()
-        await self.room.close(RuntimeNotStartedError(f"the runtime could not be started: {error}"))
+        await self.startup_queue.close(RuntimeNotStartedError(f"the runtime could not be started: {error}"))
         self._stopped.set()
 
     def _close_watchers(self) -> None:
-        self._registered.counts.held.close()
+        self._registry.counts.held.close()
         if self._page is not None:
             self._page.close()
             self._page = None
@@ -360,7 +360,7 @@ class Lifecycle:
             running = self.running
             if running is not None:
                 await self._drain(running)
-                await self._registered.agents.close_store()
+                await self._registry.catalog.close_store()
         except asyncio.CancelledError:  # the event loop ends meanwhile
             if self.running is not None:
                 self.running.cluster.close_now()
@@ -374,12 +374,12 @@ class Lifecycle:
             self._loop_end.dismiss()
         if self.running is not None:
             self.running.tasks.close()
-            self.running.figures.end()
+            self.running.stats.end()
         self.running = self.joined = None
         self._starting = self._stopping = None
         self._stopped.set()
 
-    async def _watch_loop(self, running: Running) -> None:
+    async def _watch_loop(self, running: Services) -> None:
         """Stop if all tasks are cancelled, as ``asyncio.run`` does at its end, and nobody has called ``stop``."""
         try:
             await running.tasks.sentry
@@ -396,7 +396,7 @@ class Lifecycle:
             return
         if self._stopping is None:
             self._warn_of_loop_end()
-        self.room.forget()
+        self.startup_queue.forget()
         self.running = self.joined = self._starting = self._stopping = None
         self._has_left = True
         self._close_watchers()
@@ -409,23 +409,24 @@ class Lifecycle:
             self.config.instance_id,
         )
 
-    async def _drain(self, running: Running) -> None:
+    async def _drain(self, running: Services) -> None:
         stopped = RuntimeNotStartedError("the runtime was stopped before the message was sent")
         running.cluster.announce_leaving()
         running.reminding.close()
         node, agents, timeout_s = running.node, running.node.agents, self.config.drain_timeout_s
         drained = await running.wait_while_agents_move(
-            lambda: not running.tasks and not self.room.busy and agents.is_empty and not node.is_receiving, timeout_s
+            lambda: not running.tasks and not self.startup_queue.busy and agents.is_empty and not node.is_receiving,
+            timeout_s,
         )
         agents.refuse_events()
-        await self.room.close(stopped)
+        await self.startup_queue.close(stopped)
         if not drained and running.tasks:
             logger.warning("%s still ran after drain_timeout_s=%g and were cancelled", running.work(), timeout_s)
             await running.tasks.cut_off_all()
             await running.wait_while_agents_move(lambda: not agents.is_moving, min(timeout_s, LAST_MOVES_S))
         self.joined, self._has_left = None, True
         _abandon_calls(running)
-        running.inbound.states.log_lost_states()
+        running.server.handoff.log_lost_states()
         await running.cluster.leave(max(timeout_s, self._delivery_s))
         _abandon_calls(running)  # calls that were made while this process left
 
@@ -448,7 +449,7 @@ class Lifecycle:
             starting.result()  # raises the error of a failed start
 
 
-def _abandon_calls(running: Running) -> None:
+def _abandon_calls(running: Services) -> None:
     for token in running.node.pending.abandon_all():
         if isinstance(token, asyncio.Future) and not token.done():  # else the node itself has made the call
             token.set_exception(RuntimeNotStartedError("the runtime was stopped while the call was in flight"))

@@ -30,26 +30,26 @@ from msgspec import convert, to_builtins
 from opentelemetry.trace import TracerProvider
 from typing_extensions import Self, Unpack
 
+from zmqagents._text import check_text
 from zmqagents.config import Settings, make_config
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.wire.frames import Operation
-from zmqagents.runtime import arguments
-from zmqagents.runtime.autogen.deadlines import check_timeout
-from zmqagents.runtime.autogen.exceptions import AgentNotFound
-from zmqagents.runtime.autogen.identities import agent_id, agent_key
-from zmqagents.runtime.autogen.serializer_lookup import install_autogen_extension
-from zmqagents.runtime.codecs.registry import PayloadRegistry
-from zmqagents.runtime.delivery.call_route import TOLD_AFTER_S
-from zmqagents.runtime.delivery.reminding import Reminder, Reminding
-from zmqagents.runtime.delivery.streaming import Stream
-from zmqagents.runtime.figures.document import Asked, Figures
-from zmqagents.runtime.hosting.dead_letters import DeadLetter
-from zmqagents.runtime.hosting.policies import hosted_type
-from zmqagents.runtime.hosting.registered import Registered
+from zmqagents.runtime import validation as arguments
+from zmqagents.runtime.agents.dead_letters import DeadLetter
+from zmqagents.runtime.agents.deadlines import check_timeout
+from zmqagents.runtime.agents.placement import hosted_type
+from zmqagents.runtime.agents.registry import Registry
+from zmqagents.runtime.autogen_compat import install_autogen_extension
+from zmqagents.runtime.identities import agent_id, agent_key
 from zmqagents.runtime.lifecycle import Lifecycle
+from zmqagents.runtime.messaging.call_route import TOLD_AFTER_S
+from zmqagents.runtime.messaging.reminders import Reminder, ReminderService
+from zmqagents.runtime.messaging.streaming import Stream
 from zmqagents.runtime.peer_info import PeerInfo
-from zmqagents.runtime.sending import Sending
-from zmqagents.texts import check_text
+from zmqagents.runtime.sender import Sender
+from zmqagents.runtime.serialization.exceptions import AgentNotFound
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.telemetry.stats import Asked, Stats
 
 logger = logging.getLogger("autogen_core")
 
@@ -86,7 +86,7 @@ class ZmqAgentRuntime(AgentRuntime):
         arguments.check_hooks(intervention_handlers, tracer_provider, exceptions, on_dead_letter)
         install_autogen_extension()
         config = make_config(settings)
-        self._registered = Registered(
+        self._registry = Registry(
             self,
             intervention_handlers=intervention_handlers,
             tracer_provider=tracer_provider,
@@ -96,8 +96,8 @@ class ZmqAgentRuntime(AgentRuntime):
             config=config,
             payloads=self._make_payloads(),
         )
-        self._lifecycle = Lifecycle(config, self._registered, ignore_unhandled=ignore_unhandled_exceptions)
-        self._sending = Sending(self._lifecycle, self._registered)
+        self._lifecycle = Lifecycle(config, self._registry, ignore_unhandled=ignore_unhandled_exceptions)
+        self._sender = Sender(self._lifecycle, self._registry)
         self.config = self._lifecycle.config
 
     def __await__(self) -> Generator[Any, None, Self]:
@@ -167,12 +167,14 @@ class ZmqAgentRuntime(AgentRuntime):
 
     def _is_idle(self) -> bool:
         running = self._lifecycle.running
-        return not self._sending.busy and not self._lifecycle.room.busy and (running is None or running.is_idle())
+        return (
+            not self._sender.busy and not self._lifecycle.startup_queue.busy and (running is None or running.is_idle())
+        )
 
     @property
     def unprocessed_messages_count(self) -> int:
         """Messages of this process that wait for ``start`` or for intervention handlers."""
-        return len(self._lifecycle.room)
+        return len(self._lifecycle.startup_queue)
 
     @property
     def dead_letters_count(self) -> int:
@@ -199,7 +201,7 @@ class ZmqAgentRuntime(AgentRuntime):
         type, PeerLost if the process went away, CallTimeoutError, SerializationError, MessageTooLargeError or
         BackpressureError. An ``UnknownPayload`` is sent as it is, and may be answered with one.
         """
-        return await self._sending.call(message, recipient, sender, cancellation_token, message_id, timeout_s)
+        return await self._sender.call(message, recipient, sender, cancellation_token, message_id, timeout_s)
 
     def stream(
         self,
@@ -212,9 +214,7 @@ class ZmqAgentRuntime(AgentRuntime):
         timeout_s: float | None = None,
     ) -> Stream:
         """As ``send_message``, for an agent that answers in parts: see ``Stream``."""
-        return Stream(
-            partial(self._sending.call, message, recipient, sender, cancellation_token, message_id, timeout_s)
-        )
+        return Stream(partial(self._sender.call, message, recipient, sender, cancellation_token, message_id, timeout_s))
 
     async def publish_message(
         self,
@@ -230,7 +230,7 @@ class ZmqAgentRuntime(AgentRuntime):
         Returns when the event is on its way. Raises SerializationError or MessageTooLargeError before anything
         is sent, and BackpressureError if a receiver accepts no more messages.
         """
-        await self._sending.publish(message, topic_id, sender, cancellation_token, message_id)
+        await self._sender.publish(message, topic_id, sender, cancellation_token, message_id)
 
     # -- registration ------------------------------------------------------------------------------------------
 
@@ -250,13 +250,13 @@ class ZmqAgentRuntime(AgentRuntime):
         agent_type = arguments.as_agent_type(type)
         arguments.check_factory(agent_factory, expected_class)
         check_text("the agent type", AgentId(agent_type, "any").type)
-        payloads = self._registered.payloads
+        payloads = self._registry.payloads
         # Raises here: nobody could be told later.
         hosted = hosted_type(self.config, agent_type.type, expected_class, payloads.name_of)
         if expected_class is not None:
             payloads.add_handler_class(expected_class)
         keyed = Policy(hosted.policy).keyed
-        self._registered.agents.add_factory(agent_type.type, agent_factory, expected_class, keyed=keyed)
+        self._registry.catalog.add_factory(agent_type.type, agent_factory, expected_class, keyed=keyed)
         self._lifecycle.record_changed()
         await self._lifecycle.types_changed()
         return agent_type
@@ -265,29 +265,29 @@ class ZmqAgentRuntime(AgentRuntime):
         """Register one agent, which stays in this process."""
         arguments.check_agent(agent_instance)
         check_text("the agent id", agent_key(agent_id))
-        self._registered.payloads.add_handler_class(agent_instance.__class__)
-        await self._registered.agents.add_instance(agent_instance, agent_id)
+        self._registry.payloads.add_handler_class(agent_instance.__class__)
+        await self._registry.catalog.add_instance(agent_instance, agent_id)
         self._lifecycle.record_changed()
         return agent_id
 
     def register_exception(self, *classes: type[BaseException]) -> None:
         """Let these exception classes cross to and from other processes."""
         for cls in classes:
-            self._registered.exceptions.add(cls)
+            self._registry.exceptions.add(cls)
 
     async def add_subscription(self, subscription: Subscription) -> None:
         """Subscribe, for the whole cluster. Raises ValueError if an equal subscription was added here before."""
-        self._registered.subscriptions.add(subscription)
+        self._registry.subscriptions.add(subscription)
         self._lifecycle.record_changed()
 
     async def remove_subscription(self, id: str) -> None:
         """Remove a subscription that was added in this process. Raises ValueError if no such id was."""
-        self._registered.subscriptions.remove(id)
+        self._registry.subscriptions.remove(id)
         self._lifecycle.record_changed()
 
     def add_message_serializer(self, serializer: MessageSerializer[Any] | Sequence[MessageSerializer[Any]]) -> None:
         """Use this serializer for its message class; most classes need none."""
-        self._registered.payloads.add(serializer)
+        self._registry.payloads.add(serializer)
         self._lifecycle.record_changed()
 
     # -- agents ------------------------------------------------------------------------------------------------
@@ -312,9 +312,9 @@ class ZmqAgentRuntime(AgentRuntime):
         running = self._lifecycle.joined
         if running is None:
             self._require_known(id)
-        elif (home := await running.outbound.where(agent_key(id))) != running.node.node_id:
+        elif (home := await running.client.where(agent_key(id))) != running.node.node_id:
             raise NotAccessibleError(f"{id} lives in another process: {running.node.label(home)}")
-        agent = await self._registered.agents.get(agent_key(id))
+        agent = await self._registry.catalog.get(agent_key(id))
         if not isinstance(agent, type):
             raise TypeError(
                 f"Agent with name {id.type} is not of type {type.__name__}. It is of type {agent.__class__.__name__}"
@@ -335,7 +335,7 @@ class ZmqAgentRuntime(AgentRuntime):
 
     async def forget(self, agent: AgentId) -> None:
         """End the agent, and delete its state, its reminders, and what a state store has of it."""
-        if self._registered.store is not None:
+        if self._registry.store is not None:
             for reminder in await self.reminders(agent):
                 await self.cancel_reminder(agent, reminder.name)
         await self._operate(agent, Operation.FORGET)
@@ -365,28 +365,28 @@ class ZmqAgentRuntime(AgentRuntime):
         """What the agent is going to be reminded of, by name."""
         return await (await self._reminding()).of(agent_key(agent))
 
-    async def _reminding(self) -> Reminding:
+    async def _reminding(self) -> ReminderService:
         await self._lifecycle.wait_until_joined()
         return self._lifecycle.require_running().reminding
 
     async def save_state(self) -> Mapping[str, Any]:
         """The states of the agents in this process, by ``type/key``."""
-        return await self._registered.agents.save_state()
+        return await self._registry.catalog.save_state()
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
         """Restore the saved states of agents whose type this process hosts; others are ignored."""
-        await self._registered.agents.load_state(arguments.as_state(state, "save_state()"))
+        await self._registry.catalog.load_state(arguments.as_state(state, "save_state()"))
 
     async def _operate(self, agent: AgentId, operation: Operation, argument: Any = None) -> Any:
         self._lifecycle.check_caller()
         running = self._lifecycle.joined
         if running is not None:
-            return await running.outbound.operate(operation, agent_key(agent), argument)
+            return await running.client.operate(operation, agent_key(agent), argument)
         self._require_known(agent)
-        return await self._registered.agents.operate(operation, agent_key(agent), argument)
+        return await self._registry.catalog.operate(operation, agent_key(agent), argument)
 
     def _require_known(self, agent: AgentId) -> None:
-        if not self._registered.agents.knows_type(agent.type):
+        if not self._registry.catalog.knows_type(agent.type):
             raise AgentNotFound(f"Agent with name {agent.type} not found.")
 
     # -- the cluster -------------------------------------------------------------------------------------------
@@ -397,7 +397,7 @@ class ZmqAgentRuntime(AgentRuntime):
 
     async def figures(
         self, of: PeerInfo | None = None, *, runs_behind: int | None = None, agent: str = "", timeout_s: float = 2.0
-    ) -> Figures:
+    ) -> Stats:
         """What this process counts about itself, or another one, which may be a PeerInfo of ``peers``.
 
         ``runs_behind`` asks for single handlers, too: 0 for the first look, and then ``figures.runs.last``;
@@ -407,26 +407,24 @@ class ZmqAgentRuntime(AgentRuntime):
         running = self._lifecycle.require_running()
         asked = Asked(runs_behind, agent)
         if of is None or of.node_id == running.node.node_id.hex():
-            return running.figures.take(asked)
+            return running.stats.take(asked)
         node_id = bytes.fromhex(of.node_id)
-        return convert(
-            await running.outbound.ask_node(node_id, Operation.FIGURES, to_builtins(asked), timeout_s), Figures
-        )
+        return convert(await running.client.ask_node(node_id, Operation.FIGURES, to_builtins(asked), timeout_s), Stats)
 
     def metric_producer(self) -> MetricProducer:
         """The same figures for a MetricReader of OpenTelemetry's SDK: pass it as one of its ``metric_producers``."""
-        from zmqagents.runtime.figures.opentelemetry import FiguresProducer  # noqa: PLC0415 - an extra
+        from zmqagents.runtime.telemetry.otel import StatsProducer  # noqa: PLC0415 - an extra
 
-        def take(timeout_s: float) -> Figures | None:
-            figures = self._lifecycle.figures
+        def take(timeout_s: float) -> Stats | None:
+            figures = self._lifecycle.stats
             return None if figures is None else figures.take_elsewhere(timeout_s)
 
-        return FiguresProducer(take)
+        return StatsProducer(take)
 
     async def recipients(self, topic_id: TopicId) -> list[AgentId]:
         """The agents in the cluster that an event on this topic would reach now."""
         await self._lifecycle.wait_until_joined()
-        return [agent_id(key) for key in await self._lifecycle.require_running().publishing.recipients(topic_id)]
+        return [agent_id(key) for key in await self._lifecycle.require_running().pubsub.recipients(topic_id)]
 
     async def wait_for_agents(self, type: str | AgentType, count: int = 1, timeout_s: float = 30.0) -> None:
         """Wait until ``count`` processes, including this one, host the type, or raise TimeoutError."""

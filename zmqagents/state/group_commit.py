@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
+from zmqagents._logging import get_logger
 from zmqagents.errors import StoreError
-from zmqagents.logs import get_logger
 from zmqagents.state.store import Change, Row, Store
 
 logger = get_logger()

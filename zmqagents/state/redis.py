@@ -15,7 +15,7 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import MovedError, ResponseError
 
-from zmqagents.logs import get_logger
+from zmqagents._logging import get_logger
 from zmqagents.state.store import OUTCOMES_KEPT_S, Change, Row, Store, check_layout
 
 logger = get_logger()

@@ -197,7 +197,7 @@ class Actor:
 
     async def active(self) -> list[str]:
         """The agents that live here."""
-        return sorted(self._runtime._registered.agents.instances)
+        return sorted(self._runtime._registry.catalog.instances)
 
     async def heard(self, count: int = 0, deadline_s: float = DEADLINE_S) -> list[tuple[str, str]]:
         """The events of all listeners here, once there are that many, or when the time is up."""

@@ -15,7 +15,7 @@ from autogen_core.exceptions import UndeliverableException
 from zmqagents import ZmqAgentRuntime
 from zmqagents.dashboard import watching
 from zmqagents.dashboard.watching import Look, Watch
-from zmqagents.runtime.figures.document import Figures, Run, Runs
+from zmqagents.runtime.telemetry.stats import Run, Runs, Stats
 
 RUN = Run("adder/0", "Add", "call", began_ms=0.0, taken_s=0.1)
 
@@ -60,7 +60,7 @@ async def test_process_that_tells_nothing_is_shown_without_figures(error: Except
 async def test_cluster_at_rest_is_looked_at_less_often(monkeypatch: pytest.MonkeyPatch, runs: Runs, pause: str) -> None:
     runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
     runtime.peers.return_value = [mock.Mock(node_id="1", instance_id="edge", state="up", path="direct", guest=False)]
-    runtime.figures.return_value = Figures("edge", "1", runs=runs)
+    runtime.figures.return_value = Stats("edge", "1", runs=runs)
     for name in ("AT_REST_S", "EVERY_S"):
         monkeypatch.setattr(watching, name, 0.0 if name == pause else 3_600.0)
     async with aclosing(Watch(runtime, "shop").looks()) as looks:  # type: ignore[type-var]  # an async generator
@@ -71,7 +71,7 @@ async def test_cluster_at_rest_is_looked_at_less_often(monkeypatch: pytest.Monke
 async def test_process_that_goes_from_a_cluster_at_rest_is_missed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
     runtime.peers.return_value = [mock.Mock(node_id="1", instance_id="edge", state="up", path="direct", guest=False)]
-    runtime.figures.return_value = Figures("edge", "1", runs=Runs(last=7, ended=[], running=[], left_out=0))
+    runtime.figures.return_value = Stats("edge", "1", runs=Runs(last=7, ended=[], running=[], left_out=0))
     monkeypatch.setattr(watching, "EVERY_S", 0.0)
     monkeypatch.setattr(watching, "AT_REST_S", 3_600.0)
     async with aclosing(Watch(runtime, "shop").looks()) as looks:  # type: ignore[type-var]  # an async generator

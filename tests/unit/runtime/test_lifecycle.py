@@ -234,7 +234,7 @@ async def test_process_is_announced_when_it_joins_and_when_it_leaves(
 async def test_stop_that_is_cancelled_goes_on(wired: WiredCluster) -> None:
     host, caller = await wired.pair(Patient, drain_timeout_s=0.3)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
-    await eventually(lambda: "patient/default" in host._registered.agents.instances)
+    await eventually(lambda: "patient/default" in host._registry.catalog.instances)
     with pytest.raises(asyncio.TimeoutError):
         await asyncio.wait_for(host.stop(), 0.01)
     await eventually(lambda: not host._lifecycle.started)
@@ -254,7 +254,7 @@ async def test_call_that_finds_its_agent_while_its_own_process_leaves_ends_with_
 
     async def leave_late(timeout_s: float) -> None:
         host = await wired.host(Patient)
-        await eventually(lambda: "patient/default" in host._registered.agents.instances)
+        await eventually(lambda: "patient/default" in host._registry.catalog.instances)
         await leave(timeout_s)
 
     monkeypatch.setattr(running.cluster, "leave", leave_late)

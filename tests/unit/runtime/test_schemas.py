@@ -9,8 +9,8 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, event, message_handler, rpc
 from google.protobuf.struct_pb2 import Struct
 
-from zmqagents.runtime.codecs.registry import PayloadRegistry
-from zmqagents.runtime.hosting.schemas import message_schemas
+from zmqagents.runtime.agents.schemas import message_schemas
+from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 
 @dataclass

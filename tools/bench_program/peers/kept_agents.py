@@ -119,7 +119,7 @@ class KeepingServer(ZmqServer):
 
     async def hold_idle(self, first: int, count: int) -> Json:
         """Call so many new agents, wait until they have left memory, and tell what the process takes then."""
-        agents = self._runtime._registered.agents  # noqa: SLF001 - what is measured is inside
+        agents = self._runtime._registry.catalog  # noqa: SLF001 - what is measured is inside
         for begin in range(first, first + count, _BATCH):
             targets = (AgentId("kept", str(number)) for number in range(begin, min(begin + _BATCH, first + count)))
             await asyncio.gather(*(self._runtime.send_message(Ask(""), target) for target in targets))

@@ -15,13 +15,13 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 from msgspec.structs import astuple, force_setattr
 
+from zmqagents._text import has_control
 from zmqagents.errors import LocalProtocolError, RemoteProtocolError, WireCode
 from zmqagents.protocol.wire.bounds import MAX_UINT
 from zmqagents.protocol.wire.codec import MAX_RECORD_BYTES, read
 from zmqagents.protocol.wire.frames import Node, Uint
 from zmqagents.protocol.wire.ids import MAX_AGENT_ID_CHARS, NODE_ID_BYTES, AgentKey, NodeId
 from zmqagents.protocol.wire.record_pages import MAX_PAGES, Page, Pages, paged
-from zmqagents.texts import has_control
 
 # SPEC.md sections 6.1 and 10. Everything else is bounded by the size of the record.
 MAX_LABEL_BYTES = 255

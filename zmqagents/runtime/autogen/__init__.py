@@ -1,1 +1,1 @@
-"""What AutoGen's own runtime does around each message: ids, exceptions, spans, log records, interventions."""
+"""Import paths of release 0.1.0. Nothing is defined here."""

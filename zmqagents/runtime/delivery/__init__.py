@@ -1,1 +1,1 @@
-"""Messages on their way: calls and events that go out, and those that come in."""
+"""Import paths of release 0.1.0. Nothing is defined here."""

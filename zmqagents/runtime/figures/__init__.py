@@ -1,1 +1,1 @@
-"""What a process counts about itself, and the forms in which that leaves it."""
+"""Import paths of release 0.1.0. Nothing is defined here."""

@@ -8,7 +8,7 @@ import threading
 
 import zmq
 
-from zmqagents.logs import get_logger
+from zmqagents._logging import get_logger
 from zmqagents.transport.zeromq.admission import Admission
 
 _log = get_logger(__name__)

@@ -6,7 +6,7 @@ that took a third of the time of an echo.
 
 **Long texts grow without being copied.** Blocks from ``MAPPED_BYTES`` on are mapped into the address space one by one,
 where they can grow. Below, they lie on the heap, and glibc raises that bound up to 32 MiB as a program frees such
-blocks. A text of 100 MiB that arrives in pieces (``runtime/codecs/long_text.py``) then had to be copied when it reached
+blocks. A text of 100 MiB that arrives in pieces then had to be copied when it reached
 the bound, and the event loop was blocked for 40 ms.
 
 Both thresholds are fixed after this call (mallopt(3)). Without glibc, this does nothing.

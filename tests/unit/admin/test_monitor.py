@@ -1,0 +1,119 @@
+"""What two looks at the same processes tell."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from zmqagents import ZmqAgentRuntime
+from zmqagents.admin.monitor import ClusterWatch, Look
+from zmqagents.errors import CallTimeoutError
+from zmqagents.runtime.telemetry.stats import Row, Run, Runs, Stats, Waiting
+
+
+def figures(now_s: float, answered: int, failed: int = 0, *, process: str = "field-1", **more: Any) -> Stats:
+    """A process that has handled so many calls of type browser, each within 2 to 5 ms."""
+    rows = [
+        Row("browser", "Fetch", "call", "planner", count=answered, buckets=[0, 0, 0, 0, 0, answered]),
+        Row("browser", "Fetch", "call", "planner", "TimeoutError", count=failed, buckets=[0, 0, 0, 0, 0, failed]),
+    ]
+    return Stats(process, process, now_ms=int(now_s * 1_000), handled=rows, agents={"browser": 2}, **more)
+
+
+class Cluster:
+    """Processes that tell what a test wants."""
+
+    def __init__(self, *names: str) -> None:
+        self.runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
+        self.runtime.peers.return_value = [
+            mock.Mock(node_id=name, instance_id=name, state="up", guest=name == "guest") for name in names
+        ]
+        self.watch = ClusterWatch(self.runtime)
+
+    async def look(self, *told: Stats | Exception) -> Look:
+        self.runtime.figures.side_effect = told
+        return await self.watch.look()
+
+
+async def test_rates_are_those_between_two_looks() -> None:
+    cluster = Cluster("field-1")
+    await cluster.look(figures(10.0, answered=1_000, failed=100))
+    look = await cluster.look(figures(12.0, answered=1_080, failed=120))
+    [browser] = look.types
+    assert (browser.traffic.per_s, browser.traffic.failed_per_s) == (50.0, 10.0)
+    assert (browser.traffic.handled, browser.traffic.failed) == (1_200, 120)
+    assert 0.002 <= browser.traffic.median_s <= 0.005
+
+
+async def test_type_is_the_sum_of_its_processes() -> None:
+    cluster = Cluster("field-1", "field-2")
+    waiting = [Waiting("browser", "room", 7)]
+    look = await cluster.look(figures(1.0, 5), figures(1.0, 6, process="field-2", waiting=waiting))
+    [browser] = look.types
+    assert (browser.agents, browser.processes, browser.traffic.handled, browser.traffic.waiting) == (4, 2, 11, 7)
+
+
+async def test_process_that_does_not_answer_is_blocked_and_does_nothing() -> None:
+    cluster = Cluster("field-1")
+    await cluster.look(figures(1.0, 5))
+    await cluster.look(figures(2.0, 9))
+    look = await cluster.look(CallTimeoutError("late"))
+    assert [(one.state, one.traffic.handled, one.traffic.per_s) for one in look.processes] == [("blocked", 9, 0.0)]
+
+
+async def test_guests_are_left_out() -> None:
+    look = await Cluster("guest").look()
+    assert look.processes == []
+
+
+async def test_slow_and_failed_calls_are_remembered_for_a_minute() -> None:
+    cluster = Cluster("field-1")
+    ended = [
+        Run("browser/1", "Fetch", "call", began_ms=1_000, taken_s=3.0, number=1),
+        Run("browser/2", "Fetch", "call", began_ms=1_000, taken_s=0.001, error="KeyError: 'a'", number=2),
+        Run("browser/3", "Fetch", "call", began_ms=1_000, taken_s=0.001, number=3),
+    ]
+    first = await cluster.look(figures(5.0, 5, runs=Runs(3, ended, [], 0)))
+    assert [call.run.agent for call in first.calls] == ["browser/2", "browser/1"]
+    assert cluster.runtime.figures.call_args.kwargs["runs_behind"] == 0
+    later = await cluster.look(figures(70.0, 5, runs=Runs(3, [], [], 0)))
+    assert later.calls == []
+    assert cluster.runtime.figures.call_args.kwargs["runs_behind"] == 3
+
+
+async def test_failed_calls_are_not_hidden_behind_slow_ones() -> None:
+    ended = [Run(f"browser/{number}", "Fetch", "call", 1_000, taken_s=3.0, number=number) for number in range(1, 900)]
+    ended.insert(0, Run("browser/x", "Fetch", "call", 1_000, taken_s=0.001, error="KeyError: 'a'", number=900))
+    look = await Cluster("field-1").look(figures(5.0, 5, runs=Runs(900, ended, [], 0)))
+    assert "browser/x" in [call.run.agent for call in look.calls[:2]]
+
+
+def called(error: str, count: int, to: str = "browser") -> Row:
+    return Row(to, "Fetch", "call", "planner", error, count=count)
+
+
+async def test_calls_that_reach_nobody_are_failures_of_their_type() -> None:
+    cluster = Cluster("field-1")
+    waiting = [Waiting("nobody", "host", 7)]
+    await cluster.look(figures(1.0, 5))
+    look = await cluster.look(figures(2.0, 5, called=[called("AgentNotFound", 3, "nobody")], waiting=waiting))
+    [nobody] = [one for one in look.types if one.type == "nobody"]
+    assert (nobody.agents, nobody.traffic.waiting, nobody.traffic.failed) == (0, 7, 3)
+    assert (nobody.traffic.per_s, nobody.traffic.failed_per_s) == (3.0, 3.0)
+
+
+async def test_call_that_timed_out_is_one_failure_with_its_cancelled_handler() -> None:
+    told = figures(1.0, 5, called=[called("CallTimeoutError", 4)])
+    told.handled.append(called("CancelledError", 3))
+    [browser] = (await Cluster("field-1").look(told)).types
+    assert (browser.traffic.handled, browser.traffic.failed) == (9, 4)
+
+
+@pytest.mark.parametrize("seconds", [0.0, 1.0])
+async def test_first_look_has_no_rates(seconds: float) -> None:
+    look = await Cluster("field-1").look(figures(seconds, 5))
+    assert [one.traffic.per_s for one in look.processes] == [0.0]
+    assert not any(math.isnan(one.cpu) for one in look.processes)

@@ -1,0 +1,154 @@
+"""Reminders: kept by the store, sent by the home of their agent."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+
+import pytest
+from autogen_core import MessageContext, message_handler
+
+from tests.integration.agents import Counter, agent
+from tests.integration.clusters import eventually, within
+from tests.integration.messages import Number, Text
+from tests.unit.runtime.agents.faulty_store import FaultyStore
+from tests.unit.runtime.wired import WiredCluster
+from zmqagents import StateError, ZmqAgentRuntime
+from zmqagents.runtime.agents import reminders
+from zmqagents.runtime.agents.reminders import Row
+
+DIARY = agent("diary")
+HOUR_S = 3_600.0
+
+
+class Diary(Counter):
+    """Writes down what it is reminded of; refuses some, and asks to be reminded."""
+
+    seen: list[tuple[int, str]] = []  # noqa: RUF012 - of all instances
+
+    @message_handler
+    async def on_number(  # type: ignore[override]  # AutoGen types a handler by its class
+        self, message: Number, ctx: MessageContext
+    ) -> None:
+        self.seen.append((message.value, ctx.message_id))
+        if message.value < 0:
+            raise ValueError("never")
+
+    @message_handler
+    async def on_text(self, message: Text, ctx: MessageContext) -> str:
+        runtime = self.runtime
+        assert isinstance(runtime, ZmqAgentRuntime)
+        return await runtime.remind(self.id, Number(7), name=message.content)
+
+
+@pytest.fixture
+def store() -> FaultyStore:
+    return FaultyStore()
+
+
+@pytest.fixture(autouse=True)
+def _empty_diary() -> Iterator[None]:
+    yield
+    Diary.seen.clear()
+
+
+def values() -> list[int]:
+    return [value for value, _ in Diary.seen]
+
+
+async def test_agent_is_reminded_once_from_any_process(wired: WiredCluster, store: FaultyStore) -> None:
+    host, caller = await wired.pair(Diary, state=store)
+    name = await within(caller.remind(DIARY, Number(1), in_s=0.05))
+    await within(host.remind(DIARY, Number(2), in_s=0.05, name="two"))
+    await eventually(lambda: sorted(values()) == [1, 2])
+    assert {message_id.split()[1] for _, message_id in Diary.seen} == {name, "two"}
+    await eventually(lambda: not [key for key, row in store.rows_by_key.items() if key[0] == "@" and row.value])
+    assert await within(caller.reminders(DIARY)) == []
+
+
+async def test_reminder_comes_again_until_it_is_cancelled(wired: WiredCluster, store: FaultyStore) -> None:
+    host, caller = await wired.pair(Diary, state=store)
+    await within(caller.remind(DIARY, Number(1), every_s=0.02, name="tick"))
+    await eventually(lambda: len(values()) >= 3)
+    assert await within(caller.cancel_reminder(DIARY, "tick"))
+    assert not await within(host.cancel_reminder(DIARY, "tick"))
+    assert len({message_id for _, message_id in Diary.seen}) == len(Diary.seen)
+
+
+async def test_reminders_are_listed_with_their_time(wired: WiredCluster, store: FaultyStore) -> None:
+    _, caller = await wired.pair(Diary, state=store)
+    await within(caller.remind(DIARY, Number(1), in_s=HOUR_S, every_s=60, name="b"))
+    await within(caller.remind(DIARY, Number(1), in_s=HOUR_S, name="a"))
+    one, two = await within(caller.reminders(DIARY))
+    assert (one.name, one.every_s, two.name, two.every_s, two.message_type) == ("a", None, "b", 60, "Number")
+    assert one.due.timestamp() == pytest.approx(time.time() + HOUR_S, abs=60)
+
+
+async def test_reminder_replaces_one_of_the_same_name(wired: WiredCluster, store: FaultyStore) -> None:
+    host = await wired.host(Diary, state=store)
+    for number in range(5):
+        await within(host.remind(DIARY, Number(number), in_s=0.05 if number == 4 else HOUR_S, name="it"))
+    await within(host.remind(DIARY, Number(5), in_s=0.1, name="end"))
+    await eventually(lambda: 5 in values())
+    assert values() == [4, 5]
+
+
+async def test_handler_can_set_a_reminder(wired: WiredCluster, store: FaultyStore) -> None:
+    host = await wired.host(Diary, state=store)
+    assert await within(host.send_message(Text("later"), DIARY)) == "later"
+    await eventually(lambda: values() == [7])
+
+
+async def test_reminder_survives_everybody_and_comes_once_however_late(wired: WiredCluster, store: FaultyStore) -> None:
+    host = await wired.host(Diary, state=store)
+    await within(host.remind(DIARY, Number(1), in_s=HOUR_S, every_s=HOUR_S, name="hourly"))
+    await within(host.stop())
+    [key] = [key for key in store.rows_by_key if key[0] == "@"]
+    row = reminders.decode(store.rows_by_key[key].value or b"")
+    past = row.due_ms - int(5.5 * HOUR_S * 1_000)  # five were missed
+    late = reminders.encode(Row(row.agent, row.name, past, row.every_ms, *row.message, planned_ms=past))
+    store.rows_by_key[key] = store.rows_by_key[key]._replace(value=late)
+
+    again = await wired.host(Diary, state=store)
+    await eventually(lambda: values() == [1])
+    await eventually(lambda: store.rows_by_key[key].value != late)
+    [hourly] = await within(again.reminders(DIARY))
+    assert 0 < hourly.due.timestamp() - time.time() <= HOUR_S
+
+
+async def test_next_home_sends_the_reminders_of_a_killed_one(wired: WiredCluster, store: FaultyStore) -> None:
+    first, second = await wired.host(Diary, state=store), await wired.host(Diary, state=store)
+    await eventually(lambda: len(first.peers()) == len(second.peers()) == 1)
+    agents = [agent("diary", str(number)) for number in range(8)]
+    for number, one in enumerate(agents):
+        await within(second.remind(one, Number(number), in_s=0.6))
+    wired.kill(first)
+    await eventually(lambda: sorted(values()) == list(range(8)))
+
+
+async def test_failing_reminder_is_tried_again_and_given_up_at_last(
+    wired: WiredCluster, store: FaultyStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(reminders, "FIRST_WAIT_MS", 1)
+    host = await wired.host(Diary, state=store)
+    await within(host.remind(DIARY, Number(-1), name="bad"))
+    await eventually(lambda: "is given up: it has failed 8 times" in caplog.text)
+    assert len(values()) == len({message_id for _, message_id in Diary.seen}) == 8
+    assert await within(host.reminders(DIARY)) == []
+
+
+async def test_reminder_without_a_store_is_a_state_error(wired: WiredCluster) -> None:
+    host, caller = await wired.pair(Diary)
+    for runtime in (host, caller):
+        with pytest.raises(StateError, match="give all processes that host"):
+            await within(runtime.remind(DIARY, Number(1)))
+
+
+async def test_forgotten_agent_begins_anew(wired: WiredCluster, store: FaultyStore) -> None:
+    host, caller = await wired.pair(Counter, state=store)
+    counter = agent("counter")
+    await within(caller.send_message(Number(3), counter))
+    await within(caller.remind(counter, Number(1), in_s=HOUR_S))
+    await within(caller.forget(counter))
+    assert not store.rows_by_key
+    assert await within(host.send_message(Number(1), counter)) == Number(1)

@@ -1,0 +1,110 @@
+"""What is counted of messages, and how it is bounded."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+
+from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.telemetry.counters import MAX_ERRORS, MAX_KEYS, MAX_ROWS, OTHERS, Counts, Table, Tally
+from zmqagents.runtime.telemetry.stats import BOUNDS_S, Row, quantile_s
+
+TEAM = "6b3c6f1e-0d5c-4a53-9a35-3f6f5a2f9d11"
+
+
+@dataclass
+class Ask:
+    """A message."""
+
+
+def handle(table: Table, agent_type: str, taken_s: float = 0.001, error: BaseException | None = None) -> None:
+    tally = table["planner", agent_type, Ask, True]
+    tally.begun += 1
+    (tally if error is None else tally.failed(error)).add(taken_s)
+
+
+@pytest.mark.parametrize(
+    ("name", "shown"),
+    [
+        (f"writer_{TEAM}", "writer"),
+        (f"group_topic_{TEAM.replace('-', '')}", "group_topic"),
+        (TEAM, "(uuid)"),
+        ("writer-2", "writer-2"),
+        ("wri\nter", "wri\\nter"),
+    ],
+)
+def test_names_are_told_without_uuids_and_control_characters(name: str, shown: str) -> None:
+    assert without_uuids(name) == shown
+
+
+def test_row_tells_who_called_whom_how_often_and_how_long() -> None:
+    table = Table()
+    handle(table, "writer", 0.0015)
+    handle(table, f"writer_{TEAM}", 0.0015)
+    assert table.rows() == [Row("writer", "Ask", "call", "planner", count=2, total_s=0.003, buckets=[0, 0, 0, 0, 2])]
+
+
+def test_failures_have_rows_of_their_own_by_exception() -> None:
+    table = Table()
+    handle(table, "writer")
+    handle(table, "writer", error=KeyError("a"))
+    handle(table, "writer", error=TimeoutError())
+    assert {row.error: row.count for row in table.rows()} == {"": 1, "KeyError": 1, "TimeoutError": 1}
+
+
+def test_handler_that_has_not_ended_is_running() -> None:
+    table = Table()
+    handle(table, "writer", error=KeyError("a"))
+    table["planner", "writer", Ask, True].begun += 1
+    assert [(row.running, row.count) for row in table.rows() if not row.error] == [(1, 0)]
+
+
+def test_rows_are_bounded_and_what_comes_then_is_counted_together() -> None:
+    table = Table()
+    for number in range(MAX_ROWS + 50):
+        handle(table, f"type{number}")
+    rows = {row.to: row.count for row in table.rows()}
+    assert len(rows) == MAX_ROWS + 1
+    assert rows[OTHERS] == 50
+
+
+def test_names_with_new_uuids_take_no_more_memory_for_ever() -> None:
+    table = Table()
+    for number in range(MAX_KEYS + 50):
+        handle(table, f"writer_{number:08x}{TEAM[8:]}")
+    assert len(table) <= MAX_KEYS
+    assert [row.count for row in table.rows()] == [MAX_KEYS + 50]
+
+
+def test_classes_of_exceptions_are_bounded() -> None:
+    tally = Tally()
+    for number in range(MAX_ERRORS + 5):
+        tally.failed(type(f"Error{number}", (Exception,), {})()).add(0.0)
+    assert len(tally.errors) == MAX_ERRORS + 1
+    assert sum(tally.errors[OTHERS].buckets) == 5
+
+
+def test_dead_letters_are_counted_by_topic_type() -> None:
+    counts = Counts()
+    for topic_type in ("news", f"news_{TEAM}", "orders"):
+        counts.dead_letter(topic_type)
+    assert counts.dead_letters == {"news": 2, "orders": 1}
+
+
+@pytest.mark.parametrize(("part", "least_s", "most_s"), [(0.5, 0.001, 0.002), (0.99, 0.5, 1.0), (1.0, 0.5, 1.0)])
+def test_quantile_lies_in_the_bucket_of_its_message(part: float, least_s: float, most_s: float) -> None:
+    tally = Tally()
+    for taken_s in (0.0015, 0.0015, 0.0015, 0.7):
+        tally.add(taken_s)
+    assert least_s <= quantile_s(tally.buckets, part) <= most_s
+
+
+def test_quantile_of_no_messages_is_0() -> None:
+    assert quantile_s([], 0.5) == 0.0
+
+
+def test_time_above_the_last_bound_is_counted() -> None:
+    tally = Tally()
+    tally.add(10 * BOUNDS_S[-1])
+    assert quantile_s(tally.buckets, 0.5) > BOUNDS_S[-1]

@@ -1,0 +1,95 @@
+"""Single handlers are recorded while somebody looks."""
+
+from __future__ import annotations
+
+import pytest
+from autogen_core import AgentId, CancellationToken, MessageContext
+
+from zmqagents.runtime.telemetry import runs as module
+from zmqagents.runtime.telemetry.runs import MAX_IN_SLOT, WATCHED_S, Runs
+
+
+class Clock:
+    """A clock that a test sets."""
+
+    def __init__(self) -> None:
+        self.now_s = 1_000.0
+
+    def __call__(self) -> float:
+        return self.now_s
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    monkeypatch.setattr(module, "monotonic", clock)
+    return clock
+
+
+@pytest.fixture
+def runs(clock: Clock) -> Runs:
+    del clock
+    return Runs()
+
+
+def begin(runs: Runs) -> object:
+    handler = object()
+    context = MessageContext(AgentId("planner", "p"), None, True, CancellationToken(), "m1")
+    runs.begin(handler, "writer/w", "hi", context)
+    return handler
+
+
+def end(runs: Runs, handler: object, error: BaseException | None = None) -> None:
+    runs.end(handler, error, 0xAB)
+
+
+def test_ended_run_tells_agent_sender_time_and_chain(runs: Runs, clock: Clock) -> None:
+    runs.since(0)
+    run = begin(runs)
+    clock.now_s += 0.25
+    end(runs, run)
+    [told] = runs.since(0).ended
+    assert (told.agent, told.sender, told.message, told.kind) == ("writer/w", "planner/p", "str", "call")
+    assert (told.taken_s, told.chain, told.error) == (0.25, "00000000000000ab", "")
+
+
+def test_failed_run_tells_the_exception(runs: Runs) -> None:
+    runs.since(0)
+    end(runs, begin(runs), ValueError("no such page"))
+    assert runs.since(0).ended[0].error == "ValueError: no such page"
+
+
+def test_each_viewer_gets_what_it_has_not_seen(runs: Runs) -> None:
+    first = runs.since(0).last
+    end(runs, begin(runs))
+    seen = runs.since(first)
+    end(runs, begin(runs))
+    assert [run.number for run in runs.since(seen.last).ended] == [2]
+    assert [run.number for run in runs.since(first).ended] == [1, 2]
+
+
+def test_handler_at_work_is_told_with_its_time_so_far(runs: Runs, clock: Clock) -> None:
+    runs.since(0)
+    begin(runs)
+    clock.now_s += 3.0
+    assert [run.taken_s for run in runs.since(0).running] == [3.0]
+
+
+def test_of_many_short_runs_some_are_left_out_and_no_slow_one(runs: Runs, clock: Clock) -> None:
+    runs.since(0)
+    slow = begin(runs)
+    clock.now_s += 1.0
+    for _ in range(MAX_IN_SLOT + 5):
+        end(runs, begin(runs))
+    end(runs, slow)
+    told = runs.since(0)
+    assert (len(told.ended), told.left_out) == (MAX_IN_SLOT + 1, 5)
+    assert told.ended[-1].taken_s == 1.0
+
+
+def test_recording_ends_when_nobody_looks_any_more(runs: Runs, clock: Clock) -> None:
+    runs.since(0)
+    run = begin(runs)
+    clock.now_s += WATCHED_S + 1.0
+    end(runs, run)
+    assert not runs.watched

@@ -1,0 +1,56 @@
+"""What others say stays within its line, and does nothing to a terminal."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+import zmqagents.forwarder.service
+import zmqagents.runtime.runtime  # noqa: F401 - both for their loggers
+from zmqagents._logging import get_logger
+from zmqagents._text import printable
+
+FORGED = "worker\x1b[2J\r\n\x9b1m\u2028\u202e é\xa0"
+SHOWN = r"worker\x1b[2J\r\n\x9b1m\u2028\u202e" + " é\xa0"
+
+
+def test_control_characters_are_escaped() -> None:
+    assert printable(FORGED) == SHOWN
+    assert printable("one\n\ttwo\r\x07 \ud800", lines=True) == "one\n\ttwo\\r\\x07 \\ud800"
+
+
+def test_line_of_the_log_stays_one_line_whatever_stands_in_it(caplog: pytest.LogCaptureFixture) -> None:
+    get_logger().warning("%s has left", FORGED)
+    assert caplog.messages == [f"{SHOWN} has left"]
+
+
+def test_traceback_in_the_log_does_nothing_to_a_terminal(caplog: pytest.LogCaptureFixture) -> None:
+    get_logger().warning("it failed", exc_info=ValueError("\x1b[2J"))
+    assert r"ValueError: \x1b[2J" in caplog.text
+    assert "\x1b" not in caplog.text
+
+
+def test_long_text_of_an_exception_is_cut_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    get_logger().warning("it failed", exc_info=ValueError("x" * 1_000_000))
+    assert "... (1,000,000 characters)" in caplog.text
+    assert len(caplog.text) < 20_000
+
+
+def test_line_whose_argument_has_no_text_does_not_disturb_who_writes_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Mute:
+        def __str__(self) -> str:
+            raise ValueError
+
+    monkeypatch.setattr(logging, "raiseExceptions", False)
+    logger = get_logger("zmqagents.mute")
+    logger.propagate = False
+    logger.addHandler(logging.StreamHandler())
+    logger.warning("%s", Mute())
+
+
+def test_every_logger_of_the_package_has_harmless_lines() -> None:
+    made = logging.root.manager.loggerDict
+    ours = {name: one for name, one in made.items() if name.startswith("zmqagents") and isinstance(one, logging.Logger)}
+    assert {"zmqagents", "zmqagents.forwarder", "zmqagents.discovery.static"} <= set(ours)
+    assert [name for name, logger in ours.items() if get_logger().filters[0] not in logger.filters] == []

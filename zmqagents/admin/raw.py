@@ -1,0 +1,73 @@
+"""Messages as JSON under a type name, for tools that don't have the cluster's Python classes.
+
+An ``UnknownPayload`` carries a type name, a content type and bytes. It can be sent like any message; its answer may be
+one, too.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from typing import Any
+
+from autogen_core import AgentId, TopicId, UnknownPayload
+
+from zmqagents._text import check_text
+from zmqagents.runtime.identities import agent_id
+from zmqagents.runtime.serialization import content_types
+from zmqagents.runtime.serialization.values import VALUE_NAMES
+
+JSON = content_types.JSON
+DEFAULT = "default"  # AutoGen's default for an agent's key and a topic's source
+
+
+def parse_agent(text: str) -> AgentId:
+    """The agent ``type/key``, or ``type`` with AutoGen's default key. Raises ValueError if AutoGen refuses the id."""
+    return agent_id(text if "/" in text else f"{text}/{DEFAULT}")
+
+
+def parse_topic(text: str) -> TopicId:
+    """The topic ``type/source``, or ``type`` with AutoGen's default source. Raises ValueError as ``parse_agent``."""
+    topic_type, _, source = text.partition("/")
+    return TopicId(topic_type, source or DEFAULT)
+
+
+def json_message(type_name: str, text: str) -> UnknownPayload:
+    """The message with this JSON text. Raises ValueError if it is invalid, SerializationError if the name is."""
+    json.loads(text, parse_constant=_refuse_constant)
+    return UnknownPayload(check_text("the message type", type_name), content_types.JSON, text.encode())
+
+
+def describe_answer(answer: Any) -> dict[str, Any]:
+    """An answer as JSON: ``type`` and ``content_type`` if known, and ``reply``, or ``base64`` if it isn't JSON."""
+    if not isinstance(answer, UnknownPayload):  # a plain value, such as a text or a number
+        if isinstance(answer, bytes):
+            return {"type": "bytes", "content_type": content_types.OCTETS, "base64": _base64(answer)}
+        return {
+            "type": VALUE_NAMES.get(type(answer), type(answer).__name__),
+            "content_type": content_types.JSON,
+            "reply": _plain(answer),
+        }
+    shown: dict[str, Any] = {"type": answer.type_name, "content_type": answer.data_content_type}
+    try:
+        if answer.data_content_type == content_types.TAGGED_JSON:
+            document = json.loads(answer.payload)
+            return {**shown, "reply": document["value"], "classes": document.get("types")}
+        if answer.data_content_type == content_types.JSON:
+            return {**shown, "reply": json.loads(answer.payload)}
+    except (ValueError, RecursionError, TypeError, KeyError, AttributeError) as error:
+        shown["unreadable"] = f"{type(error).__name__}: {error}"
+    return {**shown, "base64": _base64(answer.payload)}
+
+
+def _plain(value: Any) -> Any:
+    """The value as JSON has it; ``repr`` for what JSON has not."""
+    return json.loads(json.dumps(value, default=repr, skipkeys=True))
+
+
+def _base64(content: bytes) -> str:
+    return base64.b64encode(content).decode("ascii")
+
+
+def _refuse_constant(name: str) -> None:
+    raise ValueError(f"{name} is not JSON")

@@ -1,0 +1,49 @@
+"""Payloads that pass through a process which doesn't know their classes, such as a gateway."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from autogen_core import UnknownPayload
+
+from zmqagents.errors import SerializationError
+from zmqagents.protocol.wire.frames import MessagePayload
+from zmqagents.runtime.serialization.long_text import LongText
+from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
+
+
+class OpaquePayload(UnknownPayload):
+    """A message as it travels. Agents get it as it is, where an ``UnknownPayload`` would be refused."""
+
+    sent: asyncio.Future[None] | None = None
+    """Set when the message was passed on, and done when it has left. All recipients of an event share the message."""
+
+
+class OpaquePayloads(PayloadRegistry):
+    """Reads every message as an ``OpaquePayload``, in one of the content types that its final reader knows."""
+
+    def __init__(self, content_types: tuple[str, ...]) -> None:
+        super().__init__()
+        self._content_types = content_types
+
+    def readable(self) -> dict[str, tuple[str, ...]]:
+        """See PayloadRegistry."""
+        return {"*": self._content_types} if self._content_types else {}
+
+    def name_of_message(self, message: Any) -> str:
+        """See PayloadRegistry."""
+        return message.type_name if type(message) is OpaquePayload else super().name_of_message(message)
+
+    def encode(self, message: Any, accepts: Accepts) -> tuple[str, str, bytes | LongText]:
+        """See PayloadRegistry."""
+        if type(message) is OpaquePayload:
+            message = UnknownPayload(message.type_name, message.data_content_type, message.payload)
+        return super().encode(message, accepts)
+
+    def decode(self, type_name: str, content_type: str, payload: MessagePayload) -> OpaquePayload:
+        """The message as it is. Raises SerializationError if its reader doesn't know the content type."""
+        if content_type not in self._content_types:
+            known = ", ".join(self._content_types)
+            raise SerializationError(f"{type_name!r} came as {content_type}, and its reader knows only {known}")
+        return OpaquePayload(type_name, content_type, bytes(payload))

@@ -1,0 +1,77 @@
+"""A runtime whose agents stand for others, which AutoGen runs elsewhere: it passes messages on without reading them."""
+
+from __future__ import annotations
+
+from autogen_core import AgentId
+from msgspec.structs import replace
+from typing_extensions import Unpack
+
+from zmqagents.config import Settings
+from zmqagents.errors import ConfigError
+from zmqagents.gateway.opaque import OpaquePayload, OpaquePayloads
+from zmqagents.protocol.members.placement import Policy
+from zmqagents.runtime.identities import agent_key
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.serialization.content_types import JSON, PROTOBUF
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+
+__all__ = ["JSON", "PROTOBUF", "OpaquePayload", "OpaqueRuntime"]
+
+
+class OpaqueRuntime(ZmqAgentRuntime):
+    """Its handlers get, and answer with, an ``OpaquePayload``; so do its calls and events."""
+
+    def __init__(self, readable: tuple[str, ...], largest_bytes: int, **settings: Unpack[Settings]) -> None:
+        """``readable`` are the content types of the final readers, best first, and ``largest_bytes`` what they read."""
+        self._readable = readable
+        self._largest_bytes = largest_bytes
+        super().__init__(**settings)
+
+    def _make_payloads(self) -> PayloadRegistry:
+        return OpaquePayloads(self._readable)
+
+    async def join(self) -> None:
+        """As ``start``, and tell others how large their messages may be."""
+        await self.start()
+        running = self._lifecycle.require_running()
+        running.node.publish_record(replace(running.node.record, max_payload_bytes=self._largest_bytes))
+        running.driver.perform()
+
+    @property
+    def endpoint(self) -> str:
+        """Where others reach its node, once it is started."""
+        return self._lifecycle.require_running().node.record.endpoints[0]
+
+    @property
+    def is_member(self) -> bool:
+        """Whether it has joined the cluster, and not left it."""
+        return self._lifecycle.joined is not None
+
+    def policy_of(self, agent_type: str) -> str:
+        """How other processes place the agents of the type; a process of its own has to place them alike.
+
+        Raises ConfigError if that takes agents that hand on their states.
+        """
+        policy = self._lifecycle.require_running().node.directory.policy(agent_type)
+        if policy is Policy.REBALANCE:
+            raise ConfigError(
+                f"other processes place agents of type {agent_type!r} by 'rebalance', and agents of gRPC workers can't"
+                " hand on their states: use 'by_key' there"
+            )
+        return policy.value if isinstance(policy, Policy) else Policy.BY_KEY.value
+
+    def enter(self, agent: AgentId) -> bool:
+        """Whether the agent is active here and may be called past the runtime. If so, ``left`` has to follow."""
+        joined = self._lifecycle.joined
+        return joined is not None and joined.node.agents.enter_active(agent_key(agent))
+
+    def left(self, agent: AgentId) -> None:
+        """A call that ``enter`` has let in has ended."""
+        running = self._lifecycle.running
+        if running is not None:
+            running.client.left(agent_key(agent))
+
+    async def leave(self, patience_s: float, delivery_s: float = 0.0) -> None:
+        """As ``stop``, but handlers have only so much time, and what was sent; nothing if it is stopped."""
+        if self._lifecycle.started:
+            await self._lifecycle.give_way(patience_s, delivery_s)

@@ -1,0 +1,441 @@
+"""The agents of this process: their factories, and the instances created so far.
+
+The first message for an agent creates it. Messages that arrive while an asynchronous factory runs wait for the same
+instance, and then go on in order. If the factory raises, each of them gets the exception, and the next message tries
+again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json
+import logging
+import warnings
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, TypeAlias, cast
+
+from autogen_core import Agent, AgentId, AgentInstantiationContext, AgentRuntime, AgentType
+
+from zmqagents._text import printable
+from zmqagents.errors import StateError
+from zmqagents.protocol.wire.frames import Operation
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.protocol.wire.records import IN_MEMORY
+from zmqagents.runtime.agents.persistence import kept_every_s
+from zmqagents.runtime.agents.state_manager import Activation, StateManager
+from zmqagents.runtime.agents.tasks import is_cancelled
+from zmqagents.runtime.agents.unhandled import warn_of_unhandled_calls
+from zmqagents.runtime.identities import agent_id as parse_agent_id
+from zmqagents.runtime.identities import agent_key
+from zmqagents.runtime.serialization.exceptions import cancelled_itself
+from zmqagents.runtime.telemetry.event_log import EventLog
+from zmqagents.state.store import Store
+
+logger = logging.getLogger("autogen_core")
+
+Factory: TypeAlias = (
+    Callable[[], Agent | Awaitable[Agent]] | Callable[[AgentRuntime, AgentId], Agent | Awaitable[Agent]]
+)
+
+_OF_ANY_NUMBER = frozenset({inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD})
+
+
+class _Gate:
+    """Where messages wait, in order, while one of them creates their agent."""
+
+    def __init__(self) -> None:
+        self._waiting: deque[asyncio.Future[Agent | None]] = deque()
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    async def enter(self) -> Agent | None:
+        """The agent, or its factory's exception. None if the task that was creating it was cancelled."""
+        waiter: asyncio.Future[Agent | None] = asyncio.get_running_loop().create_future()
+        self._waiting.append(waiter)
+        try:
+            return await waiter
+        except asyncio.CancelledError:
+            if waiter.done() and not waiter.cancelled() and waiter.exception() is None and waiter.result() is None:
+                self.hand_over()
+            raise
+
+    def hand_over(self) -> bool:
+        """Let the first waiting message create the agent; False if none waits."""
+        while self._waiting:
+            waiter = self._waiting.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
+                return True
+        return False
+
+    def let_out(self, agent: Agent | None, error: BaseException | None) -> bool:
+        """Give the outcome to all that wait; returns whether there were any."""
+        waiting, self._waiting = self._waiting, deque()
+        for waiter in waiting:
+            if waiter.done():
+                continue
+            if error is None:
+                waiter.set_result(agent)
+            else:
+                # SystemExit and the like are the maker's own; for the others it is an error.
+                mine = error if isinstance(error, Exception) else RuntimeError(f"making the agent failed: {error!r}")
+                waiter.set_exception(mine)
+        return bool(waiting)
+
+
+class Catalog:
+    """The factories and instances; ``runtime`` is passed to the agents."""
+
+    def __init__(
+        self, runtime: AgentRuntime, log: EventLog, store: Store | None = None, max_state_bytes: int = 1 << 27
+    ) -> None:
+        """``store`` keeps the states of agents; without one, they live in memory alone."""
+        self._runtime = runtime
+        self._log = log
+        self._factories: dict[str, Factory] = {}
+        self.factory_classes: dict[str, type[Agent] | None] = {}
+        """The types that have a factory, with the class of their agents if it is known."""
+        self._pinned_types: dict[str, type[Agent]] = {}
+        self.pinned: dict[AgentKey, AgentId] = {}
+        """The registered instances, which stay in this process."""
+        self.instances: dict[AgentKey, Agent] = {}
+        self.by_type: Counter[str] = Counter()
+        """How many instances there are of each type: to count 100,000 would take long."""
+        self.arrived: dict[AgentKey, bytes] = {}
+        """Agents that have moved here and have not been created yet, with their states as JSON."""
+        self._gates: dict[AgentKey, _Gate] = {}
+        self._keyless: set[str] = set()
+        """Types whose agents live in all their hosts at once, so that no host's state is *the* state."""
+        self.state_manager = None if store is None else StateManager(store, max_state_bytes, self._activation_ended)
+        self._unloaded: set[AgentKey] = set()
+        """Instances whose state has to be loaded from the store before their next message."""
+        self._closing: set[asyncio.Task[None]] = set()
+        warn_of_unhandled_calls(runtime)
+
+    # -- registration ------------------------------------------------------------------------------------------
+
+    def add_factory(
+        self, agent_type: str, factory: Factory, expected_class: type[Agent] | None, *, keyed: bool = True
+    ) -> None:
+        """Host the type. ``keyed`` is whether each of its agents lives in one process.
+
+        Raises ValueError, as AutoGen does, if the type is known already.
+        """
+        if agent_type in self._factories or agent_type in self._pinned_types:
+            raise ValueError(f"Agent with type {AgentType(agent_type)} already exists.")
+        self._factories[agent_type] = factory
+        self.factory_classes[agent_type] = expected_class
+        if not keyed:
+            self._keyless.add(agent_type)
+
+    async def add_instance(self, agent: Agent, identity: AgentId) -> None:
+        """Register an instance that stays in this process. Raises ValueError, as AutoGen does, if it can't."""
+        key = agent_key(identity)
+        if key in self.instances:
+            raise ValueError(f"Agent with id {identity} already exists.")
+        if identity.type in self._factories:
+            raise ValueError("Agent factories and agent instances cannot be registered to the same type.")
+        if self._pinned_types.setdefault(identity.type, type(agent)) is not type(agent):
+            raise ValueError("Agent instances must be the same object type.")
+        await agent.bind_id_and_runtime(id=identity, runtime=self._runtime)
+        self._add(key, agent)
+        self.pinned[key] = identity
+        if self._keeps(agent, identity.type):
+            self._unloaded.add(key)
+
+    def knows_type(self, agent_type: str) -> bool:
+        """Whether the process hosts agents of this type."""
+        return agent_type in self._factories or agent_type in self._pinned_types
+
+    # -- activation --------------------------------------------------------------------------------------------
+
+    def ready(self, key: AgentKey) -> Agent | None:
+        """The instance, if it can handle a message at once: it exists, is up to date, and no message waits for it."""
+        if key in self._gates or (self.state_manager is not None and not self._is_up_to_date(key, self.state_manager)):
+            return None
+        return self.instances.get(key)
+
+    def _is_up_to_date(self, key: AgentKey, state_manager: StateManager) -> bool:
+        activation = state_manager.get(key)
+        return key not in self._unloaded if activation is None else state_manager.is_fresh(activation)
+
+    def _is_current(self, key: AgentKey, agent: Agent, came_s: float, state_manager: StateManager) -> bool:
+        """Whether an instance that was made while a message waited is still in use, and not too old for the message.
+
+        The process may have been frozen between asking the store for the state and getting it.
+        """
+        if not state_manager.is_open:
+            return True
+        activation = state_manager.get(key)
+        if self.instances.get(key) is not agent or key in self._unloaded:
+            return False
+        return activation is None or state_manager.is_fresh(activation, came_s)
+
+    def _keeps(self, agent: Agent, agent_type: str) -> bool:
+        """Whether the store keeps this agent's state."""
+        return (
+            self.state_manager is not None and agent_type not in self._keyless and kept_every_s(type(agent)) is not None
+        )
+
+    def activation(self, key: AgentKey) -> Activation | None:
+        """The agent's activation, if its state is kept."""
+        return None if self.state_manager is None else self.state_manager.get(key)
+
+    async def is_written(self, key: AgentKey) -> bool:
+        """Write the agent's state to the store, where its next home loads it. False if it has to go there by itself."""
+        activation = self.activation(key)
+        if self.state_manager is None or activation is None:
+            return False
+        try:
+            await self.state_manager.keep(activation, at_once=True)
+        except StateError:
+            return activation.replaced
+        return True
+
+    def remove(self, key: AgentKey) -> Agent | None:
+        """Forget the agent's state and its instance, which is returned if there is one."""
+        self.arrived.pop(key, None)
+        if self.state_manager is not None:
+            self.state_manager.forget(key)
+        return self._pop(key)
+
+    def _add(self, key: AgentKey, agent: Agent) -> None:
+        if key not in self.instances:
+            self.by_type[agent_type_of(key)] += 1
+        self.instances[key] = agent
+
+    def _pop(self, key: AgentKey) -> Agent | None:
+        agent = self.instances.pop(key, None)
+        if agent is not None:
+            agent_type = agent_type_of(key)
+            self.by_type[agent_type] -= 1
+            if not self.by_type[agent_type]:
+                del self.by_type[agent_type]
+        return agent
+
+    async def _restore(self, key: AgentKey, agent: Agent, state: Mapping[str, Any]) -> None:
+        """Give the agent a state that its user has saved."""
+        activation = self.activation(key)
+        await agent.load_state(state)
+        if self.state_manager is not None and activation is not None:
+            await self.state_manager.keep(activation)
+
+    async def _forget(self, key: AgentKey) -> None:
+        """End the agent, and delete what the store has of it."""
+        agent = self.remove(key)
+        if self.state_manager is not None:
+            await self.state_manager.delete(key)
+        if agent is not None:
+            await close_agent(key, agent)
+
+    def _activation_ended(self, activation: Activation) -> None:
+        """Another process has the agent, or its state was not kept: the next message loads it again."""
+        key = activation.key
+        if self.instances.get(key) is not activation.agent:
+            return
+        if key in self.pinned:
+            self._unloaded.add(key)
+            return
+        self._pop(key)
+        closing = asyncio.get_running_loop().create_task(close_agent(key, activation.agent))
+        self._closing.add(closing)
+        closing.add_done_callback(self._closing.discard)
+
+    async def get(self, key: AgentKey) -> Agent:
+        """The instance, which is created if need be.
+
+        Raises LookupError if its type is not hosted here, else what the factory raises.
+        """
+        gate = self._gates.get(key)
+        if gate is not None:
+            came_s = asyncio.get_running_loop().time()
+            made = await gate.enter()
+            if made is not None:
+                if self.state_manager is None or self._is_current(key, made, came_s, self.state_manager):
+                    return made
+                while self._gates.get(key) is gate:  # noqa: ASYNC110 - the others go on first, within a turn or two
+                    await asyncio.sleep(0)
+                return await self.get(key)
+        else:
+            ready = self.ready(key)
+            if ready is not None:
+                return ready
+            gate = self._gates[key] = _Gate()
+        identity = parse_agent_id(key)
+        try:
+            agent = await self._activate(key, identity)
+        except asyncio.CancelledError:  # of the message that creates it; the next one does
+            if not gate.hand_over():
+                del self._gates[key]
+            raise
+        except BaseException as error:
+            self._open(key, gate, None, error)
+            raise
+        self._open(key, gate, agent, None)
+        return agent
+
+    async def _activate(self, key: AgentKey, identity: AgentId) -> Agent:
+        """The instance, made and with its state as need be."""
+        state_manager = self.state_manager
+        activation = self.activation(key)
+        if state_manager is not None and activation is not None:
+            await state_manager.check(activation)
+            if not activation.ended:
+                return activation.agent
+        agent = self.instances.get(key) or await self._make(self._factory_of(identity), identity)
+        if state_manager is not None and state_manager.is_open and self._keeps(agent, identity.type):
+            await state_manager.activate(key, agent, kept_every_s(type(agent)) or 0.0, self.arrived.get(key))
+            self.arrived.pop(key, None)
+            self._unloaded.discard(key)
+        elif key in self.arrived and not await self._load(agent, key):
+            agent = await self._make(self._factory_of(identity), identity)
+        self._add(key, agent)
+        return agent
+
+    async def _load(self, agent: Agent, key: AgentKey) -> bool:
+        """Restore the state that the agent has moved here with. False if that fails: the state is lost."""
+        loaded = True
+        try:
+            await agent.load_state(json.loads(self.arrived[key]))
+        except Exception:
+            logger.exception("the state of %s is lost: load_state() failed, and the agent begins anew", printable(key))
+            loaded = False
+        self.arrived.pop(key, None)  # kept if the message that creates the agent was cancelled: the next one tries
+        return loaded
+
+    async def operate(self, operation: Operation, key: AgentKey, argument: Any = None) -> Any:
+        """Do ``operation`` on the agent, which is created if need be (SPEC.md section 8.4)."""
+        if operation is Operation.FORGET:
+            await self._forget(key)
+            return None
+        try:
+            agent = await self.get(key)
+            if operation is Operation.METADATA:
+                return agent.metadata
+            if operation is Operation.SAVE_STATE:
+                return await agent.save_state()
+            if operation is Operation.LOAD_STATE:
+                await self._restore(key, agent, argument)
+        except asyncio.CancelledError as error:
+            if is_cancelled(asyncio.current_task()):
+                raise
+            raise cancelled_itself(error) from error
+        return None
+
+    def is_making(self, key: AgentKey) -> bool:
+        """Whether the agent is being created."""
+        return key in self._gates
+
+    @property
+    def awaited(self) -> Counter[str]:
+        """How many messages wait for an agent that is being created, by its type."""
+        counts: Counter[str] = Counter()
+        for key, gate in self._gates.items():
+            counts[agent_type_of(key)] += len(gate)
+        return counts
+
+    def count_making(self) -> tuple[int, int]:
+        """How many agents are being created, and how many tasks create them or wait for them."""
+        return len(self._gates), sum(1 + len(gate) for gate in self._gates.values())
+
+    def _open(self, key: AgentKey, gate: _Gate, agent: Agent | None, error: BaseException | None) -> None:
+        """Release the waiting messages; the gate stays until all have gone on, so that none is overtaken."""
+        if gate.let_out(agent, error):
+            asyncio.get_running_loop().call_soon(self._open, key, gate, agent, error)
+        else:
+            del self._gates[key]
+
+    def _factory_of(self, identity: AgentId) -> Factory:
+        factory = self._factories.get(identity.type)
+        if factory is not None:
+            return factory
+        if identity.type in self._pinned_types:
+            error: Exception = RuntimeError(
+                "Agent factory was invoked for an agent instance that was not registered. This is likely due to the"
+                " agent type being incorrectly subscribed to a topic. If this exception occurs when publishing a"
+                " message to the DefaultTopicId, then it is likely that `skip_class_subscriptions` needs to be turned"
+                " off when registering the agent."
+            )
+            self._log.construction_exception(identity, error)
+            raise error
+        raise LookupError(f"Agent with name {identity.type} not found.")
+
+    async def _make(self, factory: Factory, identity: AgentId) -> Agent:
+        with AgentInstantiationContext.populate_context((self._runtime, identity)):
+            try:
+                agent = await self._call_factory(factory, identity)
+                expected = self.factory_classes.get(identity.type)
+                if expected is not None and not isinstance(agent, expected):
+                    raise ValueError(
+                        f"Factory registered using the wrong type: expected {expected.__name__},"
+                        f" got {type(agent).__name__}"
+                    )
+            except BaseException as error:
+                self._log.construction_exception(identity, error)
+                logger.exception("Error constructing agent %s", printable(str(identity)))
+                raise
+            return agent
+
+    async def _call_factory(self, factory: Factory, identity: AgentId) -> Agent:
+        parameters = inspect.signature(factory).parameters.values()
+        needed = sum(one.default is one.empty and one.kind not in _OF_ANY_NUMBER for one in parameters)
+        if needed == 0:
+            made = cast("Callable[[], Agent | Awaitable[Agent]]", factory)()
+        elif needed == 2:
+            warnings.warn(
+                "Agent factories that take two arguments are deprecated. Use AgentInstantiationContext instead."
+                " Two arg factories will be removed in a future version.",
+                stacklevel=2,
+            )
+            two = cast("Callable[[AgentRuntime, AgentId], Agent | Awaitable[Agent]]", factory)
+            made = two(self._runtime, identity)
+        else:
+            raise ValueError("Agent factory must take 0 or 2 arguments.")
+        return await made if inspect.isawaitable(made) else made
+
+    # -- the whole ---------------------------------------------------------------------------------------------
+
+    async def save_state(self) -> dict[str, Any]:
+        """The states of all instances, by ``type/key``."""
+        unmade = {key: json.loads(state) for key, state in self.arrived.items()}
+        return unmade | {key: dict(await agent.save_state()) for key, agent in list(self.instances.items())}
+
+    async def load_state(self, state: Mapping[str, Any]) -> None:
+        """Restore the saved states; agents are created if need be."""
+        for key, agent_state in state.items():
+            if self.knows_type(parse_agent_id(key).type):
+                await self._restore(key, await self.get(key), agent_state)
+
+    async def open_store(self) -> None:
+        """Keep states from now on. Raises StoreError if the store can't be used."""
+        if self.state_manager is not None:
+            await self.state_manager.open()
+            self._unloaded = {key for key, agent in self.instances.items() if self._keeps(agent, agent_type_of(key))}
+
+    @property
+    def store_identity(self) -> str:
+        """Of the store that keeps states, as records name it."""
+        return (
+            self.state_manager.identity if self.state_manager is not None and self.state_manager.identity else IN_MEMORY
+        )
+
+    async def close_store(self) -> None:
+        """Write what has not been written yet. The instances stay, and load their states again if need be."""
+        if self.state_manager is not None and self.state_manager.is_open:
+            await self.state_manager.close()
+
+    async def close(self) -> None:
+        """Close all instances."""
+        for agent in list(self.instances.values()):
+            await agent.close()
+
+
+async def close_agent(key: AgentKey, agent: Agent) -> None:
+    """Call the agent's ``close``, and log what it raises."""
+    try:
+        await agent.close()
+    except Exception:
+        logger.exception("%s raised in close()", printable(key))

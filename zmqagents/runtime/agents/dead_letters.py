@@ -1,0 +1,79 @@
+"""Dead letters: events that did not reach an agent. They are counted, logged and passed to the application's hook."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from autogen_core import TopicId
+
+from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.telemetry.counters import Counts
+
+logger = logging.getLogger("zmqagents")
+
+MAX_LOGGED = 10_000  # pairs of topic type and reason; each is logged once
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetter:
+    """An event that did not reach an agent."""
+
+    recipient: str
+    """``type/key`` of the agent; empty if nobody but the sender was subscribed to the topic."""
+    topic: str
+    """``type/source``."""
+    message_id: str
+    type_name: str
+    reason: str
+
+
+class DeadLetters:
+    """Counts and reports the dead letters since the last start."""
+
+    def __init__(self, hook: Callable[[DeadLetter], None] | None, counts: Counts) -> None:
+        self._hook = hook
+        self._counts = counts
+        self._logged: set[tuple[str, str]] = set()
+        self.count = 0
+
+    def add(self, key: AgentKey, topic: str, message_id: str, type_name: str, reason: str) -> None:
+        """The event did not reach the agent ``key``."""
+        if self._is_news(topic.partition("/")[0], reason):
+            text = "an event %s on %s did not reach %s: %s. Others like it are counted, and not logged"
+            logger.warning(text, type_name, topic, key, reason)
+        self._count(DeadLetter(key, topic, message_id, type_name, reason))
+
+    def add_event(self, event: f.Event, reason: str) -> None:
+        """The event did not reach any of its recipients."""
+        topic = f"{event.topic_type}/{event.topic_source}"
+        for key in event.recipients:
+            self.add(key, topic, event.message_id, event.type_name, reason)
+
+    def add_unheard(self, topic: TopicId, message_id: str, type_name: str) -> None:
+        """Nobody but the sender is subscribed to the topic. That is common, and no error."""
+        reason = "nobody is subscribed to its topic"
+        if self._is_news(topic.type, reason):
+            logger.info("an event %s on %s reached nobody: %s", type_name, topic, reason)
+        self._count(DeadLetter("", str(topic), message_id, type_name, reason))
+
+    def _is_news(self, topic_type: str, reason: str) -> bool:
+        """Whether this reason has not been logged yet for topics of this type."""
+        if (topic_type, reason) in self._logged:
+            return False
+        if len(self._logged) >= MAX_LOGGED:
+            self._logged.clear()
+        self._logged.add((topic_type, reason))
+        return True
+
+    def _count(self, letter: DeadLetter) -> None:
+        self.count += 1
+        self._counts.dead_letter(letter.topic.partition("/")[0])
+        if self._hook is None:
+            return
+        try:
+            self._hook(letter)
+        except Exception:
+            logger.exception("the dead-letter hook raised")

@@ -1,0 +1,184 @@
+"""Calls the handlers of agents, with AutoGen's log records, spans and interventions around each call.
+
+It is the same for messages from this process and from others, so that an agent can't tell the difference.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from autogen_core import Agent, AgentId, MessageContext, MessageHandlerContext
+from autogen_core.exceptions import MessageDroppedException
+from autogen_core.logging import DeliveryStage, MessageKind
+
+from zmqagents._text import printable
+from zmqagents.errors import StateError
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.agents.catalog import Catalog
+from zmqagents.runtime.agents.deduplication import Deduplicator
+from zmqagents.runtime.agents.interventions import DROPPED, Interventions
+from zmqagents.runtime.agents.tasks import STOPPED
+from zmqagents.runtime.identities import agent_id
+from zmqagents.runtime.serialization.exceptions import cancelled_itself
+from zmqagents.runtime.telemetry.event_log import EventLog
+from zmqagents.runtime.telemetry.tracing import Telemetry
+
+logger = logging.getLogger("autogen_core")
+
+_TRY_AGAIN_S = (0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 5.0)
+"""Before each new try of an event whose agent's state could not be loaded or kept."""
+
+_enter_handler = MessageHandlerContext._MESSAGE_HANDLER_CONTEXT.set  # noqa: SLF001 - see below
+"""As AutoGen's ``populate_context``, but never reset: each handler has a context of its own."""
+
+
+class Dispatcher:
+    """Calls handlers. ``unhandled`` gets the exceptions of event handlers, which nobody waits for."""
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        log: EventLog,
+        telemetry: Telemetry,
+        interventions: Interventions,
+        unhandled: Callable[[BaseException], None],
+        deduplicator: Deduplicator | None = None,
+    ) -> None:
+        """``outcomes`` is None without a state store."""
+        self._catalog = catalog
+        self._deduplicator = deduplicator
+        self._log = log
+        self._telemetry = telemetry
+        self._interventions = interventions
+        self._intervened = bool(interventions)
+        self._unhandled = unhandled
+
+    async def call(
+        self,
+        key: AgentKey,
+        message: Any,
+        context: MessageContext,
+        carrier: dict[str, str] | None,
+        starting: Callable[[], None] | None = None,
+        losses: int = 0,
+    ) -> Any:
+        """The handler's answer. Raises what the handler raised, or MessageDroppedException.
+
+        ``starting`` is called just before the handler, and can prevent the call by raising. ``losses`` is the number of
+        processes that may have handled the call before.
+        """
+        identity = agent_id(key)
+        logged = self._log.enabled()
+        if logged:
+            self._log.message(message, context.sender, identity, MessageKind.DIRECT, DeliveryStage.DELIVER)
+        try:
+            ready = self._catalog.ready(key)
+            agent = ready or await self._catalog.get(key)
+            activation = None if self._deduplicator is None else self._catalog.activation(key)
+            if activation is not None and self._deduplicator is not None:
+                # Had the agent to be loaded, another process may have had it, and this call, meanwhile.
+                is_first = not losses and ready is not None
+                run = partial(self._on_message, agent, identity, message, context, carrier)
+                response = await self._deduplicator.handle(
+                    activation, message, context.message_id, is_first, starting, run
+                )
+            else:
+                if starting is not None:
+                    starting()
+                if self._telemetry.enabled and not self._telemetry.passes_on(carrier):
+                    response = await self._traced(agent, identity, message, context, carrier)
+                else:
+                    _enter_handler(identity)
+                    response = await agent.on_message(message, ctx=context)
+        except BaseException as error:
+            self._log.handler_exception(message, identity, error)
+            raise
+        if logged:
+            self._log.message(response, identity, context.sender, MessageKind.RESPOND, DeliveryStage.SEND)
+        if self._intervened:
+            response = await self._intervene(response, identity, context.sender)
+        return response
+
+    async def _intervene(self, response: Any, sender: AgentId, recipient: AgentId | None) -> Any:
+        changed = await self._interventions.on_response(response, sender, recipient)
+        if changed is DROPPED:
+            self._log.dropped(response, sender, recipient, MessageKind.RESPOND)
+            raise MessageDroppedException
+        return changed
+
+    def at_once(self, key: AgentKey, identity: AgentId, carrier: dict[str, str] | None) -> Agent | None:
+        """The agent, if its ``on_message`` is all that an event takes: no factory, no store, no span, no log record.
+
+        To await that, and not ``event``, takes a twentieth less time.
+        """
+        if self._catalog.state_manager is not None or self._log.enabled():
+            return None
+        if self._telemetry.enabled and not self._telemetry.passes_on(carrier):
+            return None
+        agent = self._catalog.ready(key)
+        if agent is not None:
+            _enter_handler(identity)
+        return agent
+
+    async def event(
+        self, key: AgentKey, message: Any, context: MessageContext, carrier: dict[str, str] | None
+    ) -> BaseException | None:
+        """Let the agent handle an event, again if its state was not kept. Returns its exception, which was logged.
+
+        Raises STOPPED if the task was cancelled; the caller decides what that means. Raises StateError if the agent
+        can't be loaded, or what the handler has left can't be kept, however often that is tried.
+        """
+        if self._log.enabled():
+            self._log.message(message, context.sender, None, MessageKind.PUBLISH, DeliveryStage.DELIVER)
+        state_manager = self._catalog.state_manager
+        for wait_s in (*_TRY_AGAIN_S, None):
+            failure = None
+            try:
+                agent = self._catalog.ready(key) or await self._catalog.get(key)
+                activation = self._catalog.activation(key)
+                try:
+                    await self._on_message(agent, agent_id(key), message, context, carrier)
+                except STOPPED:
+                    raise
+                except BaseException as error:  # noqa: BLE001 - nobody waits for an event: ``unhandled`` decides
+                    self.event_failed(key, message, error)
+                    failure = error
+                if state_manager is not None and activation is not None:
+                    await state_manager.keep(activation)
+            except STOPPED:
+                raise
+            except BaseException as error:
+                if state_manager is None or not isinstance(error, StateError):  # of the agent's factory
+                    self._unhandled(error)
+                    return error
+                if wait_s is None:
+                    raise
+                await asyncio.sleep(wait_s)
+            else:
+                return failure
+        return None
+
+    async def _on_message(
+        self, agent: Agent, identity: AgentId, message: Any, context: MessageContext, carrier: dict[str, str] | None
+    ) -> Any:
+        if self._telemetry.enabled and not self._telemetry.passes_on(carrier):
+            return await self._traced(agent, identity, message, context, carrier)
+        _enter_handler(identity)
+        return await agent.on_message(message, ctx=context)
+
+    def event_failed(self, key: AgentKey, message: Any, error: BaseException) -> None:
+        """Log the exception of an event handler, and pass it to ``unhandled``."""
+        logger.error("Error processing publish message for %s", printable(key), exc_info=error)
+        self._log.handler_exception(message, agent_id(key), error)
+        self._unhandled(cancelled_itself(error) if isinstance(error, asyncio.CancelledError) else error)
+
+    async def _traced(
+        self, agent: Agent, identity: AgentId, message: Any, context: MessageContext, carrier: dict[str, str] | None
+    ) -> Any:
+        _enter_handler(identity)
+        with self._telemetry.handling(agent, identity, message, context, carrier, self._log.text_of):
+            return await agent.on_message(message, ctx=context)

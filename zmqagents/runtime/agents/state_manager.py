@@ -1,0 +1,370 @@
+"""Keeps the states of agents in a store, so that an answered call is never forgotten.
+
+A call is answered, and an event done, once the store has a *snapshot* of its agent that began after the handler had
+ended. All handlers that end while a commit is under way share the next one (group commit), and a state that has not
+changed is not written.
+
+Each activation of an agent claims the agent's row, which gives the row a new version. The store refuses writes of older
+versions (fencing). So when two processes believe that an agent is theirs, after a freeze or while a network is cut, the
+later one goes on, and the other one's instance ends. An instance that the store has not confirmed for FRESH_S is
+checked before it handles a message: a process that was frozen must not answer from memory that is out of date.
+
+*Rejected:* writing each change by itself, which costs a flush of the disk for each call; leases, which make the agents
+of a killed process wait until they expire.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from itertools import islice, takewhile
+from typing import NamedTuple
+
+from autogen_core import Agent
+
+from zmqagents._text import printable
+from zmqagents.errors import StateError, StoreError
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.state.store import Change, Store
+
+logger = logging.getLogger("zmqagents")
+
+SAVES = 256  # snapshots in one turn of the event loop: some milliseconds
+FRESH_S = 0.5  # a frozen process is replaced after 0.75 s at the earliest (setting zmtp_heartbeat_s)
+
+
+@dataclass(slots=True)
+class _Request:
+    """What the next snapshot of an agent is taken for."""
+
+    waiters: list[asyncio.Future[None]] = field(default_factory=list)
+    """Handlers that answer once it is durable."""
+    outcomes: dict[str, bytes] = field(default_factory=dict)
+    """How calls ended that may come again; they are kept with the state."""
+
+
+@dataclass(slots=True, eq=False)
+class Activation:
+    """One instance of an agent, and its row in the store."""
+
+    key: AgentKey
+    agent: Agent
+    version: int
+    digest: int | None
+    """Of the state in the store; None if there is none."""
+    every_s: float
+    """How long a change may wait to be written; 0 if answers wait for it instead."""
+    checked_s: float
+    """When the store last confirmed the version."""
+    timer: asyncio.TimerHandle | None = None
+    """Set while a change waits for ``every_s``."""
+    request: _Request | None = None
+    """Set if another snapshot is needed."""
+    saving: _Request | None = None
+    """Set while a snapshot is being taken or committed."""
+    ended: str = ""
+    """Why this instance must not be used any more."""
+    replaced: bool = False
+    """Whether that is because another process has the agent."""
+
+
+class _Snapshot(NamedTuple):
+    activation: Activation
+    request: _Request
+    digest: int
+    change: Change
+
+
+class StateManager:
+    """The agents of one process whose states are kept.
+
+    ``ended`` is called with an activation that was replaced by another process's, or whose state could not be kept: its
+    instance must not handle another message.
+    """
+
+    def __init__(self, store: Store, max_bytes: int, ended: Callable[[Activation], None]) -> None:
+        """``max_bytes`` limits the size of a state."""
+        self._store = store
+        self._max_bytes = max_bytes
+        self._ended = ended
+        self._activations: dict[AgentKey, Activation] = {}
+        self.get = self._activations.get
+        """Returns the activation of an agent, or None."""
+        self._changed: deque[Activation] = deque()
+        self._snapshots: list[_Snapshot] = []
+        self._is_committing = self._is_starting = False
+        self._workers: set[asyncio.Task[None]] = set()
+        self._is_away = False
+        self.identity: str | None = None
+        """The store's, while it is open."""
+
+    # -- its life ----------------------------------------------------------------------------------------------
+
+    async def open(self) -> None:
+        """Connect with the store. Raises StoreError."""
+        self.identity = await self._store.open()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether states are kept now."""
+        return self.identity is not None
+
+    async def close(self) -> None:
+        """Write what has not been written yet, and end all activations; their instances stay as they are."""
+        activations = list(self._activations.values())
+        written = [self.keep(activation, at_once=True) for activation in activations]
+        lost = [error for error in await asyncio.gather(*written, return_exceptions=True) if error is not None]
+        if lost:
+            text = "the last changes of %s agents were not written to the state store: %s"
+            logger.error(text, f"{len(lost):,}", lost[0])
+        self.identity = None
+        for activation in activations:
+            activation.ended = "the runtime has stopped"
+        self._activations.clear()
+        await self._store.close()
+
+    # -- activations -------------------------------------------------------------------------------------------
+
+    async def activate(self, key: AgentKey, agent: Agent, every_s: float = 0.0, moved: bytes | None = None) -> None:
+        """Restore the agent's state, and keep it from now on; ``every_s`` as in ``Activation``.
+
+        ``moved`` is a state that came with the agent from another process, because that could not write it to the
+        store. Raises StateError if the store is away, or what ``load_state`` raises.
+        """
+        now_s = asyncio.get_running_loop().time()
+        try:
+            [row] = await self._store.claim([key])
+        except StoreError as error:
+            self._warn_of_store(error)
+            raise StateError(f"{key} can't be loaded, and its handler did not run: {error}") from error
+        state = row.value if moved is None else moved
+        if state is not None:
+            await agent.load_state(json.loads(state))
+        digest = None if row.value is None else hash(row.value)
+        activation = self._activations[key] = Activation(key, agent, row.version, digest, every_s, now_s)
+        if moved is not None:
+            self.touch(activation)
+
+    def forget(self, key: AgentKey) -> None:
+        """The agent's instance has gone from this process."""
+        activation = self._activations.get(key)
+        if activation is not None:
+            self._end(activation, "the agent has left this process")
+
+    async def delete(self, key: AgentKey) -> None:
+        """Delete the agent's row. Raises StateError if the store is away."""
+        try:
+            await self._store.forget([key])
+        except StoreError as error:
+            raise StateError(f"the state of {key} was not deleted: {error}") from error
+
+    def is_fresh(self, activation: Activation, at_s: float | None = None) -> bool:
+        """Whether the store had confirmed within FRESH_S, now or at ``at_s``, that no other process has the agent."""
+        return (asyncio.get_running_loop().time() if at_s is None else at_s) - activation.checked_s < FRESH_S
+
+    async def check(self, activation: Activation) -> None:
+        """Ask the store whether the activation is still the latest, unless it has said so within FRESH_S.
+
+        If it isn't, ``activation.ended`` is set. Raises StateError if the store is away.
+        """
+        if self.is_fresh(activation):
+            return
+        now_s = asyncio.get_running_loop().time()
+        try:
+            [is_latest] = await self._store.commit([Change(activation.key, activation.version, None)])
+        except StoreError as error:
+            self._warn_of_store(error)
+            raise StateError(f"{activation.key} can't be checked, and its handler did not run: {error}") from error
+        if is_latest:
+            activation.checked_s = now_s
+            self.used(activation)
+        else:
+            self._replaced(activation, None)
+
+    def used(self, activation: Activation) -> None:
+        """Put the activation behind all others in the order in which they leave memory."""
+        if self._activations.pop(activation.key, None) is not None:
+            self._activations[activation.key] = activation
+
+    def idle(self, idle_s: float) -> Iterator[list[Activation]]:
+        """The activations that have not been used for so long, the longest first, some at a time.
+
+        Each must be ended, or ``used``, before the next ones are asked for.
+        """
+        until_s = asyncio.get_running_loop().time() - idle_s
+        for _ in range(0, len(self._activations), SAVES):
+            oldest = islice(self._activations.values(), SAVES)
+            batch = list(takewhile(lambda activation: activation.checked_s <= until_s, oldest))
+            if not batch:
+                return
+            yield batch
+
+    # -- keeping -----------------------------------------------------------------------------------------------
+
+    async def keep(
+        self, activation: Activation, message_id: str | None = None, outcome: bytes = b"", *, at_once: bool = False
+    ) -> None:
+        """Return once what the agent's handlers have left by now is durable. Raises StateError if it can't be.
+
+        With ``message_id``, the outcome of that call is kept, too, and given to whoever sends it again. If the agent's
+        changes may wait, this doesn't, unless ``at_once`` is set.
+        """
+        if activation.ended:
+            raise _not_kept(activation)
+        if activation.every_s and not at_once:
+            self.touch(activation)
+            return
+        request = self._request(activation)
+        if message_id is not None:
+            request.outcomes[message_id] = outcome
+        kept: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        request.waiters.append(kept)
+        await kept
+
+    @staticmethod
+    def is_keeping(activation: Activation, message_id: str) -> bool:
+        """Whether the outcome of that call is on its way to the store."""
+        on_way = activation.request, activation.saving
+        return any(request is not None and message_id in request.outcomes for request in on_way)
+
+    def touch(self, activation: Activation) -> None:
+        """Keep the agent's state soon: a handler has ended, and no answer waits for that."""
+        if activation.ended or activation.timer is not None:
+            return
+        if activation.every_s:
+            loop = asyncio.get_running_loop()
+            activation.timer = loop.call_later(activation.every_s, self._is_due, activation)
+        else:
+            self._request(activation)
+
+    def _is_due(self, activation: Activation) -> None:
+        activation.timer = None
+        if not activation.ended:
+            self._request(activation)
+
+    def _request(self, activation: Activation) -> _Request:
+        request = activation.request
+        if request is None:
+            request = activation.request = _Request()
+            if activation.saving is None:
+                self._changed.append(activation)
+                self._go_on()
+        return request
+
+    def _go_on(self) -> None:
+        """Start a task that saves and commits, unless one is about to, or waits for the store."""
+        if self._is_committing or self._is_starting or not (self._changed or self._snapshots):
+            return
+        self._is_starting = True
+        worker = asyncio.get_running_loop().create_task(self._work())
+        self._workers.add(worker)
+        worker.add_done_callback(self._workers.discard)
+
+    async def _work(self) -> None:
+        """Take the snapshots that are asked for, and commit them together."""
+        self._is_starting = False
+        self._go_on()  # this other task goes on if one save_state() waits for something
+        for _ in range(SAVES):
+            if self._is_committing or not self._changed:
+                break
+            await self._save(self._changed.popleft())
+        if self._is_committing:
+            return
+        self._is_committing = True
+        try:
+            while self._snapshots:
+                snapshots, self._snapshots = self._snapshots, []
+                await self._commit(snapshots)
+        finally:
+            self._is_committing = False
+            self._go_on()
+
+    async def _save(self, activation: Activation) -> None:
+        """Take a snapshot. What handlers do from now on needs another one."""
+        request, activation.request = activation.request, None
+        if request is None or activation.ended:
+            return
+        activation.saving = request
+        try:
+            state = await state_of(activation.agent)
+            if len(state) > self._max_bytes:
+                raise StateError(f"it has {len(state):,} bytes, over max_message_bytes={self._max_bytes:,}")
+        except Exception as error:
+            logger.exception("the state of %s can't be kept", printable(activation.key))
+            self._end(activation, f"save_state() failed: {error!r:.200}", request)
+            return
+        digest = hash(state)
+        is_new = digest != activation.digest
+        if not is_new and not request.outcomes:
+            self._kept(activation, request)
+            return
+        change = Change(activation.key, activation.version, state if is_new else None, request.outcomes)
+        self._snapshots.append(_Snapshot(activation, request, digest, change))
+
+    async def _commit(self, snapshots: list[_Snapshot]) -> None:
+        now_s = asyncio.get_running_loop().time()
+        try:
+            kept = await self._store.commit([snapshot.change for snapshot in snapshots])
+        except StoreError as error:
+            self._warn_of_store(error)
+            for snapshot in snapshots:
+                self._end(snapshot.activation, str(error), snapshot.request)
+            return
+        self._is_away = False
+        for (activation, request, digest, _), is_kept in zip(snapshots, kept, strict=True):
+            if is_kept:
+                activation.digest = digest
+                activation.checked_s = now_s
+                self.used(activation)
+                self._kept(activation, request)
+            else:
+                self._replaced(activation, request)
+
+    def _kept(self, activation: Activation, request: _Request) -> None:
+        activation.saving = None
+        for waiter in request.waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+        if activation.request is not None and not activation.ended:
+            self._changed.append(activation)
+            self._go_on()
+
+    def _replaced(self, activation: Activation, request: _Request | None) -> None:
+        activation.replaced = True
+        self._end(activation, "another process has taken the agent over", request)
+
+    def _end(self, activation: Activation, reason: str, request: _Request | None = None) -> None:
+        """The instance must not be used any more; whoever waits for its state is told that it was not kept."""
+        is_first = not activation.ended
+        activation.ended = activation.ended or reason
+        for one in (request, activation.request):
+            for waiter in one.waiters if one is not None else ():
+                if not waiter.done():
+                    waiter.set_exception(_not_kept(activation))
+        activation.request = None
+        if is_first:
+            if self._activations.get(activation.key) is activation:
+                del self._activations[activation.key]
+            self._ended(activation)
+
+    def _warn_of_store(self, error: StoreError) -> None:
+        """Log the first failure; the next one only after the store has worked again."""
+        if not self._is_away:
+            self._is_away = True
+            logger.error("the state store fails, and calls that need it end with StateError: %s", error)
+
+
+def _not_kept(activation: Activation) -> StateError:
+    return StateError(
+        f"the handler of {activation.key} ran, but the agent's state was not kept: {activation.ended}. The agent goes"
+        " on from what was kept before"
+    )
+
+
+async def state_of(agent: Agent) -> bytes:
+    """The agent's state as JSON. Raises what ``save_state`` raises, or TypeError or ValueError if it isn't JSON."""
+    return json.dumps(dict(await agent.save_state())).encode()

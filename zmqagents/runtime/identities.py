@@ -1,0 +1,91 @@
+"""Agent ids as texts and back, cached because AutoGen validates each new one; and ids for messages."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Callable
+from functools import lru_cache
+from operator import attrgetter
+
+from autogen_core import AgentId, TopicId
+
+from zmqagents._text import check_text, printable
+from zmqagents.errors import SerializationError
+from zmqagents.protocol.wire.ids import AgentKey
+
+MAX_CACHED = 100_000  # about 30 MiB; then the cache is emptied
+_COUNTER = 1 << 48  # what the counter has added, so that it has all 12 hexadecimal digits
+_UUID_CHARS, _HYPHENS = 36, 4
+
+_UUID = re.compile(r"[ _.:-]?[0-9a-fA-F]{8}-?(?:[0-9a-fA-F]{4}-?){3}[0-9a-fA-F]{12}")
+
+type_of: Callable[[AgentId], str] = attrgetter("_type")
+"""The agent's type, in half the time that AgentId's own property takes: each message asks for some."""
+
+_ids: dict[AgentKey, AgentId] = {}
+
+
+def agent_key(agent_id: AgentId) -> AgentKey:
+    """The text ``type/key``. Raises TypeError for anything but an AgentId."""
+    if not isinstance(agent_id, AgentId):
+        raise TypeError(f"{agent_id!r:.80} is no AgentId: write AgentId(type, key)")
+    return f"{agent_id._type}/{agent_id._key}"  # noqa: SLF001 - as its __str__, in half the time
+
+
+def check_topic(topic_id: TopicId) -> None:
+    """Raises TypeError for anything but a TopicId."""
+    if not isinstance(topic_id, TopicId):
+        raise TypeError(f"{topic_id!r:.80} is no TopicId: write TopicId(type, source)")
+
+
+def is_agent_key(text: object) -> bool:
+    """Whether it is a valid agent id for the wire."""
+    if not isinstance(text, str) or text.find("/") < 1:
+        return False
+    try:
+        check_text("the agent id", text)
+    except SerializationError:
+        return False
+    return True
+
+
+def agent_id(key: AgentKey) -> AgentId:
+    """The AgentId of ``type/key``. Raises ValueError if AutoGen refuses its type."""
+    known = _ids.get(key)
+    if known is None:
+        if len(_ids) >= MAX_CACHED:
+            _ids.clear()
+        known = _ids[key] = AgentId.from_str(key)
+    return known
+
+
+@lru_cache(10_000)
+def without_uuids(name: str) -> str:
+    """The type for people: AgentChat puts a UUID into the types of each team's agents and topics."""
+    return printable(_UUID.sub("", name)) or "(uuid)"
+
+
+def is_made_here(message_id: str) -> bool:
+    """Whether ``MessageIds`` has made the id, here or in another process, rather than the application."""
+    return message_id[14:15] == "8" and message_id.count("-") == _HYPHENS and len(message_id) == _UUID_CHARS
+
+
+class MessageIds:
+    """Creates ids for messages that are sent without one.
+
+    They are UUIDs of version 8 (RFC 9562, section 5.8): 74 random bits per runtime, and a counter. ``uuid4`` would
+    be much slower, as it asks the operating system for randomness each time.
+    """
+
+    def __init__(self) -> None:
+        high = secrets.token_hex(6)
+        middle = secrets.randbelow(1 << 12)
+        low = 0x8000 | secrets.randbelow(1 << 14)  # the variant of RFC 9562
+        self._prefix = f"{high[:8]}-{high[8:]}-8{middle:03x}-{low:04x}-"
+        self._count = _COUNTER
+
+    def next(self) -> str:
+        """A new id."""
+        self._count += 1
+        return self._prefix + hex(self._count)[3:]  # half the time of a format

@@ -1,0 +1,1 @@
+"""Messages on their way: calls and events that go out, and those that come in."""

@@ -1,0 +1,308 @@
+"""Publishing events, and delivering those that come in (SPEC.md section 8.5)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from threading import Lock
+from typing import Any, TypeAlias
+
+from autogen_core import AgentId, CancellationToken, MessageContext, TopicId
+from msgspec.structs import replace
+
+from zmqagents._text import check_text
+from zmqagents.config import RuntimeConfig
+from zmqagents.driver import Driver
+from zmqagents.errors import MessageTooLargeError
+from zmqagents.protocol.agents.locations import NOWHERE
+from zmqagents.protocol.link.events import Receipt
+from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.ids import AgentKey, NodeId
+from zmqagents.runtime.agents.context import RunningHandler
+from zmqagents.runtime.agents.dead_letters import DeadLetters
+from zmqagents.runtime.agents.deadlines import set_deadline
+from zmqagents.runtime.agents.registry import Registry
+from zmqagents.runtime.agents.tasks import STOPPED, Tasks
+from zmqagents.runtime.identities import agent_id, agent_key, check_topic, type_of
+from zmqagents.runtime.messaging.flow_control import Kind, SendQueues
+from zmqagents.runtime.messaging.recipients import Readers, RecipientFinder
+from zmqagents.runtime.messaging.rpc_client import RpcClient
+
+logger = logging.getLogger("zmqagents")
+
+BURST = 256  # events that leave together, for an eighth less CPU time than 32; then other tasks get their turn
+MAX_CACHED_TOPICS = 10_000
+MAX_RUNNING = 16_384  # handlers of this process's own events; beyond it, its publishers wait
+
+_Opened: TypeAlias = tuple[Any, MessageContext, f.Context]
+"""The message of an event, and what its handlers are told beside it."""
+
+
+class EventToken(CancellationToken):
+    """A token that nobody cancels, unless its handler does. Its lock and its list are made when they are needed.
+
+    They would take 4 % of an event's time at its receiver. Made by ``__new__`` alone.
+    """
+
+    def __getattr__(self, name: str) -> Any:
+        with _making:
+            if not vars(self):
+                super().__init__()
+        return object.__getattribute__(self, name)
+
+
+_making = Lock()
+_new_token = EventToken.__new__
+
+
+class PubSub:
+    """Publishes events, and delivers incoming ones to their handlers."""
+
+    def __init__(
+        self,
+        config: RuntimeConfig,
+        driver: Driver,
+        registry: Registry,
+        client: RpcClient,
+        tasks: Tasks,
+        refresh_record: Callable[[], None],
+    ) -> None:
+        self._driver = driver
+        self._node = driver.node
+        self._recipients = RecipientFinder(config, driver.node, registry, client)
+        self._dispatcher = registry.dispatcher
+        self._payloads = registry.payloads
+        self._telemetry = registry.telemetry
+        self.dead_letters = DeadLetters(registry.on_dead_letter, registry.counts)
+        self._tasks = tasks
+        self._counts = registry.counts
+        self._refresh_record = refresh_record
+        self._burst = 0
+        self._own_running = 0
+        self._queues: SendQueues = client.queues
+        self._events_in_turn = Kind(driver.node.can_publish, self._take_turn)
+        self._own_in_turn = Kind(lambda _: self._own_running < MAX_RUNNING, _start_in_turn)
+        self._topics: dict[tuple[str, str], TopicId] = {}
+
+    # -- publishing --------------------------------------------------------------------------------------------
+
+    async def publish(
+        self, message: Any, topic: TopicId, sender: AgentId | None, token: CancellationToken | None, message_id: str
+    ) -> None:
+        """Send an event to all subscribed agents except its sender; returns when it is on its way.
+
+        Raises SerializationError or MessageTooLargeError before anything is sent, and BackpressureError if a
+        receiver accepts no more.
+        """
+        self._refresh_record()
+        recipients = self._recipients.known(topic, sender) or await self._recipients.find(topic, sender)
+        if not recipients.keys:
+            self.dead_letters.add_unheard(topic, message_id, type(message).__name__)
+        for key, reason in recipients.dead:
+            self.dead_letters.add(key, str(topic), message_id, type(message).__name__, reason)
+        here = recipients.here
+        events = self._events(message, topic, sender, message_id, self._recipients.readers(recipients, message))
+        if here:
+            await self._publish_here(
+                here, message, MessageContext(sender, topic, False, token or CancellationToken(), message_id)
+            )
+        if not events:
+            return
+        # Receivers with room come first, so that a stuck one does not delay the others.
+        late: list[tuple[NodeId, f.Event]] = []
+        if self._queues.is_empty:
+            events = self._node.publish(events)
+        for node_id, event in events:
+            if self._queues.must_wait(node_id, self._events_in_turn):
+                late.append((node_id, event))
+            else:
+                self._node.deliver(event, self._driver.now_s)
+        if self._node.effects:
+            self._driver.perform()
+        if not self._driver.flush_scheduled:
+            self._driver.schedule_flush()
+        if late:
+            await self._deliver_in_turn(late)
+        self._burst += 1
+        if self._burst >= BURST:
+            self._burst = 0
+            self._driver.send()
+            await asyncio.sleep(0)
+
+    async def _publish_here(self, keys: list[AgentKey], message: Any, context: MessageContext) -> None:
+        """Returns when the handlers of these agents of this process are about to run."""
+        carrier = self._telemetry.carrier_here() if self._telemetry.enabled else None
+        if self._queues.must_wait(self._node.node_id, self._own_in_turn):
+            start = partial(copy_context().run, self._start_here, keys, message, context, carrier)
+            started = asyncio.get_running_loop().create_future()
+            self._queues.wait(self._node.node_id, self._own_in_turn, start, started)
+            await started
+        else:
+            self._start_here(keys, message, context, carrier)
+
+    async def _deliver_in_turn(self, events: list[tuple[NodeId, f.Event]]) -> None:
+        """Returns when the last event has been sent. If one fails, those that still wait are not sent either."""
+        last: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        unsent = [event for _, event in events]
+        for node_id, event in events:
+            self._queues.wait(node_id, self._events_in_turn, (event, unsent), last)
+        await last
+
+    def _take_turn(self, _node_id: NodeId, message: tuple[f.Event, list[f.Event]], last: asyncio.Future[None]) -> None:
+        event, unsent = message
+        self._deliver(event)
+        unsent.pop()
+        if not unsent:
+            last.set_result(None)
+
+    def _start_here(self, keys: list[AgentKey], message: Any, context: MessageContext, carrier: f.Context) -> None:
+        own = self._node.node_id
+        for key in self._still_here(keys, message, context):
+            self._own_running += 1
+            started = copy_context()
+            started.run(set_deadline, None)  # not that of the publisher: nobody waits for an event
+            self._tasks.start_brief(started, self._handle, own, None, key, (message, context, carrier))
+
+    def _still_here(self, keys: list[AgentKey], message: Any, context: MessageContext) -> Iterator[AgentKey]:
+        """The agents that can take the event now; the node delivers it to those that are about to move."""
+        for key in keys:
+            if self._node.agents.enter_event(key, self._driver.now_s):
+                yield key
+            else:
+                own = self._node.node_id
+                topic: Any = context.topic_id
+                readers = self._recipients.grouped([(own, [key])], message)
+                [(_, event)] = self._events(message, topic, context.sender, context.message_id, readers)
+                self._node.deliver(event, self._driver.now_s)
+                self._driver.perform()
+
+    async def _handle(
+        self, number: int, peer: NodeId, receipt: Receipt | None, key: AgentKey, event: f.Event | _Opened
+    ) -> None:
+        """Let one agent handle one event, and tell the node that it has, or that the handler was interrupted.
+
+        An event that came is opened here, and not when it comes. So few objects live at a time; the garbage collector
+        looked through thousands again and again, which took an eighth of an event's time.
+        """
+        if isinstance(event, f.Event):
+            try:
+                opened = self._open(event)
+            except ValueError as error:
+                self.dead_letters.add_event(replace(event, recipients=[key]), str(error))
+                self._own_running -= peer == self._node.node_id
+                self._node.event_done(peer, receipt, key)
+                self._driver.schedule_flush()
+                return
+        else:
+            opened = event
+        message, context, carrier = opened
+        handler = RunningHandler(self._node.agents.chains, key, None, number)
+        identity = agent_id(key)
+        handler.begin(self._counts, type_of(identity), message, context)
+        agent = self._dispatcher.at_once(key, identity, carrier)
+        cut_off = False
+        try:
+            if agent is not None:
+                await agent.on_message(message, ctx=context)
+            else:
+                handler.error = await self._dispatcher.event(key, message, context, carrier)
+        except BaseException as error:  # noqa: BLE001 - nobody waits for an event: ``unhandled`` decides
+            handler.error = error
+            cut_off = self._failed(peer, key, opened, error, in_store=agent is None)
+        finally:
+            handler.end()
+            self._own_running -= peer == self._node.node_id
+            if cut_off:
+                self._node.event_cut_off(key)
+            else:
+                self._node.event_done(peer, receipt, key)
+            if not self._driver.flush_scheduled:
+                self._driver.schedule_flush()
+
+    def _failed(self, peer: NodeId, key: AgentKey, opened: _Opened, error: BaseException, *, in_store: bool) -> bool:
+        """A handler has raised, or its agent's state could not be kept. Whether it was cut off: this process stops."""
+        message, context, _ = opened
+        is_stopped = isinstance(error, STOPPED)
+        cut_off = is_stopped and self._tasks.cut_off
+        if cut_off and peer != self._node.node_id and self._node.membership.get(peer) is not None:
+            return True  # its publisher has it
+        if cut_off or (in_store and not is_stopped):
+            reason = "its handler was cut off by stop()" if cut_off else str(error)
+            self.dead_letters.add(key, str(context.topic_id), context.message_id, type(message).__name__, reason)
+        else:
+            self._dispatcher.event_failed(key, message, error)
+        return cut_off
+
+    async def recipients(self, topic: TopicId) -> list[AgentKey]:
+        """The agents that an event on this topic would reach now."""
+        check_topic(topic)
+        self._refresh_record()
+        found = await self._recipients.find(topic, None)
+        return [*found.here, *(key for node_id, keys in found.elsewhere if node_id != NOWHERE for key in keys)]
+
+    def _events(
+        self,
+        message: Any,
+        topic: TopicId,
+        sender: AgentId | None,
+        message_id: str,
+        readers: list[Readers],
+    ) -> list[tuple[NodeId, f.Event]]:
+        """One event for each place. It is serialized once for all that read it alike."""
+        if not readers:
+            return []
+        sender_key = check_text("the sender's agent id", agent_key(sender)) if sender is not None else None
+        carrier = self._telemetry.carrier() if self._telemetry.enabled else None
+        events: list[tuple[NodeId, f.Event]] = []
+        topic_type, source = topic.type, topic.source
+        for accepts, limit, places in readers:
+            name, kind, payload = self._payloads.encode(message, accepts)
+            if len(payload) > limit:
+                raise MessageTooLargeError(len(payload), limit)
+            for node_id, keys in places:
+                event = f.Event(topic_type, source, message_id, sender_key, keys, name, kind, 0, carrier, payload)
+                events.append((node_id, event))
+        return events
+
+    def _deliver(self, event: f.Event) -> None:
+        self._node.deliver(event, self._driver.now_s)
+        if self._node.effects:
+            self._driver.perform()
+        else:
+            self._driver.schedule_flush()
+
+    # -- delivering what came in -------------------------------------------------------------------------------
+
+    def deliver(self, peer: NodeId, receipt: Receipt | None, event: f.Event) -> None:
+        """Start the handlers of an event for agents in this process."""
+        opened: f.Event | _Opened = event
+        if len(event.recipients) > 1:  # they share the message
+            with suppress(ValueError):  # ``_handle`` finds that out for each of them
+                opened = self._open(event)
+        for key in event.recipients:
+            self._own_running += peer == self._node.node_id
+            self._tasks.start_brief(None, self._handle, peer, receipt, key, opened)
+
+    def _open(self, event: f.Event) -> _Opened:
+        """What its handlers get. Raises ValueError for an invalid id, or as SerializationError."""
+        name = event.topic_type, event.topic_source
+        topic = self._topics.get(name) or self._new_topic(*name)
+        sender = agent_id(event.sender) if event.sender is not None else None
+        message = self._payloads.decode(event.type_name, event.content_type, event.payload)
+        return message, MessageContext(sender, topic, False, _new_token(EventToken), event.message_id), event.context
+
+    def _new_topic(self, topic_type: str, source: str) -> TopicId:
+        """A TopicId, kept because AutoGen's check of its type is slow. ValueError if AutoGen allows no such type."""
+        if len(self._topics) >= MAX_CACHED_TOPICS:
+            self._topics.clear()
+        topic = self._topics[topic_type, source] = TopicId(topic_type, source)
+        return topic
+
+
+def _start_in_turn(_node_id: NodeId, start: Callable[[], None], started: asyncio.Future[None]) -> None:
+    start()
+    started.set_result(None)

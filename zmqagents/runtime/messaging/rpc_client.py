@@ -1,0 +1,457 @@
+"""Outgoing calls and agent operations, to agents here or elsewhere.
+
+For an agent in this process, the message object itself is handed over, and handled in a task of its own. For others, it
+is serialized in a format that the receiver can read. If the receiver is lost before the message was sent, the agent is
+looked up again: a call that has certainly not run finds the agent's new home by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, ClassVar, NamedTuple, TypeAlias
+
+from autogen_core import AgentId, CancellationToken, MessageContext, UnknownPayload
+from msgspec import Struct
+
+from zmqagents._text import check_text
+from zmqagents.config import RuntimeConfig
+from zmqagents.driver import Driver
+from zmqagents.errors import CallTimeoutError, RuntimeNotStartedError, SerializationError
+from zmqagents.protocol.effects import Fate
+from zmqagents.protocol.link.calls import NESTED, SMALL, Window, window_of
+from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.ids import AgentKey, CallId, ChainId, NodeId, agent_type_of, short
+from zmqagents.protocol.wire.records import ANSWERS_IN_PARTS, Record
+from zmqagents.runtime.agents.context import RunningHandler, current_chain
+from zmqagents.runtime.agents.deadlines import set_deadline
+from zmqagents.runtime.agents.parking import Prompt
+from zmqagents.runtime.agents.registry import Registry
+from zmqagents.runtime.agents.tasks import TELLS_WHO_CANCELS, Tasks, is_cancelled
+from zmqagents.runtime.identities import agent_key, type_of
+from zmqagents.runtime.messaging.call_route import Clues, Route
+from zmqagents.runtime.messaging.flow_control import Kind, SendQueues
+from zmqagents.runtime.messaging.message_size import check_size, least_bytes
+from zmqagents.runtime.messaging.streaming import Answer, Inbox, PartsHere
+from zmqagents.runtime.serialization.exceptions import from_wire, peer_lost, undeliverable
+
+logger = logging.getLogger("zmqagents")
+
+JSON = "application/json"
+NOT_KEPT = "zmqagents.errors.StateError"
+MAX_TIMEOUT_MS = 1 << 50  # 35,000 years: the wire needs a number for "no deadline"
+MAX_LOST = 4  # processes that an idempotent call may lose one after the other before its caller gets PeerLost
+
+
+class Call(Struct, eq=False):
+    """An outgoing call. Times are those of the event loop's clock."""
+
+    recipient: AgentId
+    key: AgentKey
+    message: Any
+    sender: AgentId | None
+    token: CancellationToken | None
+    message_id: str
+    deadline_s: float | None
+    began_s: float
+    chain: ChainId | None
+    """Set if a running handler makes the call; see ``chains.py``."""
+    carrier: f.Context = None
+    """The trace context that travels with the call."""
+    hops: int = 0
+    call_id: CallId = 0
+    """The id of its last request frame; each attempt has a new one."""
+    window: Window = SMALL
+    """The flow-control window that it counts against."""
+    losses: int = 0
+    """How many processes were lost that may have handled it."""
+    is_here: bool = False
+    """Whether an agent of this process handles it."""
+    inbox: Inbox | None = None
+    """Takes the parts of the answer; None if the caller wants none."""
+
+
+@dataclass(slots=True)
+class _Operation:
+    """An outgoing operation on an agent or a node."""
+
+    operation: f.Operation
+    key: AgentKey
+    payload: bytes
+    deadline_s: float | None
+    chain: ChainId | None
+    call_id: CallId = 0
+    window: Window = SMALL
+    inbox: ClassVar[None] = None
+    token: ClassVar[None] = None
+
+
+Outcome: TypeAlias = f.Reply | f.Error | Fate
+
+
+class _Ending(NamedTuple):
+    """KeyboardInterrupt or SystemExit from a handler. Raised in its task, it would end the event loop."""
+
+    error: BaseException
+
+
+class RpcClient:
+    """Sends calls and agent operations."""
+
+    def __init__(
+        self,
+        config: RuntimeConfig,
+        driver: Driver,
+        registry: Registry,
+        tasks: Tasks,
+        refresh_record: Callable[[], None],
+        clues: Clues,
+    ) -> None:
+        self._config = config
+        self._driver = driver
+        self._node = driver.node
+        self._now = asyncio.get_running_loop().time
+        self._catalog = registry.catalog
+        self._dispatcher = registry.dispatcher
+        self._payloads = registry.payloads
+        self._exceptions = registry.exceptions
+        self._telemetry = registry.telemetry
+        self._counts = registry.counts
+        self._tasks = tasks
+        self._refresh_record = refresh_record
+        self._route = partial(Route, config, driver, clues, registry.counts.seeking)
+        self.queues = SendQueues(driver, config.send_timeout_s)
+        """Messages that wait because their receiver's window is full."""
+        self._kinds = tuple(
+            Kind(partial(driver.node.can_send, window=window), self._send, window is NESTED) for window in Window
+        )
+
+    # -- the way to an agent -----------------------------------------------------------------------------------
+
+    async def call(self, call: Call) -> Any:
+        """Send a call to its agent, wherever that is. Returns the answer, or raises what the call ended with."""
+        self._refresh_record()
+        node = self._node
+        node_id = node.agents.known(call.key)  # the fast path: we know where the agent is
+        if node_id == node.node_id and node.agents.enter_active(call.key):
+            return await self._call_here(call)
+        if self._telemetry.enabled and call.carrier is None:
+            call.carrier = self._telemetry.carrier()
+        sender = call.sender
+        tally = self._counts.called[
+            None if sender is None else type_of(sender), type_of(call.recipient), type(call.message), True
+        ]
+        tally.begun += 1
+        try:
+            record = None if node_id is None or node_id == node.node_id else node.membership.get(node_id)
+            if node_id is None or record is None:
+                return await self._call_on_way(call, None)
+            answer = self._begin(node_id, call)
+            try:
+                outcome = await answer  # not by way of _exchange: one coroutine less for each call
+            except asyncio.CancelledError:
+                self._give_up(call)
+                raise
+            if type(outcome) is f.Reply:
+                return self._read_reply(outcome, record, call.message)
+            return await self._call_on_way(call, (record, outcome))
+        except BaseException as error:
+            if not call.is_here:
+                tally = tally.failed(error)
+            raise
+        finally:
+            if call.is_here:  # it is counted there
+                tally.begun -= 1
+            else:
+                tally.add(self._now() - call.began_s)
+
+    async def _call_on_way(self, call: Call, tried: tuple[Record, Outcome] | None) -> Any:
+        """As ``call``, if the agent has to be found first, or was not where it was ``tried``, with that outcome."""
+        route = self._route(
+            call.key, deadline_s=call.deadline_s, began_s=call.began_s, chain=call.chain, token=call.token
+        )
+        while True:
+            if tried is not None:
+                record, outcome = tried
+                if isinstance(outcome, f.Reply):
+                    return self._read_reply(outcome, record, call.message)
+                if _is_unknown(outcome) and call.losses < MAX_LOST and self._may_run_twice(record, call):
+                    call.losses += 1
+                elif not route.goes_on(record.node_id, outcome):
+                    raise self._failure(outcome, call.key, record)
+            tried = None
+            reached = await self._next(route)
+            if reached is None:
+                return await self._call_here(call)
+            call.hops = route.hops
+            tried = reached, await self._exchange(reached.node_id, call)
+
+    async def _next(self, route: Route) -> Record | None:
+        """The process to send to; None if it is this one. Raises what ``Route.next`` does."""
+        while (node_id := await route.next()) != self._node.node_id:
+            record = self._node.membership.get(node_id)
+            if record is not None:
+                return record
+            route.goes_on(node_id, Fate.UNDELIVERABLE)
+        return None
+
+    def _may_run_twice(self, record: Record, call: Call) -> bool:
+        """Whether the node of ``record`` marks its handlers of this message type as idempotent."""
+        if call.inbox is not None and call.inbox.begun:
+            return False
+        hosted = record.types.get(agent_type_of(call.key))
+        return hosted is not None and self._payloads.name_of_message(call.message) in hosted.idempotent
+
+    def _route_to(self, key: AgentKey, deadline_s: float | None) -> Route:
+        self._refresh_record()
+        return self._route(key, deadline_s=deadline_s, began_s=self._driver.now_s, chain=current_chain())
+
+    async def where(self, key: AgentKey) -> NodeId:
+        """The node where the agent is, or will be created. Raises AgentNotFound after ``discovery_timeout_s``."""
+        return await self._route_to(key, None).next(enter=False)
+
+    async def operate(self, operation: f.Operation, key: AgentKey, argument: Any = None) -> Any:
+        """Do an operation on an agent, wherever it is. Raises what it raises there."""
+        deadline_s = None
+        if self._config.call_timeout_s is not None:
+            deadline_s = self._driver.now_s + self._config.call_timeout_s
+        route = self._route_to(key, deadline_s)
+        while (record := await self._next(route)) is not None:
+            outcome = await self._ask(record, operation, key, argument, deadline_s)
+            if isinstance(outcome, f.Reply):
+                return json.loads(bytes(outcome.payload)) if outcome.payload else None
+            if not route.goes_on(record.node_id, outcome):
+                raise self._failure(outcome, key, record)
+        try:
+            return await self._catalog.operate(operation, key, argument)
+        finally:
+            self.left(key)
+
+    def _ended_here(self, number: int, key: AgentKey) -> None:
+        self._tasks.end(number)
+        self.left(key)
+
+    def left(self, key: AgentKey) -> None:
+        """A handler or operation that was admitted, by ``Route.next`` for instance, has ended."""
+        self._node.agents.left(key)
+        if self._node.effects:
+            self._driver.perform()
+
+    # -- calls -------------------------------------------------------------------------------------------------
+
+    async def _call_here(self, call: Call) -> Any:
+        call.is_here = True
+        context = MessageContext(
+            sender=call.sender,
+            topic_id=None,
+            is_rpc=True,
+            cancellation_token=call.token or CancellationToken(),
+            message_id=call.message_id,
+        )
+        number = self._tasks.number()
+        task = self._tasks.start(number, self._handle_here(number, call, context))
+        task.add_done_callback(lambda _: self._ended_here(number, call.key))
+        if call.token is None and call.deadline_s is None and TELLS_WHO_CANCELS:
+            try:
+                answer = await task
+            except asyncio.CancelledError as error:
+                if is_cancelled(task) and is_cancelled(asyncio.current_task()):
+                    raise
+                raise self._tasks.error_for(error) from error
+        else:
+            answer = await self._tasks.follow(task, call.token, call.deadline_s, call.recipient)
+        if type(answer) is _Ending:
+            raise answer.error
+        return answer
+
+    async def _handle_here(self, number: int, call: Call, context: MessageContext) -> Any:
+        starting = None if call.deadline_s is None else partial(self._check_deadline, call)
+        set_deadline(call.deadline_s)
+        parts = None if call.inbox is None else PartsHere(call.inbox)
+        handler = RunningHandler(self._node.agents.chains, call.key, call.chain, number, parts)
+        handler.begin(self._counts, type_of(call.recipient), call.message, context)
+        try:
+            carrier = self._telemetry.carrier_here() if self._telemetry.enabled else None
+            return await self._dispatcher.call(call.key, call.message, context, carrier, starting, call.losses)
+        except BaseException as error:
+            handler.error = error
+            if isinstance(error, (KeyboardInterrupt, SystemExit)):
+                return _Ending(error)
+            raise
+        finally:
+            handler.end()
+
+    def _check_deadline(self, call: Call) -> None:
+        if call.deadline_s is not None and call.deadline_s <= self._driver.now_s:
+            raise CallTimeoutError(f"the deadline of a call to {call.recipient} passed before its handler started")
+
+    def _request(self, call: Call, record: Record) -> f.Request:
+        """The request frame for the node of ``record``."""
+        sender = agent_key(call.sender) if call.sender is not None else None
+        type_name, content_type, payload = self._payloads.encode(call.message, record.readable)
+        check_size(payload, self._config.max_message_bytes, record)
+        check_text("the agent id", call.key)
+        if sender is not None:
+            check_text("the sender's agent id", sender)
+        return f.Request(
+            call.call_id,
+            call.key,
+            call.message_id,
+            sender,
+            type_name,
+            content_type,
+            None if call.deadline_s is None else self._remaining_ms(call.deadline_s),
+            call.hops,
+            call.carrier,
+            payload,
+            call.chain,
+            call.losses,
+        )
+
+    def _agent(self, call: _Operation) -> f.Agent:
+        timeout_ms = self._remaining_ms(call.deadline_s)
+        return f.Agent(call.call_id, call.operation, call.key, timeout_ms, call.payload, call.chain)
+
+    def _remaining_ms(self, deadline_s: float | None) -> int | None:
+        if deadline_s is None:
+            return None
+        return max(math.ceil(min((deadline_s - self._driver.now_s) * 1_000, MAX_TIMEOUT_MS)), 0)
+
+    async def _exchange(self, node_id: NodeId, call: Call | _Operation) -> Outcome:
+        """Send a call and wait for its outcome. If the caller gives up, the call is cancelled at the receiver."""
+        try:
+            return await self._begin(node_id, call)
+        except asyncio.CancelledError:
+            self._give_up(call)
+            raise
+
+    def _begin(self, node_id: NodeId, call: Call | _Operation) -> asyncio.Future[Outcome]:
+        """Send a call as soon as its receiver has room. Returns a future for its outcome."""
+        if self._driver.closed:
+            raise RuntimeNotStartedError("the runtime was stopped before the message was sent")
+        node = self._node
+        loop = asyncio.get_running_loop()
+        answer: asyncio.Future[Outcome]
+        # A Prompt costs more than a plain future, and pays only for a call that is alone.
+        if call.inbox is not None and (record := node.membership.get(node_id)) is not None:
+            answer = self._begin_in_parts(record, call, call.inbox)
+        else:
+            answer = loop.create_future() if node.pending.calls else Prompt(loop=loop)
+        call.call_id = node.pending.next_id()
+        call.window = window_of(
+            len(call.payload) if isinstance(call, _Operation) else least_bytes(call.message), call.chain
+        )
+        if self.queues.must_wait(node_id, self._kinds[call.window]):
+            self._wait(node_id, call, answer)
+        else:
+            self._send(node_id, call, answer)
+        if call.token is not None:
+            call.token.link_future(answer)
+        return answer
+
+    def _begin_in_parts(self, record: Record, call: Call, inbox: Inbox) -> Answer:
+        if ANSWERS_IN_PARTS not in record.features:
+            text = "It can't answer in parts: update zmqagents there, or use send_message."
+            raise undeliverable(text, call.key, _label(record))
+        return Answer(inbox, self._driver, partial(self._read_reply, peer=record, asked=call.message))
+
+    def _wait(self, node_id: NodeId, call: Call | _Operation, answer: asyncio.Future[Outcome]) -> None:
+        """Send a call once its receiver has room, if that is before its deadline."""
+        self.queues.wait(node_id, self._kinds[call.window], call, answer)
+        if call.deadline_s is not None:
+            timer = asyncio.get_running_loop().call_at(call.deadline_s, _end, answer, Fate.DEADLINE)
+            answer.add_done_callback(lambda _: timer.cancel())
+
+    def _give_up(self, call: Call | _Operation) -> None:
+        self._node.cancel(call.call_id)
+        self._driver.schedule_flush()
+
+    def _send(self, node_id: NodeId, call: Call | _Operation, answer: asyncio.Future[Outcome]) -> None:
+        """Send a call to a node that has room, or queue it again if it proves to be large.
+
+        The frame is not kept: neither while the call waits nor while its handler runs.
+        """
+        record = self._node.membership.get(node_id)
+        if record is not None:
+            frame = self._request(call, record) if isinstance(call, Call) else self._agent(call)
+            window = window_of(len(frame.payload), call.chain)
+            if window is not call.window:
+                call.window = window
+                if self.queues.must_wait(node_id, self._kinds[window]):
+                    self._wait(node_id, call, answer)
+                    return
+            in_parts = call.inbox is not None
+            if self._node.call(node_id, frame, answer, call.deadline_s, self._driver.now_s, in_parts=in_parts):
+                self._driver.message_made(urgent=True)
+                return
+        answer.set_result(Fate.UNDELIVERABLE)
+
+    def _read_reply(self, reply: f.Reply | f.AnswerPart, peer: Record, asked: Any) -> Any:
+        """Decode the answer to ``asked``. Only who has sent an UnknownPayload may get one back."""
+        message = self._payloads.decode(reply.type_name, reply.content_type, reply.payload)
+        if type(message) is UnknownPayload and type(asked) is not UnknownPayload:
+            raise SerializationError(
+                f"{_label(peer)} answered with a {reply.type_name!r} as {reply.content_type}, which this"
+                f" process can't read: import its class next to the message you sent, or register it with"
+                f" runtime.add_message_serializer(try_get_known_serializers_for_type({reply.type_name}))"
+            )
+        return message
+
+    def _failure(self, outcome: f.Error | Fate, key: AgentKey, peer: Record) -> BaseException:
+        label = _label(peer)
+        if isinstance(outcome, f.Error):
+            return from_wire(self._exceptions, outcome, key, label)
+        if outcome is Fate.DEADLINE:
+            return CallTimeoutError(f"{key} on {label} did not answer before the call's deadline", peer=label)
+        if outcome is Fate.UNDELIVERABLE:
+            return undeliverable("It went away.", key, label)
+        return peer_lost(key, label)
+
+    # -- agent operations --------------------------------------------------------------------------------------
+
+    async def ask_node(self, node_id: NodeId, operation: f.Operation, argument: Any, timeout_s: float) -> Any:
+        """Ask a node, rather than an agent; returns its JSON answer, or raises the error the call ended with."""
+        record = self._node.membership.get(node_id)
+        if record is None:
+            raise undeliverable("It went away.", "", short(node_id))
+        outcome = await self._ask(record, operation, "", argument, self._driver.now_s + timeout_s)
+        if isinstance(outcome, f.Reply):
+            return json.loads(bytes(outcome.payload)) if outcome.payload else None
+        raise self._failure(outcome, "", record)
+
+    async def _ask(
+        self, record: Record, operation: f.Operation, key: AgentKey, argument: Any, deadline_s: float | None
+    ) -> Outcome:
+        chain = current_chain()
+        payload = b"" if argument is None else _to_json(argument)
+        check_size(payload, self._config.max_message_bytes, record)
+        return await self._exchange(record.node_id, _Operation(operation, key, payload, deadline_s, chain))
+
+
+def _label(record: Record) -> str:
+    """As ``Node.label``, but also for a node that is gone."""
+    return f"{record.instance_id} ({short(record.node_id)})" if record.instance_id else short(record.node_id)
+
+
+def _is_unknown(outcome: f.Error | Fate) -> bool:
+    """Whether the handler may have been in vain: its process was lost, or stopped it, or could not keep its state."""
+    if isinstance(outcome, f.Error):
+        return outcome.code == f.ErrorCode.CANCELLED or outcome.exception == NOT_KEPT
+    return outcome is Fate.PEER_LOST
+
+
+def _to_json(value: Any) -> bytes:
+    try:
+        return json.dumps(value).encode()
+    except (TypeError, ValueError, RecursionError) as error:
+        raise SerializationError(f"an agent's state has to be JSON: {error}") from error
+
+
+def _end(future: asyncio.Future[Any], outcome: Fate) -> None:
+    if not future.done():
+        future.set_result(outcome)

@@ -1,0 +1,16 @@
+"""Payload codecs: they turn messages into bytes and back. ``registry`` chooses among them."""
+
+from __future__ import annotations
+
+from autogen_core._serialization import ProtobufMessageSerializer
+
+from zmqagents.runtime.serialization.binary import CborSerializer, MsgpackSerializer
+from zmqagents.runtime.serialization.json_codecs import JsonSerializer, TaggedJsonSerializer
+
+__all__ = [
+    "CborSerializer",
+    "JsonSerializer",
+    "MsgpackSerializer",
+    "ProtobufMessageSerializer",
+    "TaggedJsonSerializer",
+]

@@ -1,0 +1,127 @@
+"""Names of message classes: the type names of AutoGen, and the class keys in type tables.
+
+A *type name* is sent with each payload. It is the bare class name, or the full name of a Protobuf message, as in
+AutoGen. A *class key* (``module:Qualified.Name``) stands in the type table of a tagged document, for a class inside the
+payload. Neither ever causes an import: a key is only compared with loaded subclasses of the declared class. The module
+distinguishes classes of the same name. If the module is not loaded here, such as the other process's ``__main__``, a
+unique class of that name is used.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
+from types import GenericAlias
+from typing import Any, TypeGuard, cast
+
+from google.protobuf.message import Message
+from pydantic import BaseModel
+
+from zmqagents.runtime.serialization.tagged.shape import UnfitError
+
+# Found classes by (declared class, key). Limited, as keys come from peers and several can mean one class.
+_MEMO_LIMIT = 4096
+_memo: dict[tuple[type, str], type] = {}
+
+_MODULE_PART = re.compile(r"[\w.]+:")
+
+
+def type_name(cls: type[Any]) -> str:
+    """The type name of the class, as AutoGen defines it."""
+    if issubclass(cls, Message) and cls.DESCRIPTOR is not None:
+        return str(cls.DESCRIPTOR.full_name)
+    return cls.__name__
+
+
+def describe(cls: type[Any]) -> str:
+    """``module.qualname``, for messages to people."""
+    return f"{cls.__module__}.{cls.__qualname__}"
+
+
+def is_class(candidate: object) -> TypeGuard[type[Any]]:
+    """Whether it is a class. ``list[int]`` isn't one, though Python 3.10 says so."""
+    return isinstance(candidate, type) and not isinstance(candidate, GenericAlias)
+
+
+def is_structured(cls: object) -> bool:
+    """Whether ``cls`` is a dataclass or a pydantic model, whose instances are built from named fields."""
+    if not is_class(cls):
+        return False
+    return dataclasses.is_dataclass(cls) or (issubclass(cls, BaseModel) and cls is not BaseModel)
+
+
+def is_message_class(cls: object) -> bool:
+    """Whether ``cls`` needs no serializer from the user: a dataclass, a pydantic model or a Protobuf message."""
+    return is_structured(cls) or (is_class(cls) and issubclass(cls, Message) and cls.DESCRIPTOR is not None)
+
+
+def _make_key(cls: type[Any]) -> str:
+    generic = getattr(cls, "__pydantic_generic_metadata__", None)
+    if generic and generic["origin"] is not None:
+        arguments = (class_key(arg) if is_class(arg) else repr(arg) for arg in generic["args"])
+        return f"{class_key(generic['origin'])}[{','.join(arguments)}]"
+    return f"{cls.__module__}:{cls.__qualname__}"
+
+
+# Limited, as classes that are created at run time would otherwise never be freed.
+class_key = cast(Callable[[type[Any]], str], lru_cache(maxsize=4096)(_make_key))
+"""``module:qualname``; for ``Model[Arg]`` of pydantic, the keys of the generic model and of its arguments."""
+
+
+def short_key(key: str) -> str:
+    """A class key without its modules."""
+    return _MODULE_PART.sub("", key)
+
+
+def is_current(cls: type[Any]) -> bool:
+    """Whether the name of ``cls`` in its module still refers to it; a notebook cell may have redefined it."""
+    found: Any = sys.modules.get(cls.__module__)
+    for part in cls.__qualname__.split("."):
+        found = getattr(found, part, None)
+    return found is cls
+
+
+def choose(candidates: Iterable[type[Any]], key: str) -> type[Any] | None:
+    """The candidate with this key; None if there is none.
+
+    Raises UnfitError, naming them, if it could be several.
+    """
+    everything = list(candidates)
+    short = short_key(key)
+    matching = [c for c in everything if class_key(c) == key]
+    matching = matching or [c for c in everything if short_key(class_key(c)) == short]
+    if len(matching) > 1:
+        matching = [c for c in matching if is_current(c)] or matching
+    if len(matching) > 1:
+        raise UnfitError(f"{key!r} could be any of {', '.join(sorted(map(describe, matching)))}: rename all but one")
+    return matching[0] if matching else None
+
+
+def loaded_subclass(declared: type[Any], key: str) -> type[Any] | None:
+    """The loaded dataclass or model with this key that is ``declared`` or a subclass of it; None if there is none.
+
+    Raises UnfitError if ``key`` could mean several.
+    """
+    found = _memo.get((declared, key))
+    if found is None:
+        found = choose(_structured_below(declared), key)
+        if found is not None:
+            if len(_memo) >= _MEMO_LIMIT:
+                _memo.clear()
+            _memo[declared, key] = found
+    return found
+
+
+def _structured_below(declared: type[Any]) -> Iterator[type[Any]]:
+    seen: set[type[Any]] = set()
+    waiting = [declared]
+    while waiting:
+        cls = waiting.pop()
+        if cls not in seen:
+            seen.add(cls)
+            waiting.extend(type.__subclasses__(cls))
+            if is_structured(cls):
+                yield cls

@@ -1,0 +1,378 @@
+"""Chooses how a message is serialized, and which class a payload becomes.
+
+As in AutoGen's registry, serializers are found by type name and content type, and the last one added wins. In addition:
+
+- Message classes need no registration. Their codecs are created on first use, from their annotations.
+- The receiver's record lists the content types that it reads for a type. The first of ours that is among them is used.
+  A serializer added by the user comes before the built-in ones.
+- Plain JSON is used only for messages that it represents without loss. Others use a content type of our own (see
+  ``codecs.json_codecs``), which every Python process of the cluster reads.
+- An unregistered type name is looked up among the classes that are already loaded, in ``__main__`` and in the modules
+  that define this process's message classes. A payload never causes an import.
+- An UnknownPayload is passed on unchanged: type name, content type and bytes. Tools without the cluster's classes use
+  it.
+- Two classes with the same type name are an error that names both. AutoGen's type names are bare class names, so a
+  silent choice would build the wrong one.
+
+On the hot path, encoding takes one dictionary lookup by class, and decoding one by type name and content type. All else
+is prepared when a class is first seen.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
+from types import NoneType
+from typing import Any, NamedTuple, NoReturn
+
+from autogen_core import Agent, MessageSerializer, UnknownPayload
+from google.protobuf.message import Message
+from pydantic import BaseModel
+
+from zmqagents._text import check_text
+from zmqagents.errors import SerializationError
+from zmqagents.protocol.link.pieces import Dividable, Gathering, in_memory
+from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.frames import MessagePayload, Part
+from zmqagents.runtime.serialization import content_types
+from zmqagents.runtime.serialization.large_json import LARGE, TextReader
+from zmqagents.runtime.serialization.long_text import LongText, TextGathering
+from zmqagents.runtime.serialization.lookup import loaded_class, namesakes
+from zmqagents.runtime.serialization.names import class_key, describe, is_class, is_current, is_message_class, type_name
+from zmqagents.runtime.serialization.selection import Codec, as_bytes, builtin_codecs, is_builtin
+from zmqagents.runtime.serialization.serializer import unreadable, unwritable
+from zmqagents.runtime.serialization.tagged.shape import bounded
+from zmqagents.runtime.serialization.values import NULL_NAME, VALUE_NAMES, VALUE_SERIALIZERS
+from zmqagents.runtime.validation import check_serializers
+
+Accepts = Mapping[str, Sequence[str]]
+"""The content types that a receiver reads, by type name; see ``content_types.read_as``."""
+
+NOT_SERIALIZABLE = "Message could not be serialized"
+"""The text in AutoGen's log records if the message has none."""
+
+_NULL_MESSAGE = (NULL_NAME, content_types.JSON, b"null")
+
+
+class _Entry(NamedTuple):
+    """What encoding a class needs."""
+
+    type_name: str
+    codecs: tuple[Codec, ...]
+
+
+class PayloadRegistry:
+    """The serializers of one runtime."""
+
+    def __init__(self) -> None:
+        self._custom: dict[str, dict[str, MessageSerializer[Any]]] = {}
+        self._builtin: dict[str, tuple[Codec, ...]] = {}
+        self._classes: dict[str, type[Any]] = {}
+        self._own_names: dict[type[Any], str] = {}
+        # Where unknown type names are looked up. Only this process's own classes add modules.
+        self._modules: set[str] = {"__main__"}
+        self._entries: dict[type[Any], _Entry] = {}
+        self._readers: dict[tuple[str, str], Callable[[Part], Any]] = {}
+        self._readable: dict[str, tuple[str, ...]] = {}
+        self.on_change: Callable[[], None] = _nothing
+        """Called whenever ``readable`` has changed, so that it can be published."""
+        for cls in VALUE_NAMES:
+            self._prepare(cls)
+
+    def readable(self) -> dict[str, tuple[str, ...]]:
+        """Content types by type name, best first, for this process's record; without reserved names."""
+        return dict(self._readable)
+
+    def add(self, serializer: MessageSerializer[Any] | Sequence[MessageSerializer[Any]]) -> None:
+        """Add one or more serializers. One with the same type name and content type is replaced.
+
+        If a serializer has a ``cls`` attribute, and a ``type_name`` other than that class's, the class gets
+        that name. Raises SerializationError if another class has it, or if the serializer doesn't say what it
+        is for.
+        """
+        check_serializers(serializer)
+        if isinstance(serializer, Sequence):
+            for one in serializer:
+                self.add(one)
+            return
+        _check(serializer)
+        cls = getattr(serializer, "cls", None)
+        name = serializer.type_name
+        if is_class(cls) and is_message_class(cls):
+            if name == type_name(cls):
+                name = self._own_names.get(cls, name)
+            self._claim(cls, name)
+        if is_class(cls) and is_builtin(serializer):
+            self.add_class(cls)
+            return
+        self._custom.setdefault(name, {})[serializer.data_content_type] = serializer
+        self._readers[name, serializer.data_content_type] = Codec.of(serializer).read
+        self._refresh(name)
+
+    def add_class(self, cls: type[Any]) -> None:
+        """Make a message class readable.
+
+        Raises SerializationError if there is no way to serialize it, or if another class has its type name.
+        """
+        if cls in VALUE_NAMES:
+            return
+        if not is_message_class(cls):
+            _refuse(cls)
+        self._register(cls)
+        self._modules.add(cls.__module__)
+
+    def add_handler_class(self, cls: type[Agent]) -> None:
+        """Make readable what the handlers of an agent class accept and return.
+
+        Raises SerializationError for a message type that can't be serialized. For a return type, ``encode``
+        raises it later, as it may never be sent.
+        """
+        for _, serializers in getattr(cls, "internal_extra_handles_types", ()):
+            self.add(serializers)
+        for name in dir(cls):
+            handler = getattr(cls, name, None)
+            if getattr(handler, "is_message_handler", False) is True:
+                self._add_types(getattr(handler, "target_types", ()), required=True)
+                self._add_types(getattr(handler, "produces_types", ()), required=False)
+
+    def name_of(self, cls: type[Any]) -> str:
+        """The type name of a message class."""
+        return self._own_names.get(cls) or VALUE_NAMES.get(cls) or type_name(cls)
+
+    def name_of_message(self, message: Any) -> str:
+        """The type name of a message."""
+        entry = self._entries.get(type(message))
+        if entry is not None:
+            return entry[0]
+        return _named(message) if type(message) is UnknownPayload else self.name_of(type(message))
+
+    def encode(self, message: Any, accepts: Accepts) -> tuple[str, str, bytes | LongText]:
+        """Type name, content type and payload of a message, for a receiver that reads ``accepts``.
+
+        Raises SerializationError if the class or the message can't be serialized, or if the receiver reads none
+        of the content types that this process writes.
+        """
+        if message is None:
+            return _NULL_MESSAGE
+        cls = type(message)
+        entry = self._entries.get(cls)
+        if entry is None:
+            if cls is UnknownPayload:
+                return _passed_on(message, accepts)
+            entry = self._prepare(cls)
+        name, codecs = entry
+        readable = content_types.read_as(accepts, name)
+        try:
+            for content_type, write, _, fits, _ in codecs:
+                if (not readable or content_type in readable) and (fits is None or fits(message)):
+                    return name, content_type, write(message)
+        except Exception as error:  # noqa: BLE001 - the class, or the user's serializer, may raise anything
+            raise unwritable(cls, error) from bounded(error)
+        raise SerializationError(
+            f"the receiver reads {name!r} as {', '.join(readable)}; this process writes it as "
+            f"{', '.join(dict.fromkeys(codec.content_type for codec in codecs))}: add a serializer that both have"
+        )
+
+    def gather(self, frame: Dividable, size_bytes: int) -> Gathering:
+        """Returns what assembles a payload that arrives in pieces. ``decode`` accepts its result."""
+        if (
+            not isinstance(frame, f.Agent)
+            and type(self._readers.get((frame.type_name, frame.content_type))) is TextReader
+        ):
+            return TextGathering(size_bytes)
+        return in_memory(frame, size_bytes)
+
+    def decode(self, type_name: str, content_type: str, payload: MessagePayload) -> Any:
+        """The message, or AutoGen's UnknownPayload if its class is unknown here.
+
+        Raises SerializationError if the payload can't be read, or if the type name could mean several loaded
+        classes.
+        """
+        read = self._readers.get((type_name, content_type)) or self._find_reader(type_name, content_type)
+        if read is None:
+            return UnknownPayload(type_name, content_type, bytes(payload))
+        try:
+            if type(read) is TextReader:
+                if len(payload) < LARGE:
+                    return read.read_small(payload)  # type: ignore[arg-type]  # a LongText is longer
+                if type(payload) is LongText:
+                    return read.read_long(payload)
+            return read(bytes(payload) if type(payload) is LongText else payload)  # type: ignore[arg-type]
+        except Exception as error:  # noqa: BLE001 - the class, or the user's serializer, may raise anything
+            raise unreadable(type_name, content_type, payload, error) from bounded(error)
+
+    def to_log_text(self, message: Any) -> str:
+        """The message as JSON, as AutoGen's log records have it. Never raises."""
+        cls: Any = type(message)
+        try:
+            custom = self._custom.get(self._own_names.get(cls) or type_name(cls), {}).get(content_types.JSON)
+            if custom is not None:
+                return custom.serialize(message).decode("utf-8")
+            if isinstance(message, Message):  # AutoGen has no JSON for it
+                return NOT_SERIALIZABLE
+            if isinstance(message, BaseModel):
+                return message.model_dump_json(warnings=False)
+            return _autogen_text(message) or bytes(_plain_writer(cls)(message)).decode("utf-8")
+        except Exception:  # noqa: BLE001 - logging must not make the message fail
+            return NOT_SERIALIZABLE
+
+    def _add_types(self, types: Iterable[Any], *, required: bool) -> None:
+        for cls in types:
+            if is_message_class(cls):
+                self.add_class(cls)
+            elif required and not (cls in VALUE_NAMES or _is_anything(cls) or self._has_custom(cls)):
+                _refuse(cls)
+
+    def _has_custom(self, cls: Any) -> bool:
+        return not is_class(cls) or type_name(cls) in self._custom
+
+    def _prepare(self, cls: type[Any]) -> _Entry:
+        """Create the entry of a class. Raises SerializationError if there is no way to serialize it."""
+        if cls in VALUE_SERIALIZERS:
+            name, builtin = VALUE_NAMES[cls], builtin_codecs(cls)
+            self._readers.update({(name, codec.content_type): codec.read for codec in builtin})
+        elif is_message_class(cls):
+            self.add_class(cls)
+            name = self._own_names.get(cls) or type_name(cls)
+            builtin = self._builtin[name]
+        else:
+            name, builtin = type_name(cls), ()
+            if name in self._custom:
+                self._claim(cls, name)
+        custom = self._custom.get(name, {})
+        codecs = [Codec.of(serializer)._replace(fits=None) for serializer in custom.values()]
+        codecs += [codec for codec in builtin if codec.content_type not in custom]
+        if not codecs:
+            _refuse(cls)
+        entry = self._entries[cls] = _Entry(name, tuple(codecs))
+        return entry
+
+    def _register(self, cls: type[Any]) -> None:
+        """Give a message class its name and codecs. Raises SerializationError if another class has the name."""
+        name = self._own_names.get(cls) or type_name(cls)
+        if self._classes.get(name) is cls and name in self._builtin:
+            return
+        self._claim(cls, name)
+        self._builtin[name] = builtin_codecs(cls)
+        custom = self._custom.get(name, {})
+        for codec in self._builtin[name]:
+            if codec.content_type not in custom:
+                self._readers[name, codec.content_type] = codec.read
+        self._refresh(name)
+
+    def _claim(self, cls: type[Any], name: str) -> None:
+        """Give a class its type name. Raises SerializationError if another class has it, or if it is reserved."""
+        check_text(f"the type name of {describe(cls)}", name)
+        holder = self._classes.get(name)
+        if name in VALUE_NAMES.values():
+            raise SerializationError(f"{describe(cls)} can't have the reserved type name {name!r}: rename it")
+        if holder is not None and holder is not cls:
+            if not _supersedes(cls, holder):
+                raise SerializationError(namesakes(name, (holder, cls)))
+            self._builtin.pop(name, None)
+        default = type_name(cls)
+        if name != default:
+            self._own_names[cls] = name
+            if self._classes.get(default) is cls:
+                self._forget(default)
+        self._classes[name] = cls
+
+    def _forget(self, name: str) -> None:
+        """Remove what a class had under its default name, before it got its own."""
+        del self._classes[name]
+        for codec in self._builtin.pop(name, ()):
+            self._readers.pop((name, codec.content_type), None)
+        self._refresh(name)
+
+    def _refresh(self, name: str) -> None:
+        """Update what depends on the serializers registered under a name."""
+        self._entries = {cls: entry for cls, entry in self._entries.items() if entry.type_name != name}
+        custom = self._custom.get(name, {})
+        builtin = (codec.content_type for codec in self._builtin.get(name, ()) if codec.published)
+        readable = tuple(dict.fromkeys([*custom, *builtin]))
+        if readable != self._readable.get(name, ()):
+            if readable:
+                self._readable[name] = readable
+            else:
+                del self._readable[name]
+            self.on_change()
+
+    def _find_reader(self, name: str, content_type: str) -> Callable[[Part], Any] | None:
+        """Look for an unregistered class. A failure is not cached, as the class may be loaded later."""
+        if name in self._classes:
+            return None
+        cls = loaded_class(name, self._modules)
+        if cls is None or self._own_names.get(cls, name) != name:
+            return None
+        self._register(cls)
+        return self._readers.get((name, content_type))
+
+
+@lru_cache(maxsize=256)  # only classes that AutoGen has no text for
+def _plain_writer(cls: Any) -> Callable[[Any], bytes | LongText]:
+    """Returns what writes a class as plain JSON, registered or not. Raises StopIteration if nothing does."""
+    return next(codec.write for codec in builtin_codecs(cls) if codec.content_type == content_types.JSON)
+
+
+def _nothing() -> None:
+    """The default for ``on_change``."""
+
+
+def _check(serializer: MessageSerializer[Any]) -> None:
+    """Raises SerializationError unless it says what it is for; AutoGen's protocol class returns None."""
+    for name, example in (("type_name", "the name of the message class"), ("data_content_type", "such as 'text/csv'")):
+        value = getattr(serializer, name, None)
+        if not isinstance(value, str) or not value:
+            raise SerializationError(
+                f"{describe(type(serializer))} has {name}={value!r:.80}: it has to be a text, {example}"
+            )
+        check_text(f"{name} of {describe(type(serializer))}", value)
+
+
+def _passed_on(message: UnknownPayload, accepts: Accepts) -> tuple[str, str, bytes]:
+    """An UnknownPayload unchanged; a text is encoded as UTF-8.
+
+    Raises SerializationError if it can't be sent, or if the receiver reads its type in other content types only.
+    """
+    name, content_type = _named(message), check_text("an UnknownPayload's content type", message.data_content_type)
+    readable = content_types.read_as(accepts, name)
+    if readable and content_type not in readable:
+        raise SerializationError(f"the receiver reads {name!r} as {', '.join(readable)}, and not as {content_type}")
+    payload: object = message.payload
+    try:
+        return name, content_type, payload.encode() if isinstance(payload, str) else as_bytes(payload, "its sender")
+    except (TypeError, UnicodeEncodeError) as error:
+        raise SerializationError(f"the payload of an UnknownPayload {name!r} can't be sent: {error}") from error
+
+
+def _named(message: UnknownPayload) -> str:
+    return check_text("an UnknownPayload's type name", message.type_name)
+
+
+def _refuse(cls: type[Any]) -> NoReturn:
+    raise SerializationError(
+        f"messages of class {describe(cls)} can't be serialized: make it a dataclass, a pydantic model or a Protobuf "
+        "message, or give it a serializer with runtime.add_message_serializer(...) on both sides"
+    )
+
+
+def _supersedes(new: type[Any], old: type[Any]) -> bool:
+    """Whether ``new`` is a new definition of ``old``, for instance from a notebook cell that ran again."""
+    return class_key(new) == class_key(old) and is_current(new) and not is_current(old)
+
+
+def _is_anything(cls: type[Any]) -> bool:
+    """Whether AutoGen uses this class for Any or None."""
+    return cls is NoneType or (cls.__name__ == "AnyType" and cls.__module__.startswith("autogen_core"))
+
+
+def _autogen_text(message: Any) -> str | None:
+    """A dataclass in the JSON that AutoGen writes; None if it can't."""
+    if not dataclasses.is_dataclass(message) or isinstance(message, type):
+        return None
+    try:
+        return json.dumps(dataclasses.asdict(message))
+    except (TypeError, ValueError, RecursionError):
+        return None

@@ -1,0 +1,81 @@
+"""The built-in serializers of a class, in order of preference."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+# These classes are private to autogen_core; their wire format is not. That of the two for JSON our own codec reads and
+# writes, and more, so they are only recognized.
+from autogen_core._serialization import (
+    DataclassJsonMessageSerializer,
+    ProtobufMessageSerializer,
+    PydanticJsonMessageSerializer,
+)
+from google.protobuf.message import Message
+
+from zmqagents.protocol.wire.frames import Part
+from zmqagents.runtime.serialization.json_codecs import JsonSerializer, TaggedJsonSerializer
+from zmqagents.runtime.serialization.long_text import LongText
+from zmqagents.runtime.serialization.names import is_message_class
+from zmqagents.runtime.serialization.serializer import Serializer
+from zmqagents.runtime.serialization.values import VALUE_SERIALIZERS, ValueSerializer
+
+
+class Codec(NamedTuple):
+    """One way to write and read one class."""
+
+    content_type: str
+    write: Callable[[Any], bytes | LongText]
+    read: Callable[[Part], Any]
+    fits: Callable[[Any], bool] | None = None
+    """Whether a message is represented without loss; None if that is always so."""
+    published: bool = True
+    """Whether the process's record lists the content type."""
+
+    @classmethod
+    def of(cls, serializer: Any) -> Codec:
+        """The parts of a ``MessageSerializer`` that the registry needs."""
+        if isinstance(serializer, Serializer):
+            return cls(serializer.data_content_type, serializer.write, serializer.read, serializer.fits)
+        serialize, deserialize = serializer.serialize, serializer.deserialize
+        giver = f"{type(serializer).__name__}.serialize"
+        return cls(
+            serializer.data_content_type,
+            lambda message: as_bytes(serialize(message), giver),
+            lambda payload: deserialize(bytes(payload)),
+        )
+
+
+def as_bytes(payload: object, giver: str) -> bytes:
+    """A payload from the user's code. Raises TypeError, naming ``giver``, if it is not bytes-like."""
+    if type(payload) is bytes:
+        return payload
+    if isinstance(payload, (bytes, bytearray, memoryview)):
+        return bytes(memoryview(payload))  # a subclass may override bytes()
+    raise TypeError(f"{giver} gave {type(payload).__name__} instead of bytes")
+
+
+def builtin_codecs(cls: type[Any]) -> tuple[Codec, ...]:
+    """The codecs of a class, best first; empty if it isn't a message class.
+
+    Plain JSON comes first, and is used if it loses nothing. Then tagged JSON, which never does. Last, for receivers
+    that read nothing else, plain JSON whatever it loses.
+    """
+    if cls in VALUE_SERIALIZERS:
+        return tuple(map(Codec.of, VALUE_SERIALIZERS[cls]))
+    if not is_message_class(cls):
+        return ()
+    if issubclass(cls, Message):
+        return (Codec.of(ProtobufMessageSerializer(cls)),)
+    plain = Codec.of(JsonSerializer(cls))
+    tagged = Codec.of(TaggedJsonSerializer(cls))
+    if plain.fits is None:
+        return (plain, tagged._replace(published=False))
+    return (plain, tagged, plain._replace(fits=None))
+
+
+def is_builtin(serializer: Any) -> bool:
+    """Whether a serializer does the same as the built-in ones (AutoGen's own and our two JSON codecs)."""
+    autogens = {DataclassJsonMessageSerializer, PydanticJsonMessageSerializer, ProtobufMessageSerializer}
+    return type(serializer) in {JsonSerializer, TaggedJsonSerializer, ValueSerializer, *autogens}

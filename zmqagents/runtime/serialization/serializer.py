@@ -1,0 +1,65 @@
+"""The base class of our serializers, with the interface of AutoGen's ``MessageSerializer``.
+
+``serialize`` and ``deserialize`` raise SerializationError and nothing else. They call ``write`` and ``read``. The
+registry calls those directly and converts errors itself, which saves a call on the hot path.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Generic, TypeVar
+
+from zmqagents.errors import SerializationError
+from zmqagents.protocol.wire.frames import MessagePayload, Part
+from zmqagents.runtime.serialization.long_text import LongText
+from zmqagents.runtime.serialization.names import describe
+from zmqagents.runtime.serialization.tagged.shape import bounded
+
+T = TypeVar("T")
+
+
+class Serializer(Generic[T]):
+    """Serializes one class in one content type."""
+
+    cls: type[T]
+    type_name: str
+    data_content_type: str
+
+    write: Callable[[Any], bytes | LongText]
+    """As ``serialize``, but raises what the underlying library raises."""
+
+    read: Callable[[Part], Any]
+    """As ``deserialize``, but accepts memory views, too, and raises what the library or the message class raises."""
+
+    fits: Callable[[Any], bool] | None = None
+    """Whether a message is represented without loss; None if that is always so."""
+
+    def serialize(self, message: T) -> bytes:
+        """The payload. Raises SerializationError."""
+        try:
+            return bytes(self.write(message))
+        except Exception as error:  # noqa: BLE001 - the message class may raise anything
+            raise unwritable(type(message), error) from bounded(error)
+
+    def deserialize(self, payload: bytes) -> T:
+        """The message. Raises SerializationError."""
+        try:
+            message: T = self.read(payload)
+        except Exception as error:  # noqa: BLE001 - the message class may raise anything
+            raise unreadable(self.type_name, self.data_content_type, payload, error) from bounded(error)
+        return message
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({describe(self.cls)}, type_name={self.type_name!r})"
+
+
+def unwritable(cls: type[Any], error: Exception) -> SerializationError:
+    """The error for a message that can't be written."""
+    return SerializationError(f"a message of class {describe(cls)} can't be serialized: {bounded(error)}")
+
+
+def unreadable(type_name: str, content_type: str, payload: MessagePayload, error: Exception) -> SerializationError:
+    """The error for a payload that can't be read."""
+    return SerializationError(
+        f"a payload of type {type_name!r} ({content_type}, {len(payload):,} bytes) can't be read: {bounded(error)}"
+    )

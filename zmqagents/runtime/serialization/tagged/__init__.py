@@ -1,0 +1,1 @@
+"""JSON with a type table, for values whose annotations don't determine their classes."""

@@ -1,0 +1,207 @@
+"""Shapes of single values: strings, numbers, bytes, enums, and whatever else pydantic can convert to JSON and back."""
+
+from __future__ import annotations
+
+import base64
+import datetime
+import decimal
+import enum
+import math
+import uuid
+from types import NoneType
+from typing import Annotated, Any, Literal, get_origin
+
+from pydantic import ConfigDict, Field, PydanticUserError, TypeAdapter, ValidationError
+from typing_extensions import is_typeddict
+
+from zmqagents.runtime.serialization.names import class_key, is_class
+from zmqagents.runtime.serialization.tagged.shape import Dumped, Shape, TypeTable, UnfitError, bounded, kind_of, split
+
+NATIVE: frozenset[type] = frozenset({str, int, bool, NoneType})
+"""What JSON can always represent directly."""
+
+STANDARD = (datetime.datetime, datetime.date, datetime.time, datetime.timedelta, uuid.UUID, decimal.Decimal)
+"""What may also stand where the annotation says Any."""
+
+FLOAT_KEY = "builtins:float"
+BYTES_KEY = "builtins:bytes"
+
+
+class NativeShape(Shape):
+    """``str``, ``int``, ``bool`` or ``None``."""
+
+    closed = True
+
+    def __init__(self, cls: type) -> None:
+        self.cls = cls
+        self.key = class_key(cls)
+
+    def accepts(self, value: Any) -> bool:
+        return isinstance(value, self.cls) and (self.cls is bool or not isinstance(value, bool))
+
+    def dump(self, value: Any, *, binary: bool) -> Dumped:
+        if type(value) is self.cls:
+            return value, None
+        # An instance of a subclass, such as an IntEnum, is written as the equal base value; True is not an int here.
+        if self.accepts(value):
+            return self.cls(value.value if isinstance(value, enum.Enum) else value), None
+        raise UnfitError(f"declared {self.cls.__name__}, holds {kind_of(value)}")
+
+    def load(self, data: Any, table: TypeTable | None) -> Any:
+        if type(data) is self.cls:
+            return data
+        if self.cls is int and type(data) is float and data.is_integer():
+            return int(data)
+        raise UnfitError(f"expected {self.cls.__name__}, got {kind_of(data)}")
+
+
+class FloatShape(Shape):
+    """``float``. JSON has neither infinity nor NaN: they are written as strings, with a key."""
+
+    key = FLOAT_KEY
+
+    def exact(self, value: Any) -> bool:
+        try:
+            return math.isfinite(value)
+        except (TypeError, OverflowError):  # not a number, or an int too large for a float: other shapes handle it
+            return True
+
+    def accepts(self, value: Any) -> bool:
+        return isinstance(value, (int, float)) and not isinstance(value, bool)
+
+    def dump(self, value: Any, *, binary: bool) -> Dumped:
+        if not self.accepts(value):
+            raise UnfitError(f"declared float, holds {kind_of(value)}")
+        if not isinstance(value, float):
+            return int(value), None
+        if binary or math.isfinite(value):
+            return float(value), None
+        return repr(float(value)), FLOAT_KEY
+
+    def load(self, data: Any, table: TypeTable | None) -> Any:
+        if type(data) in {float, int} or (table is not None and data in ("inf", "-inf", "nan")):
+            return float(data)
+        raise UnfitError(f"expected float, got {kind_of(data)}")
+
+
+class BytesShape(Shape):
+    """``bytes``, written as base64 if the format has no bytes.
+
+    Inside a pydantic model it always has a key, because pydantic's plain JSON reads strings into bytes as UTF-8.
+    """
+
+    key = BYTES_KEY
+
+    def __init__(self, *, keyed: bool) -> None:
+        self.keyed = keyed
+        self.closed = not keyed
+
+    def accepts(self, value: Any) -> bool:
+        return isinstance(value, (bytes, bytearray, memoryview))
+
+    def dump(self, value: Any, *, binary: bool) -> Dumped:
+        if not self.accepts(value):
+            raise UnfitError(f"declared bytes, holds {kind_of(value)}")
+        if binary:
+            return bytes(value), None
+        return base64.b64encode(value).decode("ascii"), BYTES_KEY if self.keyed else None
+
+    def load(self, data: Any, table: TypeTable | None) -> Any:
+        if isinstance(data, bytes):
+            return data
+        if not isinstance(data, str):
+            raise UnfitError(f"expected bytes, got {kind_of(data)}")
+        try:
+            return base64.b64decode(data, validate=True)
+        except ValueError as error:
+            raise UnfitError(f"expected base64: {error}") from error
+
+
+class EnumShape(Shape):
+    """An ``Enum``: by value if all values are strings or integers, else by member name, with a key."""
+
+    def __init__(self, cls: type[enum.Enum]) -> None:
+        self.cls = cls
+        self.key = class_key(cls)
+        self._by_value = not issubclass(cls, enum.Flag) and all(type(member.value) in {str, int} for member in cls)
+        self.closed = self._by_value
+
+    def accepts(self, value: Any) -> bool:
+        return isinstance(value, self.cls)
+
+    def dump(self, value: Any, *, binary: bool) -> Dumped:
+        if not self.accepts(value):
+            raise UnfitError(f"declared {self.cls.__name__}, holds {kind_of(value)}")
+        if self._by_value:
+            return value.value, None
+        return (value.value if isinstance(value, enum.Flag) else value.name), self.key
+
+    def load(self, data: Any, table: TypeTable | None) -> Any:
+        if table is not None and not self._by_value and not issubclass(self.cls, enum.Flag):
+            if data not in self.cls.__members__:
+                raise UnfitError(f"{self.cls.__name__} has no member of that name")
+            return self.cls[data]
+        return self.cls(data)
+
+
+class LeafShape(Shape):
+    """A type that pydantic can convert to JSON and back: dates, UUID, Decimal, paths, TypedDict, images."""
+
+    closed = True
+
+    def __init__(self, annotation: Any) -> None:
+        """Raises PydanticUserError if pydantic doesn't support the type."""
+        self._cls = annotation if is_class(annotation) and not is_typeddict(annotation) else None
+        # For a Literal, pydantic writes any number or string without a warning.
+        self._literal = get_origin(annotation) is Literal
+        self.key = repr(annotation) if self._cls is None else class_key(self._cls)
+        # A dataclass may contain Decimal("NaN"); a model that may not checks that itself.
+        infinite = Annotated[decimal.Decimal, Field(allow_inf_nan=True)]
+        self._adapter = adapter_for(infinite if annotation is decimal.Decimal else annotation)
+
+    def accepts(self, value: Any) -> bool:
+        if self._cls is not None:
+            return isinstance(value, self._cls)
+        try:
+            self._adapter.validate_python(value, strict=True)
+        except ValidationError:
+            return False
+        return True
+
+    def dump(self, value: Any, *, binary: bool) -> Dumped:
+        if self._literal and not self.accepts(value):
+            raise UnfitError(f"{value!r:.80} is none of {self.key}")
+        try:
+            return self._adapter.dump_python(value, mode="json", warnings="error"), None
+        except ValueError as error:
+            raise UnfitError(f"holds {kind_of(value)}: {error}") from error
+
+    def load(self, data: Any, table: TypeTable | None) -> Any:
+        key, _ = split(table)
+        if key is not None and key != self.key:
+            raise UnfitError(f"a {key} can't stand here")
+        return validated(self._adapter, data)
+
+
+def adapter_for(annotation: Any) -> TypeAdapter[Any]:
+    """Pydantic's adapter for a type.
+
+    Raises PydanticUserError if pydantic doesn't support it, NameError if it refers to an undefined name.
+    """
+    try:
+        adapter = TypeAdapter(annotation, config=ConfigDict(arbitrary_types_allowed=False))
+    except PydanticUserError as error:
+        if error.code != "type-adapter-config-unused":
+            raise
+        adapter = TypeAdapter(annotation)  # a TypedDict or a model has its own settings
+    if not adapter.pydantic_complete:
+        raise NameError(f"{annotation!r} mentions what isn't defined")
+    return adapter
+
+
+def validated(adapter: TypeAdapter[Any], data: Any) -> Any:
+    """Data validated by an adapter. Raises UnfitError."""
+    try:
+        return adapter.validate_python(data, strict=False)
+    except ValidationError as error:
+        raise UnfitError(str(bounded(error))) from None  # the error's text can be a thousand times longer than the data

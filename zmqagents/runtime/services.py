@@ -1,0 +1,111 @@
+"""The parts of a runtime that live from start to stop: its membership of the cluster, and message delivery."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from zmqagents.config import RuntimeConfig
+from zmqagents.errors import LocalProtocolError
+from zmqagents.runtime.agents.placement import ConflictLog, hosted_type
+from zmqagents.runtime.agents.registry import Registry
+from zmqagents.runtime.agents.tasks import Tasks
+from zmqagents.runtime.cluster import Cluster
+from zmqagents.runtime.messaging.pubsub import PubSub
+from zmqagents.runtime.messaging.reminders import ReminderService
+from zmqagents.runtime.messaging.rpc_client import RpcClient
+from zmqagents.runtime.messaging.rpc_server import RpcServer
+from zmqagents.runtime.messaging.startup_queue import StartupQueue
+from zmqagents.runtime.messaging.streaming import PartsOut
+from zmqagents.runtime.stats_collector import StatsCollector
+
+logger = logging.getLogger("zmqagents")
+
+
+class Services:
+    """A started runtime. Each start makes a new one."""
+
+    def __init__(self, config: RuntimeConfig, registry: Registry, startup_queue: StartupQueue) -> None:
+        self._config = config
+        self._registry = registry
+        self.cluster = Cluster(config, registry.payloads.gather)
+        self.driver = self.cluster.driver
+        self.node = self.driver.node
+        self.tasks = Tasks(self.driver.changed)
+        self.client = RpcClient(config, self.driver, registry, self.tasks, self.refresh_record, self.cluster)
+        self.pubsub = PubSub(config, self.driver, registry, self.client, self.tasks, self.refresh_record)
+        self.reminding = ReminderService(config, self.driver, registry, self.client, self.tasks)
+        self.stats = StatsCollector(self.driver, registry, self.client.queues, startup_queue)
+        parts = PartsOut(self.driver, registry.payloads, self.client.queues, config.max_message_bytes)
+        self.server = RpcServer(
+            config,
+            self.driver,
+            registry,
+            self.pubsub,
+            self.reminding,
+            self.tasks,
+            parts=parts,
+            stats=self.stats.take,
+        )
+        self._conflicts = ConflictLog(self.node)
+        self._record_stale = True
+        self.driver.before_flush = self._publish_changes
+        self.driver.on_tick = registry.counts.loop_turned
+        registry.payloads.on_change = self.record_changed
+
+    def record_changed(self) -> None:
+        """What this process hosts, subscribes to or can read has changed: publish that with the next flush."""
+        self._record_stale = self.driver.record_stale = True
+        self.driver.schedule_flush()
+
+    def refresh_record(self) -> None:
+        """Publish our record again if it is out of date."""
+        if not self._record_stale:
+            return
+        self._record_stale = False
+        registry = self._registry
+        store = registry.catalog.store_identity
+        self.node.publish_record(
+            replace(
+                self.node.record,
+                types={
+                    agent_type: hosted_type(self._config, agent_type, cls, registry.payloads.name_of, store)
+                    for agent_type, cls in registry.catalog.factory_classes.items()
+                },
+                pinned=frozenset(registry.catalog.pinned),
+                subscriptions=registry.subscriptions.entries(),
+                readable=registry.payloads.readable(),
+            )
+        )
+
+    def _publish_changes(self) -> None:
+        """As ``refresh_record``, but log errors: there is no caller to raise them to, and sending must go on."""
+        try:
+            self.refresh_record()
+        except (ValueError, LocalProtocolError):  # a name that a record can't hold, or too many of them
+            logger.exception("the others don't learn what was registered here last: it can't be published")
+        self._conflicts.look()
+        self.reminding.look()
+
+    async def wait_while_agents_move(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        """As ``Driver.wait_until``, but the time starts again whenever an agent has moved to another process."""
+        agents = self.node.agents
+        while not condition():
+            moved = agents.moved
+            if not await self.driver.wait_until(lambda: condition() or agents.moved > moved, timeout_s):  # noqa: B023
+                return False
+        return True
+
+    def work(self) -> str:
+        """What the running tasks do, for the log."""
+        saves = self.server.handoff.packers
+        factories, waiting = self._registry.catalog.count_making()
+        handlers = len(self.tasks) - saves - waiting
+        counts = {"handlers": handlers, "agent factories": factories, "calls of save_state()": saves}
+        return ", ".join(f"{count} {what}" for what, count in counts.items() if count > 0)
+
+    def is_idle(self) -> bool:
+        """Whether no handler runs here, and all that this process has sent is answered or handled."""
+        return not self.tasks and not self.node.unfinished_events and not self.node.pending

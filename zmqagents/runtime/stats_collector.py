@@ -1,0 +1,143 @@
+"""The figures of this process, taken from its parts whenever somebody asks."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import time
+from collections import Counter
+from concurrent import futures
+from pathlib import Path
+from threading import get_ident
+from typing import Any
+
+from zmqagents._version import __version__
+from zmqagents.driver import Driver
+from zmqagents.protocol.agents.locations import NOWHERE
+from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.runtime.agents.registry import Registry
+from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.messaging.flow_control import SendQueues
+from zmqagents.runtime.messaging.rpc_client import Call
+from zmqagents.runtime.messaging.startup_queue import StartupQueue
+from zmqagents.runtime.telemetry.stats import Asked, Peers, Row, Stats, Waiting
+
+ANSWER_S = 3.0  # for the event loop to answer another thread; Prometheus waits 10 s
+
+_STATM = Path("/proc/self/statm")
+
+
+class StatsCollector:
+    """Takes the figures of one running runtime."""
+
+    def __init__(self, driver: Driver, registry: Registry, queues: SendQueues, startup_queue: StartupQueue) -> None:
+        self._driver = driver
+        self._node = driver.node
+        self._catalog = registry.catalog
+        self._counts = registry.counts
+        self._queues = queues
+        self._startup_queue = startup_queue
+        self._loop, self._thread_id = asyncio.get_running_loop(), get_ident()
+        self._last: Stats | None = None
+
+    def take(self, asked: Asked) -> Stats:
+        """The figures now."""
+        node, counts = self._node, self._counts
+        return Stats(
+            process=node.record.instance_id,
+            node=node.node_id.hex(),
+            version=__version__,
+            host=socket.gethostname(),
+            pid=os.getpid(),
+            started_ms=node.record.started_ms,
+            now_ms=int(time.time() * 1_000),
+            cpu_s=round(time.process_time(), 3),
+            memory_bytes=memory_bytes(),
+            lag=counts.lag.lag(),
+            agents=_by_name(self._catalog.by_type),
+            handled=counts.handled.rows(),
+            called=counts.called.rows(),
+            published=[_published(row) for row in counts.published.rows()],
+            calls_pending=len(node.pending),
+            events_unfinished=node.unfinished_events,
+            waiting=self._waiting(),
+            peers=self._peers(),
+            dead_letters=dict(counts.dead_letters),
+            has_agent=asked.agent in self._catalog.instances,
+            runs=None if asked.runs is None else counts.runs.since(asked.runs),
+            held=counts.held.found(),
+        )
+
+    def end(self) -> None:
+        """Keep the last figures: from now on, other threads get them without the event loop."""
+        self._last = self.take(Asked())
+
+    def take_elsewhere(self, timeout_s: float = ANSWER_S) -> Stats:
+        """As ``take``, from any thread. TimeoutError if the event loop does not answer by then."""
+        if self._last is not None:
+            return self._last
+        if get_ident() == self._thread_id or self._loop.is_closed():
+            return self.take(Asked())
+
+        async def take() -> Stats:
+            return self.take(Asked())
+
+        taken = asyncio.run_coroutine_threadsafe(take(), self._loop)
+        try:
+            return taken.result(timeout_s)
+        except futures.TimeoutError:  # before Python 3.11 it is a class of its own
+            taken.cancel()
+            raise TimeoutError(f"the event loop did not answer within {timeout_s:g} s") from None
+
+    def _waiting(self) -> list[Waiting]:
+        reasons = {
+            "host": self._counts.seeking + self._node.agents.waiting(),
+            "agent": self._catalog.awaited,
+            "turn": Counter({"": len(self._startup_queue)}),
+        }
+        found = [Waiting(to, why, count) for why, by_type in reasons.items() for to, count in _by_name(by_type).items()]
+        for node_id, by_type in self._queues.waiting(_type_of):
+            process = "" if node_id == NOWHERE else self._node.label(node_id)
+            found += [Waiting(to, "room", count, process) for to, count in _by_name(by_type).items()]
+        return found
+
+    def _peers(self) -> list[Peers]:
+        node, now_s = self._node, self._driver.now_s
+        found: Counter[tuple[str, str]] = Counter()
+        for record in node.membership.live():
+            if record.node_id != node.node_id:
+                reach = node.reach_of(record.node_id, now_s)
+                found[reach.standing, reach.path] += 1
+        return [Peers(state, path, count) for (state, path), count in sorted(found.items())]
+
+
+def _published(row: Row) -> Row:
+    """Of events that were published, only the number counts."""
+    row.count, row.running = row.running, 0
+    return row
+
+
+def _by_name(counts: Counter[str]) -> dict[str, int]:
+    """The counts by agent type, without UUIDs."""
+    found: Counter[str] = Counter()
+    for agent_type, count in counts.items():
+        if count:
+            found[without_uuids(agent_type)] += count
+    return dict(found)
+
+
+def _type_of(message: Any) -> str:
+    """The agent type that a message in a queue is for; empty if it is for several, or for a process."""
+    if isinstance(message, Call):
+        return message.recipient.type
+    event = message[0] if isinstance(message, tuple) else None
+    return "" if event is None else agent_type_of(event.recipients[0])
+
+
+def memory_bytes() -> int:
+    """What this process has in memory now; 0 where that isn't known."""
+    try:
+        return int(_STATM.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:  # this is not Linux, or there is no /proc
+        return 0

@@ -1,0 +1,163 @@
+"""Counts the messages of one process, always: by agent type and message, with the time that handlers take.
+
+It has to cost next to nothing, so a message adds to a few numbers of its row, and nothing else is done until somebody
+asks. *Rejected:* OpenTelemetry's histograms, which take ten times as long for each record.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from time import monotonic
+from typing import TypeAlias
+
+from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.telemetry.runs import Runs
+from zmqagents.runtime.telemetry.stats import BOUNDS_S, Lag, Row
+from zmqagents.runtime.telemetry.watchdog import Watchdog
+
+MAX_ROWS = 1_000  # in each table, and as many topic types; what comes then is counted in one row for all others
+MAX_KEYS = 10_000  # of names as they came, with their UUIDs
+MAX_ERRORS = 20  # classes of exceptions in each row
+OTHERS = "(others)"
+LAG_S = 5.0  # for how long the longest lag is told, at least
+
+Key: TypeAlias = "tuple[str | None, str, type, bool]"
+"""The agent type that sent the message, if one did; the agent type or topic type it goes to; the message's class; and
+whether it is a call."""
+
+
+class Tally:
+    """The messages of one row that ended alike: how many, and how long they took."""
+
+    __slots__ = ("begun", "buckets", "errors", "total_s")
+
+    def __init__(self) -> None:
+        self.begun = 0
+        """How many have begun, including those that ended with an exception."""
+        self.total_s = 0.0
+        self.buckets = [0] * (len(BOUNDS_S) + 1)
+        self.errors: dict[str, Tally] = {}
+        """Those that ended with an exception, by the name of its class."""
+
+    def add(self, taken_s: float) -> None:
+        """One has ended."""
+        self.total_s += taken_s
+        self.buckets[bisect_left(BOUNDS_S, taken_s)] += 1
+
+    def failed(self, error: BaseException) -> Tally:
+        """The tally of those that end with such an exception."""
+        name = type(error).__name__
+        found = self.errors.get(name)
+        if found is None:
+            if len(self.errors) >= MAX_ERRORS:
+                name = OTHERS
+            found = self.errors.setdefault(name, Tally())
+        return found
+
+
+class Table(dict[Key, Tally]):
+    """The tallies of one kind, by names as they come. ``table[key]`` makes what is missing."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._rows: dict[tuple[str, str, str, bool], Tally] = {}
+
+    def __missing__(self, key: Key) -> Tally:
+        sender, place, cls, is_call = key
+        row = "" if sender is None else without_uuids(sender), without_uuids(place), cls.__name__, is_call
+        if row not in self._rows and len(self._rows) >= MAX_ROWS:
+            row = OTHERS, OTHERS, OTHERS, is_call
+        if len(self) >= MAX_KEYS:
+            self.clear()
+        tally = self[key] = self._rows.setdefault(row, Tally())
+        return tally
+
+    def is_idle(self) -> bool:
+        """Whether nothing runs; any thread may ask."""
+        return not any(row.running for row in self.rows())
+
+    def rows(self) -> list[Row]:
+        """What was counted, as others read it."""
+        found = []
+        for (sender, place, message, is_call), tally in list(self._rows.items()):
+            kind = "call" if is_call else "event"
+            running = tally.begun - sum(tally.buckets)
+            for error, failed in list(tally.errors.items()):
+                running -= sum(failed.buckets)
+                found.append(_row(Row(place, message, kind, sender, error), failed))
+            found.append(_row(Row(place, message, kind, sender, "", running), tally))
+        return [row for row in found if row.count or row.running]
+
+
+def _row(row: Row, tally: Tally) -> Row:
+    row.count, row.total_s, row.buckets = sum(tally.buckets), round(tally.total_s, 6), _trimmed(tally.buckets)
+    return row
+
+
+def _trimmed(buckets: list[int]) -> list[int]:
+    """Without the zeros at its end."""
+    found = list(buckets)
+    while found and not found[-1]:
+        found.pop()
+    return found
+
+
+class LagMeter:
+    """How late the event loop calls a timer that is always there."""
+
+    def __init__(self) -> None:
+        self._tally = Tally()
+        self._since_s = 0.0
+        self._longest_s = self._before_s = 0.0
+
+    def add(self, late_s: float) -> None:
+        """The timer was called so late."""
+        late_s = max(late_s, 0.0)
+        self._tally.add(late_s)
+        self._turn()
+        self._longest_s = max(self._longest_s, late_s)
+
+    def _turn(self) -> None:
+        now_s = monotonic()
+        if now_s - self._since_s >= LAG_S:
+            self._before_s = self._longest_s if now_s - self._since_s < 2 * LAG_S else 0.0
+            self._since_s, self._longest_s = now_s, 0.0
+
+    def lag(self) -> Lag:
+        """What was measured."""
+        self._turn()
+        buckets = _trimmed(self._tally.buckets)
+        longest_s = max(self._longest_s, self._before_s)
+        return Lag(round(longest_s, 6), sum(buckets), round(self._tally.total_s, 6), buckets)
+
+
+class Counts:
+    """All that one runtime counts; it goes on when the runtime stops and starts again."""
+
+    def __init__(self) -> None:
+        self.handled = Table()
+        """What the agents of this process have handled."""
+        self.called = Table()
+        """Calls to other processes, and those that reached nobody, as their callers saw them."""
+        self.published = Table()
+        """Events, by topic type. Only their number counts."""
+        self.lag = LagMeter()
+        self.runs = Runs()
+        self.held = Watchdog(self.handled.is_idle)
+        self.seeking: Counter[str] = Counter()
+        """Calls that wait for a process that has their agent, by agent type."""
+        self.dead_letters: Counter[str] = Counter()
+        """By topic type."""
+
+    def loop_turned(self, late_s: float) -> None:
+        """The event loop has called a timer so late."""
+        self.held.turned()
+        self.lag.add(late_s)
+
+    def dead_letter(self, topic_type: str) -> None:
+        """An event on a topic of this type did not reach an agent."""
+        name = without_uuids(topic_type)
+        if name not in self.dead_letters and len(self.dead_letters) >= MAX_ROWS:
+            name = OTHERS
+        self.dead_letters[name] += 1

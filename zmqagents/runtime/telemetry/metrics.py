@@ -1,0 +1,160 @@
+"""The figures of a process as metrics, whatever carries them away.
+
+Names, units and attributes are those of OpenTelemetry's semantic conventions where these have one:
+https://opentelemetry.io/docs/specs/semconv/rpc/ and https://opentelemetry.io/docs/specs/semconv/messaging/. The rest
+begins with ``zmqagents.``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from operator import add
+from typing import NamedTuple, TypeAlias, TypeVar
+
+from zmqagents.runtime.telemetry.stats import BOUNDS_S, Lag, Row, Stats
+
+SYSTEM = "zmqagents"
+AGENT, MESSAGE, SENDER = "zmqagents.agent.type", "zmqagents.message.type", "zmqagents.sender.type"
+
+Attributes: TypeAlias = "tuple[tuple[str, str], ...]"
+
+
+class Kind(Enum):
+    """What a metric's values are."""
+
+    COUNTER = auto()  # it only grows
+    GAUGE = auto()  # how many there are now; values of several processes can be added up
+    HISTOGRAM = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Times:
+    """How long things took."""
+
+    count: int
+    total_s: float
+    buckets: list[int]
+    """One for each of ``BOUNDS_S``, and one above."""
+
+    def __add__(self, other: Times) -> Times:
+        return Times(self.count + other.count, self.total_s + other.total_s, [*map(add, self.buckets, other.buckets)])
+
+
+ValueT = TypeVar("ValueT", int, Times)
+
+
+class Metric(NamedTuple):
+    """One metric with its values by attributes."""
+
+    name: str
+    unit: str
+    """As UCUM writes it: ``s``, ``By``, ``{call}``."""
+    kind: Kind
+    text: str
+    values: Mapping[Attributes, float | Times]
+
+
+def metrics_of(figures: Stats) -> list[Metric]:
+    """All metrics, also those without a value."""
+    calls = [row for row in figures.handled if row.kind == "call"]
+    events = [row for row in figures.handled if row.kind == "event"]
+    lag = figures.lag
+    return [
+        _times("rpc.server.call.duration", "Calls that agents of this process have handled.", calls, _call),
+        _times(
+            "rpc.client.call.duration", "Calls to other processes, as their callers saw them.", figures.called, _call
+        ),
+        _times("messaging.process.duration", "Events that agents of this process have handled.", events, _processed),
+        _count("messaging.client.sent.messages", "{message}", "Events published.", figures.published, _published),
+        _count("zmqagents.messages", "{message}", "Who talks to whom: messages handled.", figures.handled, _edge),
+        _gauge("zmqagents.handlers.running", "{handler}", "Handlers at work.", _running(figures)),
+        _gauge("zmqagents.agents", "{agent}", "Agents in this process.", _by(AGENT, figures.agents)),
+        _gauge("zmqagents.calls.pending", "{call}", "Calls to others, unanswered.", {(): figures.calls_pending}),
+        _gauge("zmqagents.events.unfinished", "{event}", "Events not handled yet.", {(): figures.events_unfinished}),
+        _gauge("zmqagents.messages.waiting", "{message}", "Messages that can't go on.", _waiting(figures)),
+        _gauge("zmqagents.peers", "{process}", "Other processes.", _peers(figures)),
+        Metric(
+            "zmqagents.dead_letters",
+            "{event}",
+            Kind.COUNTER,
+            "Events that reached no agent.",
+            _by("messaging.destination.name", figures.dead_letters),
+        ),
+        Metric(
+            "zmqagents.event_loop.lag",
+            "s",
+            Kind.HISTOGRAM,
+            "How late the event loop calls a timer.",
+            {(): _as_times(lag)},
+        ),
+        Metric("process.cpu.time", "s", Kind.COUNTER, "CPU time.", {(): figures.cpu_s}),
+        _gauge("process.memory.usage", "By", "Memory in use.", {(): figures.memory_bytes}),
+    ]
+
+
+def _call(row: Row) -> Attributes:
+    return _failed(row, ("rpc.system.name", SYSTEM), ("rpc.method", f"{row.to}/{row.message}"))
+
+
+def _processed(row: Row) -> Attributes:
+    operation = ("messaging.system", SYSTEM), ("messaging.operation.name", "process")
+    return _failed(row, *operation, ("messaging.consumer.group.name", row.to), (MESSAGE, row.message))
+
+
+def _published(row: Row) -> Attributes:
+    operation = ("messaging.system", SYSTEM), ("messaging.operation.name", "publish")
+    return (*operation, ("messaging.destination.name", row.to), (MESSAGE, row.message))
+
+
+def _edge(row: Row) -> Attributes:
+    return _failed(row, (SENDER, row.sender), (AGENT, row.to), ("zmqagents.message.kind", row.kind))
+
+
+def _failed(row: Row, *attributes: tuple[str, str]) -> Attributes:
+    return (*attributes, ("error.type", row.error)) if row.error else attributes
+
+
+def _times(name: str, text: str, rows: Iterable[Row], attributes: Callable[[Row], Attributes]) -> Metric:
+    times = _sums((attributes(row), _as_times(row)) for row in rows if row.count)
+    return Metric(name, "s", Kind.HISTOGRAM, text, times)
+
+
+def _as_times(row: Row | Lag) -> Times:
+    return Times(row.count, row.total_s, row.buckets + [0] * (len(BOUNDS_S) + 1 - len(row.buckets)))
+
+
+def _count(name: str, unit: str, text: str, rows: Iterable[Row], attributes: Callable[[Row], Attributes]) -> Metric:
+    return Metric(name, unit, Kind.COUNTER, text, _sums((attributes(row), row.count) for row in rows if row.count))
+
+
+def _sums(values: Iterable[tuple[Attributes, ValueT]]) -> dict[Attributes, ValueT]:
+    """The values with the same attributes, added up."""
+    found: dict[Attributes, ValueT] = {}
+    for attributes, value in values:
+        found[attributes] = found[attributes] + value if attributes in found else value
+    return found
+
+
+def _gauge(name: str, unit: str, text: str, values: Mapping[Attributes, float | Times]) -> Metric:
+    return Metric(name, unit, Kind.GAUGE, text, values)
+
+
+def _by(attribute: str, counts: Mapping[str, int]) -> dict[Attributes, int]:
+    return {((attribute, name),): count for name, count in counts.items()}
+
+
+def _running(figures: Stats) -> dict[Attributes, int]:
+    return _sums((((AGENT, row.to),), row.running) for row in figures.handled)
+
+
+def _waiting(figures: Stats) -> dict[Attributes, int]:
+    return _sums((((AGENT, one.to), ("zmqagents.reason", one.why)), one.count) for one in figures.waiting)
+
+
+def _peers(figures: Stats) -> dict[Attributes, int]:
+    return {
+        (("zmqagents.peer.state", peers.state), ("zmqagents.peer.path", peers.path)): peers.count
+        for peers in figures.peers
+    }

@@ -1,0 +1,61 @@
+"""The figures of a process for OpenTelemetry's SDK (extra ``otel``)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+
+from opentelemetry.sdk.metrics import export as sdk
+from opentelemetry.sdk.util.instrumentation import InstrumentationScope
+
+from zmqagents._version import __version__
+from zmqagents.runtime.telemetry.metrics import Kind, Metric, Times, metrics_of
+from zmqagents.runtime.telemetry.stats import BOUNDS_S, Stats
+
+_CUMULATIVE = sdk.AggregationTemporality.CUMULATIVE
+
+
+class StatsProducer(sdk.MetricProducer):
+    """Asks for the figures whenever a reader collects; before the runtime is started, ``take`` gives None."""
+
+    def __init__(self, take: Callable[[float], Stats | None]) -> None:
+        """``take`` may be called from any thread, and raises TimeoutError after so many seconds."""
+        self._take = take
+
+    def produce(self, timeout_millis: float = 10_000) -> Iterable[sdk.ScopeMetrics]:
+        """See MetricProducer."""
+        figures = self._take(timeout_millis / 1_000)
+        if figures is None:
+            return
+        times = figures.started_ms * 1_000_000, time.time_ns()
+        metrics = [_metric(metric, times) for metric in metrics_of(figures) if metric.values]
+        yield sdk.ScopeMetrics(InstrumentationScope("zmqagents", __version__), metrics, "")
+
+
+def _metric(metric: Metric, times: tuple[int, int]) -> sdk.Metric:
+    data: sdk.Sum | sdk.Histogram
+    if metric.kind is Kind.HISTOGRAM:
+        data = sdk.Histogram([*_histograms(metric, times)], _CUMULATIVE)
+    else:
+        points = [
+            sdk.NumberDataPoint(dict(attributes), *times, value)
+            for attributes, value in metric.values.items()
+            if not isinstance(value, Times)
+        ]
+        data = sdk.Sum(points, _CUMULATIVE, is_monotonic=metric.kind is Kind.COUNTER)
+    return sdk.Metric(metric.name, metric.text, metric.unit, data)
+
+
+def _histograms(metric: Metric, times: tuple[int, int]) -> Iterable[sdk.HistogramDataPoint]:
+    for attributes, value in metric.values.items():
+        if isinstance(value, Times):
+            yield sdk.HistogramDataPoint(
+                dict(attributes),
+                *times,
+                count=value.count,
+                sum=value.total_s,
+                bucket_counts=value.buckets,
+                explicit_bounds=BOUNDS_S,
+                min=None,
+                max=None,
+            )

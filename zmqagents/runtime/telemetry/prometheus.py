@@ -1,0 +1,105 @@
+"""The figures of a process for Prometheus, at an address of its own (extra ``prometheus``)."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from zmqagents.errors import ConfigError
+from zmqagents.runtime.telemetry.metrics import Kind, Metric, Times, metrics_of
+from zmqagents.runtime.telemetry.stats import BOUNDS_S, Stats
+
+logger = logging.getLogger("zmqagents")
+
+_UNITS = {"s": "seconds", "By": "bytes"}
+
+
+class PrometheusPage:
+    """Serves the metrics until ``close``. ``take`` is called in a thread, and raises TimeoutError if it takes long."""
+
+    def __init__(self, address: str, take: Callable[[], Stats]) -> None:
+        """Raises ConfigError if prometheus_client is missing. A port that is taken is logged: agents work without."""
+        try:
+            from prometheus_client import CollectorRegistry, start_http_server  # noqa: PLC0415 - an extra
+        except ImportError:
+            raise ConfigError(
+                f"metrics={address!r} needs the package prometheus_client: pip install 'zmqagents[prometheus]'"
+            ) from None
+        self._take = take
+        self._server: Any = None
+        self.url = ""
+        """Where it is; empty if the port was taken."""
+        registry = CollectorRegistry(auto_describe=False)
+        registry.register(self)
+        host, _, port = address.rpartition(":")
+        try:
+            self._server, _ = start_http_server(int(port), host.strip("[]"), registry)
+        except OSError as error:
+            why = error.strerror or error
+            logger.warning("no metrics at %s: %s. Give each process a port of its own", address, why)
+            return
+        self.url = f"http://{host}:{self._server.server_port}/metrics"
+        logger.info("metrics at %s", self.url)
+
+    def close(self) -> None:
+        """Free the port."""
+        if self._server is not None:
+            self._server.shutdown()
+            self._server.server_close()
+            self._server = None
+
+    def collect(self) -> Iterator[Any]:
+        """See prometheus_client's Collector. While the event loop is blocked, there is nothing but that it is."""
+        from prometheus_client.core import GaugeMetricFamily  # noqa: PLC0415 - an extra
+
+        try:
+            figures = self._take()
+        except TimeoutError:
+            figures = None
+        blocked = "1 while the event loop does not answer; then there are no other metrics."
+        yield GaugeMetricFamily("zmqagents_event_loop_blocked", blocked, int(figures is None))
+        if figures is not None:
+            about = GaugeMetricFamily("target", "This process.", labels=["service_instance_id", "host_name", "version"])
+            about.name = "target_info"
+            about.add_metric([figures.process, figures.host, figures.version], 1)
+            yield about
+            yield from map(_family, metrics_of(figures))
+
+
+def _family(metric: Metric) -> Any:
+    from prometheus_client.core import (  # noqa: PLC0415 - an extra
+        CounterMetricFamily,
+        GaugeMetricFamily,
+        HistogramMetricFamily,
+    )
+
+    families = {
+        Kind.COUNTER: CounterMetricFamily,
+        Kind.GAUGE: GaugeMetricFamily,
+        Kind.HISTOGRAM: HistogramMetricFamily,
+    }
+    names = list(dict.fromkeys(name for attributes in metric.values for name, _ in attributes))
+    unit = _UNITS.get(metric.unit, "")
+    family = families[metric.kind](_plain(metric.name), metric.text, labels=list(map(_plain, names)), unit=unit)
+    for attributes, value in metric.values.items():
+        given = dict(attributes)
+        labels = [given.get(name, "") for name in names]
+        if isinstance(value, Times):
+            family.add_metric(labels, buckets=_cumulative(value), sum_value=value.total_s)
+        else:
+            family.add_metric(labels, value)
+    return family
+
+
+def _plain(name: str) -> str:
+    return name.replace(".", "_")
+
+
+def _cumulative(times: Times) -> list[tuple[str, int]]:
+    found = []
+    count = 0
+    for bound, more in zip([*map(str, BOUNDS_S), "+Inf"], times.buckets, strict=True):
+        count += more
+        found.append((bound, count))
+    return found

@@ -1,0 +1,132 @@
+"""Spans by OpenTelemetry's semantic conventions: CLIENT and SERVER for a call, PRODUCER and CONSUMER for an event.
+
+They are made by hand, since ``start_as_current_span`` takes a cancelled handler for a successful one, and costs half as
+much again. Where a trace isn't sampled, its context goes on, and no spans are made.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from types import TracebackType
+
+from autogen_core import AgentId, MessageContext, TopicId
+from opentelemetry import context as contexts
+from opentelemetry import trace
+from opentelemetry.context import Context
+from opentelemetry.trace import Span, SpanKind, Status, StatusCode
+
+from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.telemetry.trace_parent import PassedOn
+
+SYSTEM = "zmqagents"
+
+_NOTHING: AbstractContextManager[None] = nullcontext()
+
+
+class Ending(AbstractContextManager[None]):
+    """Ends a span as the ``with`` block ends."""
+
+    __slots__ = ("_span",)
+
+    def __init__(self, span: Span) -> None:
+        self._span = span
+
+    def __enter__(self) -> None:
+        return
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        span = self._span
+        if error is not None and span.is_recording():
+            name = type(error).__name__
+            span.set_attribute("error.type", name)
+            span.record_exception(error)
+            span.set_status(Status(StatusCode.ERROR, f"{name}: {error}"))
+        span.end()
+
+
+class Current(Ending):
+    """The same, and its context is the current one in the block."""
+
+    __slots__ = ("_context", "_token")
+
+    def __init__(self, span: Span, context: Context | None = None) -> None:
+        super().__init__(span)
+        self._context = trace.set_span_in_context(span, context)
+
+    def __enter__(self) -> None:
+        self._token = contexts.attach(self._context)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        contexts.detach(self._token)
+        super().__exit__(kind, error, traceback)
+
+
+class Spans:
+    """Makes them for one process, which ``instance_id`` names in each."""
+
+    def __init__(self, tracer: trace.Tracer, instance_id: str) -> None:
+        self._tracer = tracer
+        self._instance_id = instance_id
+
+    def calling(self, recipient: AgentId, message: object) -> Span | None:
+        """A span for a call; None if the trace isn't sampled."""
+        here = contexts.get_current()
+        if _is_unsampled(here):
+            return None
+        return self._start(SpanKind.CLIENT, recipient.type, message, here, {"zmqagents.agent": str(recipient)})
+
+    def publishing(self, topic: TopicId, message: object) -> AbstractContextManager[None]:
+        """Around the sending of an event."""
+        here = contexts.get_current()
+        if _is_unsampled(here):
+            return _NOTHING
+        attributes = {"messaging.operation.name": "publish", "messaging.operation.type": "send"}
+        attributes["messaging.destination.name"] = topic.type
+        return Current(self._start(SpanKind.PRODUCER, topic.type, message, here, attributes), here)
+
+    def handling(
+        self, agent: AgentId, message: object, context: MessageContext, origin: Context | None, body: str | None
+    ) -> AbstractContextManager[None]:
+        """Around a handler; ``origin`` is the sender's context if it came from another process."""
+        started_in = contexts.get_current() if origin is None else origin
+        if _is_unsampled(started_in):
+            return Current(trace.get_current_span(started_in), started_in)
+        attributes = {"zmqagents.agent": str(agent)}
+        if context.sender is not None:
+            attributes["zmqagents.sender"] = str(context.sender)
+        if body is not None:
+            attributes["zmqagents.message.body"] = body
+        if context.is_rpc:
+            return Current(self._start(SpanKind.SERVER, agent.type, message, started_in, attributes), started_in)
+        attributes["messaging.operation.name"] = attributes["messaging.operation.type"] = "process"
+        attributes["messaging.consumer.group.name"] = agent.type
+        if context.topic_id is not None:
+            attributes["messaging.destination.name"] = context.topic_id.type
+        return Current(self._start(SpanKind.CONSUMER, agent.type, message, started_in, attributes), started_in)
+
+    def _start(self, kind: SpanKind, place: str, message: object, context: Context, attributes: dict[str, str]) -> Span:
+        name = f"{without_uuids(place)}/{type(message).__name__}"
+        attributes["service.instance.id"] = self._instance_id
+        if kind in _CALLS:
+            attributes["rpc.system.name"], attributes["rpc.method"] = SYSTEM, name
+        else:
+            attributes["messaging.system"] = SYSTEM
+        return self._tracer.start_span(name, context, kind, attributes)
+
+
+def _is_unsampled(context: Context) -> bool:
+    """Whether the context belongs to a trace of which nothing is recorded."""
+    if not context:
+        return False
+    span = trace.get_current_span(context)
+    if type(span) is PassedOn:
+        return True
+    parent = span.get_span_context()
+    return parent.is_valid and not parent.trace_flags.sampled
+
+
+_CALLS = (SpanKind.CLIENT, SpanKind.SERVER)

@@ -1,0 +1,182 @@
+"""What a process tells about itself (SPEC.md section 8.4, operation FIGURES).
+
+Counts begin with the process, and only grow: who wants to know what happens in a second looks twice. So a process
+keeps nothing for those who look, and they don't disturb each other.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct, field
+
+BOUNDS_S = (
+    *(0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5),
+    *(1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0),
+)
+"""The upper bounds of the buckets in which times are counted; there is one more bucket above."""
+
+
+class Asked(Struct, omit_defaults=True):
+    """What somebody wants to know beside the figures."""
+
+    runs: int | None = None
+    """The handlers that have run since the one of this number, 0 for the first look. None asks for none."""
+    agent: str = ""
+    """``type/key`` of an agent: whether the process has it."""
+
+
+class Row(Struct, omit_defaults=True):
+    """Messages of one kind: who sent them, where they went, and how they ended."""
+
+    to: str
+    """The agent type that handles them, or for ``published`` the topic type. No name here has UUIDs."""
+    message: str
+    """The name of their class."""
+    kind: str
+    """``"call"`` or ``"event"``."""
+    sender: str = ""
+    """The agent type that sent them; empty if a program did, outside of agents."""
+    error: str = ""
+    """The class of the exception that they ended with; empty for those that ended well."""
+    running: int = 0
+    """How many have not ended; only where ``error`` is empty."""
+    count: int = 0
+    """How many have ended."""
+    total_s: float = 0.0
+    """The sum of the times that those took."""
+    buckets: list[int] = field(default_factory=list)
+    """How many took how long, by ``BOUNDS_S``, without the zeros at the end."""
+
+
+class Lag(Struct):
+    """How late the event loop is with its timers."""
+
+    longest_s: float = 0.0
+    """Within the last 5 to 10 seconds."""
+    count: int = 0
+    total_s: float = 0.0
+    buckets: list[int] = field(default_factory=list)
+
+
+class Waiting(Struct):
+    """Messages that can't go on."""
+
+    to: str
+    """The agent type that they are for; empty if that isn't known."""
+    why: str
+    """``"room"``: a process accepts no more of them; ``"host"``: no process has the agent, or it is on the move;
+    ``"agent"``: the agent is being created; ``"turn"``: intervention handlers look at messages one by one."""
+    count: int
+    process: str = ""
+    """The process that accepts no more."""
+
+
+class Peers(Struct):
+    """Other processes that this one sees alike; see ``PeerInfo`` for the words."""
+
+    state: str
+    path: str
+    count: int
+
+
+class Held(Struct):
+    """A handler that has kept the event loop from everything else."""
+
+    to: str
+    """The agent type."""
+    message: str
+    handler: str
+    """``Class.method``."""
+    place: str
+    """The file and line where it was."""
+    count: int = 0
+    longest_s: float = 0.0
+    last_ms: int = 0
+    """When that was last seen, in milliseconds since 1970."""
+
+
+class Run(Struct, omit_defaults=True):
+    """One handler at work."""
+
+    agent: str
+    """``type/key``."""
+    message: str
+    kind: str
+    began_ms: float
+    """By the clock of its process, in milliseconds since 1970."""
+    taken_s: float
+    """So far, if it is still running."""
+    sender: str = ""
+    """``type/key`` of the agent that sent the message, if one did."""
+    error: str = ""
+    """The class of its exception, and the text behind a colon."""
+    chain: str = ""
+    """The same for a handler and all that its calls have led to, in all processes; empty if it is alone."""
+    number: int = 0
+    """Of an ended run: runs are numbered in the order of their ends. 0 while it runs."""
+
+
+class Runs(Struct):
+    """Handlers that have ended since the last look, and those that run."""
+
+    last: int
+    """The number of the last one: ask for those behind it next time."""
+    ended: list[Run]
+    running: list[Run]
+    left_out: int
+    """How many more have ended since somebody looks: of many short ones, only some are recorded."""
+
+
+class Stats(Struct):
+    """One process at one moment."""
+
+    process: str
+    """Its instance id."""
+    node: str
+    """Its node id, in 32 hexadecimal digits."""
+    version: str = ""
+    """Of zmqagents."""
+    host: str = ""
+    pid: int = 0
+    started_ms: int = 0
+    now_ms: int = 0
+    """When these figures were taken, by its own clock, in milliseconds since 1970."""
+    cpu_s: float = 0.0
+    """The CPU time that the process has taken so far."""
+    memory_bytes: int = 0
+    """What it has in memory now; 0 where that isn't known."""
+    lag: Lag = field(default_factory=Lag)
+    agents: dict[str, int] = field(default_factory=dict)
+    """How many it has of each type."""
+    handled: list[Row] = field(default_factory=list)
+    """What its agents have handled, whoever sent it."""
+    called: list[Row] = field(default_factory=list)
+    """Calls that it has made to other processes, and those that reached nobody. Times are those of the callers."""
+    published: list[Row] = field(default_factory=list)
+    """The events that it has published."""
+    calls_pending: int = 0
+    """Calls to other processes that have no answer yet."""
+    events_unfinished: int = 0
+    """Events to other processes whose handlers have not all ended."""
+    waiting: list[Waiting] = field(default_factory=list)
+    peers: list[Peers] = field(default_factory=list)
+    dead_letters: dict[str, int] = field(default_factory=dict)
+    """Events that did not reach an agent, by topic type."""
+    held: list[Held] = field(default_factory=list)
+    """Handlers that have held the event loop for over a second."""
+    has_agent: bool = False
+    """Whether the agent that was asked for is in the memory of the process."""
+    runs: Runs | None = None
+    """Only if they were asked for."""
+
+
+def quantile_s(buckets: list[int], part: float) -> float:
+    """The time within which that part of the messages ended, interpolated within its bucket; 0 without messages."""
+    rank = part * sum(buckets)
+    before = 0
+    for place, count in enumerate(buckets):
+        if count and before + count >= rank:
+            low_s = BOUNDS_S[place - 1] if place else 0.0
+            high_s = BOUNDS_S[place] if place < len(BOUNDS_S) else 2 * low_s
+            return low_s + (high_s - low_s) * (rank - before) / count
+        before += count
+    return 0.0

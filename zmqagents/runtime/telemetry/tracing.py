@@ -1,0 +1,220 @@
+"""OpenTelemetry traces across processes.
+
+Spans are those of ``spans.py`` or, on request, those of AutoGen's own runtime: ``create`` and ``send`` or ``publish``
+where a message is sent, ``process`` around a handler, ``ack`` for a response, ``intercept`` around an intervention
+handler. The receiver continues the sender's trace (W3C Trace Context in REQUEST and EVENT). Without a tracer provider,
+there are no spans, and no context is sent.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, Literal, TypeAlias
+
+from autogen_core import Agent, AgentId, MessageContext, TopicId
+from opentelemetry import trace
+from opentelemetry.baggage import get_all
+from opentelemetry.context import Context, attach, detach, get_current
+from opentelemetry.propagate import extract, get_global_textmap, inject
+from opentelemetry.trace import Link, NoOpTracerProvider, ProxyTracerProvider, SpanKind, TracerProvider
+
+from zmqagents.runtime.telemetry.spans import Current, Ending, Spans
+from zmqagents.runtime.telemetry.trace_parent import PassedOn, is_unsampled, is_usual, origin_of, parent_of
+
+Operation: TypeAlias = Literal["create", "send", "publish", "intercept", "process", "ack"]
+Destination: TypeAlias = AgentId | TopicId | str | None
+
+MAX_CARRIER_ITEMS = 16  # SPEC.md section 3.2
+MAX_CARRIER_CHARS = 8_192  # the limit of W3C Baggage; more would bloat every frame
+
+_PRODUCERS = ("create", "send", "publish")
+_MESSAGING_OPERATION = {"send": "publish", "publish": "publish", "create": "create", "process": "process"}
+_NOTHING: AbstractContextManager[Any] = nullcontext()
+
+
+class Telemetry:
+    """Creates the spans of one runtime; ``style`` is the setting ``traces``."""
+
+    def __init__(self, provider: TracerProvider | None, style: str = "standard") -> None:
+        self._provider = provider
+        self._as_autogen = style == "autogen"
+        self._with_messages = style == "with_messages"
+        self._tracer: trace.Tracer = trace.NoOpTracer()
+        self._is_usual = False
+        self.enabled = self.acknowledges = False
+        self.refresh("")
+
+    def refresh(self, instance_id: str) -> None:
+        """Check whether the process has a tracer provider by now; called when the runtime starts."""
+        if os.environ.get("AUTOGEN_DISABLE_RUNTIME_TRACING") != "true":
+            self._is_usual = is_usual(get_global_textmap())
+            provider = self._provider or trace.get_tracer_provider()
+            self.enabled = not isinstance(provider, (NoOpTracerProvider, ProxyTracerProvider))
+            self.acknowledges = self.enabled and self._as_autogen
+            if self.enabled:
+                self._tracer = provider.get_tracer("autogen ZmqAgentRuntime" if self._as_autogen else "zmqagents")
+        self._spans = Spans(self._tracer, instance_id)
+
+    def span(
+        self,
+        operation: Operation,
+        destination: Destination,
+        *,
+        carrier: dict[str, str] | None = None,
+        nested: bool = False,
+        message: Any = None,
+        attributes: Mapping[str, str] | None = None,
+    ) -> AbstractContextManager[Any]:
+        """A span around a ``with`` block; ``carrier`` is the sender's trace context.
+
+        The span links to it, as AutoGen's do, and continues its trace unless it is ``nested`` in a span that
+        does. Does nothing if tracing is off.
+        """
+        if not self.enabled:
+            return _NOTHING
+        place = _text_of(destination)
+        found = {
+            "messaging.operation": _MESSAGING_OPERATION.get(operation, "receive"),
+            "messaging.destination": place,
+            **(attributes or {}),
+        }
+        if message is not None:
+            found["messaging.message.type"] = type(message).__name__
+        origin: Context | None = extract(carrier) if carrier else None
+        return self._tracer.start_as_current_span(
+            f"autogen {operation} {place}".rstrip(),
+            context=None if nested else origin,
+            links=None if origin is None else [Link(trace.get_current_span(origin).get_span_context())],
+            kind=SpanKind.PRODUCER if operation in _PRODUCERS else SpanKind.CONSUMER,
+            attributes=found,
+        )
+
+    def calling(self, recipient: AgentId, message: object, *, is_here: bool) -> AbstractContextManager[Any]:
+        """Around a call, until it is answered. Within this process, the handler's own span says it all."""
+        if self._as_autogen:
+            return self.span("create", recipient, message=message)
+        span = None if is_here else self._spans.calling(recipient, message)
+        return _NOTHING if span is None else Current(span)
+
+    def waiting(self, recipient: AgentId, message: object) -> tuple[AbstractContextManager[Any], dict[str, str] | None]:
+        """As ``calling``, for a call that goes to another process at once, and its trace context for the wire.
+
+        Nothing else has a span before the answer, so this one does not become the current one, which takes time.
+        """
+        if self._as_autogen:
+            return self.span("create", recipient, message=message), None
+        span = self._spans.calling(recipient, message)
+        if span is None:
+            return _NOTHING, None
+        return Ending(span) if span.is_recording() else _NOTHING, self.carrier(span)
+
+    def publishing(self, topic: TopicId, message: object) -> AbstractContextManager[Any]:
+        """Around the sending of an event."""
+        return (
+            self.span("create", topic, message=message) if self._as_autogen else self._spans.publishing(topic, message)
+        )
+
+    def answered(self, sender: AgentId | None) -> AbstractContextManager[Any]:
+        """When a call was answered, if this ``acknowledges``: AutoGen has a span for that."""
+        return self.span("ack", sender)
+
+    def intercepting(self, handler: object) -> AbstractContextManager[Any]:
+        """Around an intervention handler."""
+        name = type(handler).__name__
+        return self.span("intercept", name) if self._as_autogen else self._tracer.start_as_current_span(name)
+
+    def passes_on(self, carrier: dict[str, str] | None) -> bool:
+        """Whether a message's trace isn't sampled. It is the current one then, for the rest of this context."""
+        if self._as_autogen or not carrier or not is_unsampled(carrier):
+            return False
+        attach(trace.set_span_in_context(PassedOn(carrier), Context()))
+        return True
+
+    def handling(
+        self,
+        agent: Agent,
+        identity: AgentId,
+        message: object,
+        context: MessageContext,
+        carrier: dict[str, str] | None,
+        text_of: Callable[[Any], str],
+    ) -> AbstractContextManager[Any]:
+        """Around a message handler; ``text_of`` gives a message's body."""
+        if self._as_autogen:
+            return self._handling_as_autogen(agent, identity, context, carrier, text_of(message))
+        body = text_of(message) if self._with_messages else None
+        return self._spans.handling(identity, message, context, origin_of(carrier) if carrier else None, body)
+
+    @contextmanager
+    def _handling_as_autogen(
+        self, agent: Agent, identity: AgentId, context: MessageContext, carrier: dict[str, str] | None, body: str
+    ) -> Iterator[None]:
+        kind: Operation = "send" if context.is_rpc else "publish"
+        place = identity if context.topic_id is None else context.topic_id
+        attributes = {
+            "recipient_agent_type": identity.type,
+            "recipient_agent_class": type(agent).__name__,
+            "message_context": _context_text(context),
+            "message": body,
+        }
+        if context.sender is not None:
+            attributes["sender_agent_type"] = context.sender.type
+        with (
+            self.span(kind, place, carrier=carrier),
+            self.span("process", identity, carrier=carrier, nested=True, attributes=attributes),
+        ):
+            yield
+
+    def carrier_here(self) -> dict[str, str] | None:
+        """The trace context for a handler of this process, which mostly has it already."""
+        return self.carrier() if self._as_autogen else None
+
+    def carrier(self, span: trace.Span | None = None) -> dict[str, str] | None:
+        """The trace context of a span, or the current one, for the wire; None if tracing is off."""
+        if not self.enabled:
+            return None
+        carrier: dict[str, str] = {}
+        if self._is_usual and not (get_current() and get_all()):  # an empty context has no baggage
+            traceparent = parent_of(trace.get_current_span() if span is None else span)
+            if traceparent is not None:
+                return traceparent
+        inject(carrier, None if span is None else trace.set_span_in_context(span))
+        items = {key: value for key, value in carrier.items() if _is_header(key) and _is_header(value)}
+        return dict(list(items.items())[:MAX_CARRIER_ITEMS]) or None
+
+
+@contextmanager
+def outside_of_spans() -> Iterator[None]:
+    """What is begun in this block belongs to no trace: incoming messages would be in that of ``start`` for ever."""
+    token = attach(Context())
+    try:
+        yield
+    finally:
+        detach(token)
+
+
+def _context_text(context: MessageContext) -> str:
+    return json.dumps(
+        {
+            "sender": str(context.sender),
+            "topic_id": str(context.topic_id),
+            "is_rpc": context.is_rpc,
+            "message_id": context.message_id,
+        }
+    )
+
+
+def _is_header(text: object) -> bool:
+    """Whether it is valid in a W3C header; a user's propagator may produce anything."""
+    return isinstance(text, str) and len(text) <= MAX_CARRIER_CHARS and text.isascii()
+
+
+def _text_of(destination: Destination) -> str:
+    if isinstance(destination, AgentId):
+        return f"{destination.type}.({destination.key})-A"
+    if isinstance(destination, TopicId):
+        return f"{destination.type}.({destination.source})-T"
+    return destination or ""

@@ -1,0 +1,185 @@
+"""Names the handler that holds the event loop, and the line where it is.
+
+A handler that computes, or calls what blocks, keeps everything else in its process from going on. The loop can't tell
+that itself, so a thread looks whether it turns, and reads the stack of the loop's thread if it doesn't. The thread
+sleeps while no handler runs, so an idle process doesn't wake for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+import sysconfig
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from threading import Event, Lock, Thread, get_ident
+from time import monotonic
+from types import FrameType
+
+import autogen_core
+
+from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.telemetry.stats import Held
+
+logger = logging.getLogger("zmqagents")
+
+HELD_S = 1.0
+TOLD_S = 10.0  # a handler that goes on is reported then, and others when they let go
+LOOK_S = 0.25
+REST_S = 5.0  # without a handler; then the thread ends, also if nobody has stopped the runtime
+JOIN_S = 1.0  # it takes a fraction of a millisecond
+MAX_PLACES = 100
+
+_INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
+_OURS = str(Path(__file__).parents[2])
+_AUTOGEN = str(Path(autogen_core.__file__).parent)
+
+
+class Watchdog:
+    """Watches the event loop of the thread that calls ``turned``."""
+
+    def __init__(self, is_idle: Callable[[], bool]) -> None:
+        """``is_idle`` tells, in the watching thread, whether no handler runs."""
+        self.wants_wake = True
+        """Whether ``wake`` has to be called when a handler begins."""
+        self._is_idle = is_idle
+        self._found: dict[tuple[str, str], Held] = {}
+        self._loop: Callable[[], asyncio.AbstractEventLoop | None] = lambda: None
+        """A weak reference: a loop that has ended is to be collected while the thread still looks."""
+        self._loop_thread = 0
+        self._turned_s = monotonic()
+        self._awake = Event()
+        self._thread: Thread | None = None
+        self._lock = Lock()
+        """Held while the thread is started, or decides to end."""
+        self._closing = Event()
+
+    def turned(self) -> None:
+        """The event loop turns; to be called from it, several times a second."""
+        self._turned_s = monotonic()
+
+    def wake(self) -> None:
+        """A handler begins."""
+        self.wants_wake = False
+        with self._lock:
+            if not self._awake.is_set():
+                self._turned_s = monotonic()
+                self._awake.set()
+            if self._thread is None or not self._thread.is_alive():
+                self._loop, self._loop_thread = weakref.ref(asyncio.get_running_loop()), get_ident()
+                self._closing, self._turned_s = Event(), monotonic()
+                self._thread = Thread(target=self._watch, name="zmqagents-held-loop", daemon=True)
+                self._thread.start()
+
+    def close(self) -> None:
+        """End the thread. The next ``wake`` starts another."""
+        self._closing.set()
+        self._awake.set()
+        if self._thread is not None and self._thread.is_alive():
+            self._thread.join(JOIN_S)
+        self.wants_wake = True
+
+    def found(self) -> list[Held]:
+        """Who has held the loop so far."""
+        return list(self._found.values())
+
+    def _watch(self) -> None:
+        closing = self._closing
+        while not closing.wait(LOOK_S) and self._is_running():
+            if monotonic() - self._turned_s >= HELD_S:
+                self._held()
+            elif self.wants_wake and self._is_idle():  # nothing has begun since the last look
+                self._awake.clear()
+                if self._may_sleep() and not self._awake.wait(REST_S) and self._ends():
+                    return
+            self.wants_wake = True
+
+    def _is_running(self) -> bool:
+        """Whether the event loop has not ended, which its runtime may not have noticed."""
+        loop = self._loop()
+        return loop is not None and loop.is_running()
+
+    def _ends(self) -> bool:
+        """Whether nothing has begun: then the next ``wake`` starts another thread."""
+        with self._lock:
+            if not self._awake.is_set():
+                self._thread = None
+            return self._thread is None
+
+    def _may_sleep(self) -> bool:
+        return self.wants_wake and not self._closing.is_set()
+
+    def _held(self) -> None:
+        """The loop doesn't turn: find out who holds it, and for how long."""
+        since_s = self._turned_s
+        frame = sys._current_frames().get(self._loop_thread)  # noqa: SLF001 - there is no other way
+        held = None if frame is None else _holder(frame)
+        if held is None:
+            return
+        told = False
+        while self._turned_s == since_s and self._is_running() and not self._closing.wait(LOOK_S / 5):
+            if not told and monotonic() - since_s >= TOLD_S:
+                told = True
+                held = self._note(held, monotonic() - since_s)
+        held_s = (monotonic() if self._turned_s == since_s else self._turned_s) - since_s
+        if told:
+            held.longest_s = max(held.longest_s, round(held_s, 1))
+        else:
+            self._note(held, held_s)
+
+    def _note(self, held: Held, held_s: float) -> Held:
+        """Count it, and log it the first time. Returns what stands for it."""
+        known = self._found.get((held.handler, held.place))
+        if known is None:
+            if len(self._found) >= MAX_PLACES:
+                return held
+            known = self._found[held.handler, held.place] = held
+            logger.warning(
+                "%s (%s, %s) held the event loop for %.1f s at %s, and all agents of this process waited: await what it"
+                " does there, or use a thread (asyncio.to_thread)",
+                held.handler,
+                held.to or "no agent",
+                held.message or "no message",
+                held_s,
+                held.place,
+            )
+        known.count += 1
+        known.longest_s = max(known.longest_s, round(held_s, 1))
+        known.last_ms = int(time.time() * 1_000)
+        return known
+
+
+def _holder(innermost: FrameType) -> Held | None:
+    """Who runs there. None if that is the runtime itself, or the event loop, which just wakes up."""
+    theirs: list[FrameType] = []
+    for frame in _outwards(innermost):
+        file = frame.f_code.co_filename
+        if file.startswith(_OURS):
+            if not theirs:
+                return None
+            known = frame.f_locals
+            identity, message = known.get("identity"), known.get("message")
+            if isinstance(identity, autogen_core.AgentId) and message is not None:
+                agent_type, agent = without_uuids(identity.type), known.get("agent")
+                return _held_by(theirs, agent_type, type(message).__name__, type(agent).__name__)
+        elif not file.startswith(_AUTOGEN):
+            theirs.append(frame)
+    theirs = [frame for frame in theirs if not frame.f_code.co_filename.startswith(_INSTALLED)]
+    return _held_by(theirs, "", "", "") if theirs else None
+
+
+def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _held_by(frames: list[FrameType], agent_type: str, message: str, class_name: str) -> Held:
+    """``frames`` are those of the handler and what it has called, the innermost first."""
+    own = [frame for frame in frames if not frame.f_code.co_filename.startswith(_INSTALLED)] or frames
+    where, handler = own[0], own[-1].f_code.co_name
+    place = f"{Path(where.f_code.co_filename).name}:{where.f_lineno}"
+    return Held(agent_type, message, f"{class_name}.{handler}" if class_name else handler, place)
