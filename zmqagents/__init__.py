@@ -26,29 +26,31 @@ if TYPE_CHECKING:
         StateError,
         ZmqAgentsError,
     )
+    from zmqagents.runtime.agents.context import call_timeout
     from zmqagents.runtime.agents.dead_letters import DeadLetter
-    from zmqagents.runtime.agents.deadlines import call_timeout
     from zmqagents.runtime.agents.persistence import persistent
     from zmqagents.runtime.agents.placement import idempotent, placement
-    from zmqagents.runtime.factory import create_distributed_runtime
-    from zmqagents.runtime.messaging.streaming import send_part
+    from zmqagents.runtime.messaging.reminders import Reminder
+    from zmqagents.runtime.messaging.streaming import Stream, send_part
     from zmqagents.runtime.peer_info import PeerInfo
-    from zmqagents.runtime.runtime import ZmqAgentRuntime
+    from zmqagents.runtime.runtime import ZmqAgentRuntime, create_distributed_runtime
     from zmqagents.runtime.serialization import CborSerializer, MsgpackSerializer
+    from zmqagents.runtime.telemetry.stats import Figures, Stats
 
 # Where they are defined; what needs no AutoGen comes first.
 _MODULES = (
     "errors",
     "config",
-    "runtime.agents.deadlines",
+    "runtime.agents.context",
     "runtime.serialization",
     "runtime.messaging.streaming",
     "runtime.agents.dead_letters",
     "runtime.agents.persistence",
     "runtime.agents.placement",
+    "runtime.messaging.reminders",
+    "runtime.telemetry.stats",
     "runtime.peer_info",
     "runtime.runtime",
-    "runtime.factory",
 )
 
 __all__ = [
@@ -58,16 +60,20 @@ __all__ = [
     "ConfigError",
     "DeadLetter",
     "DeliveryError",
+    "Figures",
     "MessageTooLargeError",
     "MsgpackSerializer",
     "PeerInfo",
     "PeerLost",
     "Placement",
     "PolicyConflictError",
+    "Reminder",
     "RemoteCallError",
     "RuntimeConfig",
     "SerializationError",
     "StateError",
+    "Stats",
+    "Stream",
     "ZmqAgentRuntime",
     "ZmqAgentsError",
     "__version__",

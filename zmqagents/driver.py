@@ -81,9 +81,6 @@ class Driver:
         self.strays = StrayLog(logger)
         self.flush_scheduled = False
         self._made = 0
-        self.is_lone = False
-        """Whether nothing else has arrived, and no other call is under way: see ``call_last``."""
-        self._then: Callable[[], None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_s = 0.0
         self._waiters: dict[asyncio.Future[None], None] = {}  # in the order in which they came
@@ -188,11 +185,6 @@ class Driver:
         elif not self.flush_scheduled:
             self.schedule_flush()
 
-    def call_last(self, then: Callable[[], None]) -> None:
-        """While ``is_lone``: call ``then`` once the message is dealt with. It may call anything here."""
-        self.is_lone = False
-        self._then = then
-
     def no_room(self, node_id: NodeId, timeout_s: float) -> BackpressureError:
         """The error for a message that has waited for room for ``timeout_s``."""
         if node_id == NOWHERE:
@@ -270,12 +262,6 @@ class Driver:
 
     def perform(self) -> None:
         """Perform the core's effects in order, and schedule a flush."""
-        self._perform_all()
-        if not self.flush_scheduled:
-            self.schedule_flush()
-
-    def _perform_all(self) -> None:
-        """As ``perform``, without a flush."""
         node = self.node
         while node.effects:
             for effect in node.take_effects():
@@ -289,6 +275,8 @@ class Driver:
                     logger.exception("%s could not be handled", type(effect).__name__)
         if self.on_change is not None or self._waiters:
             self._notify()
+        if not self.flush_scheduled:
+            self.schedule_flush()
 
     def _perform_one(self, effect: e.Effect) -> None:
         """One that is not for the application."""
@@ -414,28 +402,6 @@ class Driver:
         """See TransportEvents."""
         self.node.receive(path, parts, self._loop.time())
         self.perform()
-
-    def on_lone_message(self, path: PathId, parts: list[f.Part]) -> None:
-        """See TransportEvents. Handling the message mostly sends all there is, so that no flush is needed."""
-        node = self.node
-        node.receive(path, parts, self._loop.time())
-        self.is_lone = len(node.effects) == 1 and not node.is_busy
-        try:
-            self._perform_all()
-        finally:
-            self.is_lone = False
-            then, self._then = self._then, None
-            try:
-                if then is not None:
-                    then()  # last, as it may call anything here
-            finally:
-                self._flush_rest()
-
-    def _flush_rest(self) -> None:
-        if self.node.has_output:
-            self.schedule_flush()
-        elif not self.closed:
-            self._arm()
 
     def on_gossip(self, parts: list[f.Part]) -> None:
         """See TransportEvents."""

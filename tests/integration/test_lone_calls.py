@@ -1,4 +1,4 @@
-"""Calls one after the other: handler and caller go on where the message is read, and can't tell."""
+"""Calls one after the other: each handler has a task and a context of its own."""
 
 from __future__ import annotations
 
@@ -55,11 +55,6 @@ class Handler(RoutedAgent):
             raise
         return message
 
-    @property
-    def parked(self) -> list[bool]:
-        """Which of its calls have been handled in a parked task."""
-        return ["coro=<_work()" in repr(task) for task in self.tasks]
-
 
 @default_subscription
 class Busybody(RoutedAgent):
@@ -82,7 +77,7 @@ class Busybody(RoutedAgent):
 
 
 class Pair:
-    """A host that has a parked task, and a caller."""
+    """A host and a caller."""
 
     def __init__(self, host: ZmqAgentRuntime, caller: ZmqAgentRuntime) -> None:
         self.host, self.caller = host, caller
@@ -94,13 +89,10 @@ class Pair:
         return handler
 
     async def call(self, content: str = "hi", **more: Any) -> Any:
-        """A call, which a parked task handles if nothing else arrives with it."""
         return await within(self.caller.send_message(Text(content), agent("handler"), **more))
 
-    async def call_until_parked(self, content: str = "hi", times: int = 1) -> None:
-        """Call until so many calls have been handled in a parked task, as most of them have to be."""
-        while sum(self.handler.parked) < times:
-            assert len(self.handler.parked) < times + 10, "few calls are handled in parked tasks"
+    async def call_repeatedly(self, content: str = "hi", times: int = 1) -> None:
+        for _ in range(times):
             assert await self.call(content) == Text(content)
 
 
@@ -109,14 +101,13 @@ async def pair(cluster: Cluster) -> Pair:
     pair = Pair(*await cluster.pair(Handler))
     left.set("the starter's")
     await pair.call()
-    await within(pair.call_until_parked())
     for noted in (pair.handler.tasks, pair.handler.left):
         noted.clear()
     return pair
 
 
-async def test_handlers_of_lone_calls_run_in_parked_tasks_of_their_own(pair: Pair) -> None:
-    await within(pair.call_until_parked(times=10))
+async def test_handlers_of_lone_calls_run_in_tasks_of_their_own(pair: Pair) -> None:
+    await within(pair.call_repeatedly(times=10))
     assert len(set(map(id, pair.handler.tasks))) == len(pair.handler.tasks)
 
 
@@ -195,7 +186,7 @@ async def test_lone_call_ends_at_its_deadline(pair: Pair) -> None:
 
 
 async def test_handler_of_a_lone_call_that_blocks_the_loop_is_answered_for(pair: Pair) -> None:
-    await within(pair.call_until_parked("block"))
+    await within(pair.call_repeatedly("block"))
     assert len(pair.caller.peers()) == len(pair.host.peers()) == 1
 
 
@@ -217,13 +208,6 @@ def _has_all(heard: list[str], told: list[str]) -> bool:
     return sorted(heard) == sorted(told)
 
 
-async def test_parked_task_keeps_nothing_from_stopping_and_is_gone_after_it(pair: Pair) -> None:
-    await pair.call()
-    await within(pair.host.stop_when_idle())
-    await within(pair.caller.stop())
-    assert not [task for task in asyncio.all_tasks() if "coro=<_work()" in repr(task)]
-
-
 async def test_stop_ends_a_lone_call_under_way(cluster: Cluster) -> None:
     pair = Pair(*await cluster.pair(Handler, drain_timeout_s=0.1))
     call = asyncio.ensure_future(pair.call("wait"))
@@ -231,11 +215,3 @@ async def test_stop_ends_a_lone_call_under_way(cluster: Cluster) -> None:
     await within(pair.caller.stop())
     with pytest.raises(RuntimeNotStartedError, match="stopped while the call was in flight"):
         await call
-
-
-async def test_agents_go_on_after_all_their_tasks_were_cancelled(pair: Pair) -> None:
-    for task in asyncio.all_tasks():
-        if "coro=<_work()" in repr(task):
-            task.cancel()
-    assert await pair.call() == Text("hi")
-    await within(pair.call_until_parked())

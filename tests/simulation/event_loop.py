@@ -121,6 +121,9 @@ class EventLoop(asyncio.AbstractEventLoop):
         """See asyncio."""
         return self._closed
 
+    def get_task_factory(self) -> None:
+        return None
+
     def get_debug(self) -> bool:
         """See asyncio."""
         return False

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable
 from typing import Any, TypeAlias
 
 import grpc
-from autogen_ext.runtimes.grpc._utils import subscription_from_proto, subscription_to_proto
+from autogen_core import Subscription, TypePrefixSubscription, TypeSubscription
 from autogen_ext.runtimes.grpc.protos import agent_worker_pb2 as pb2
 from google.protobuf.message import DecodeError
 
@@ -213,7 +213,7 @@ class Service:
         client = await self._client(context)
 
         async def add() -> None:
-            await client.add_subscription(subscription_from_proto(request.subscription))
+            await client.add_subscription(_read_subscription(request.subscription))
 
         await _or_refuse(add(), context)
         return pb2.AddSubscriptionResponse()
@@ -229,7 +229,7 @@ class Service:
         self, _: pb2.GetSubscriptionsRequest, context: Context
     ) -> pb2.GetSubscriptionsResponse:
         client = await self._client(context)
-        return pb2.GetSubscriptionsResponse(subscriptions=map(subscription_to_proto, client.subscriptions.values()))
+        return pb2.GetSubscriptionsResponse(subscriptions=map(_write_subscription, client.subscriptions.values()))
 
     def _owner(self, agent_type: str, client: Client) -> Client | None:
         """The connected worker, other than this one, that has registered the type."""
@@ -271,3 +271,23 @@ async def _or_refuse(work: Awaitable[None], context: Context) -> None:
         await work
     except ValueError as error:
         await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+
+
+def _read_subscription(message: pb2.Subscription) -> Subscription:
+    exact, by_prefix = message.typeSubscription, message.typePrefixSubscription
+    if message.HasField("typeSubscription"):
+        return TypeSubscription(exact.topic_type, exact.agent_type, message.id)
+    if message.HasField("typePrefixSubscription"):
+        return TypePrefixSubscription(by_prefix.topic_type_prefix, by_prefix.agent_type, message.id)
+    raise ValueError("the subscription has neither a topic type nor a prefix")
+
+
+def _write_subscription(subscription: Subscription) -> pb2.Subscription:
+    message = pb2.Subscription(id=subscription.id)
+    if isinstance(subscription, TypeSubscription):
+        message.typeSubscription.topic_type = subscription.topic_type
+        message.typeSubscription.agent_type = subscription.agent_type
+    elif isinstance(subscription, TypePrefixSubscription):
+        message.typePrefixSubscription.topic_type_prefix = subscription.topic_type_prefix
+        message.typePrefixSubscription.agent_type = subscription.agent_type
+    return message

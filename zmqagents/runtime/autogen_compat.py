@@ -1,33 +1,44 @@
-"""Lets agents handle message classes that AutoGen has no serializer for.
+"""Every patch of AutoGen and every use of its private names: the one module to check when AutoGen changes.
 
-When an agent is registered, AutoGen's ``try_get_known_serializers_for_type`` is asked about each message class. It
-raises for dataclasses with unions, nested dataclasses or nested models, and finds nothing for texts and numbers. Such
-an agent can't be registered with any runtime. ``install_autogen_extension`` replaces the function in all AutoGen
-modules that import it. The new one asks AutoGen first, and uses our serializer only if AutoGen has none. So nothing
-changes for classes that AutoGen supports.
-
-Rejected: overriding ``_handles_types`` in a class of ours, because agents would have to change their base class;
-catching the error in the runtime, because the agent's class raises it before the runtime is called.
+Each patch wraps whatever is installed at that moment and calls it first, so an application's own patches stay in
+effect. Patches are used instead of subclasses because agents must not have to change their base class.
 """
 
 from __future__ import annotations
 
 import importlib
+import logging
 import threading
 from collections.abc import Callable
-from typing import Any, get_origin
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
 
-from autogen_core import MessageSerializer
+from autogen_core import AgentRuntime, MessageContext, MessageHandlerContext, MessageSerializer, RoutedAgent
+from autogen_core._serialization import (
+    DataclassJsonMessageSerializer,
+    ProtobufMessageSerializer,
+    PydanticJsonMessageSerializer,
+)
 
-from zmqagents.runtime.serialization.json_codecs import JsonSerializer, TaggedJsonSerializer
-from zmqagents.runtime.serialization.names import is_structured
-from zmqagents.runtime.serialization.values import VALUE_SERIALIZERS
+__all__ = [
+    "DataclassJsonMessageSerializer",
+    "ProtobufMessageSerializer",
+    "PydanticJsonMessageSerializer",
+    "enter_handler",
+    "extend_serializer_lookup",
+    "extra_handled_types",
+    "warn_of_unhandled_calls",
+]
+
+logger = logging.getLogger("zmqagents")
+
+MAX_WARNINGS = 1_024  # pairs of agent type and message class per runtime; nothing is logged beyond it
 
 _Lookup = Callable[[type[Any]], list[MessageSerializer[Any]]]
 
-_NAME = "try_get_known_serializers_for_type"
-# Each of these modules has imported the function by name.
-_HOLDERS = (
+# Each of these modules has imported try_get_known_serializers_for_type by name.
+_LOOKUP_HOLDERS = (
     "autogen_core._serialization",
     "autogen_core._base_agent",
     "autogen_core._routed_agent",
@@ -36,34 +47,72 @@ _HOLDERS = (
 )
 _MARK = "__zmqagents_extension__"
 _lock = threading.Lock()
+_warned: WeakKeyDictionary[AgentRuntime, set[tuple[str, type[Any]]]] = WeakKeyDictionary()
+
+enter_handler = MessageHandlerContext._MESSAGE_HANDLER_CONTEXT.set  # noqa: SLF001
+"""As AutoGen's ``populate_context``, but never reset: each handler has a task, and so a context, of its own."""
 
 
-def install_autogen_extension() -> None:
-    """Extend AutoGen's lookup of serializers in this process. Calling it again does nothing."""
+def extra_handled_types(agent_class: type[Any]) -> list[tuple[type[Any], list[MessageSerializer[Any]]]]:
+    """The message classes that AutoGen's ``@handles`` has added to an agent class, with their serializers."""
+    return getattr(agent_class, "internal_extra_handles_types", [])
+
+
+def extend_serializer_lookup(fallback: _Lookup) -> None:
+    """Use ``fallback`` for message classes that AutoGen has no serializer for. Idempotent.
+
+    AutoGen's lookup raises for dataclasses with unions or nested classes, and finds nothing for strings and numbers.
+    The agent's class runs it before any runtime is called, so the runtime can't catch the error.
+    """
+    for holder in map(importlib.import_module, _LOOKUP_HOLDERS):
+        _patch(holder, "try_get_known_serializers_for_type", partial(_with_fallback, fallback))
+
+
+def warn_of_unhandled_calls(runtime: AgentRuntime) -> None:
+    """Warn once per agent type and message class of calls without a handler, which AutoGen answers with None.
+
+    Events are exempt: a subscriber may handle only some of a topic's messages.
+    """
+    _warned[runtime] = set()
+    _patch(RoutedAgent, "on_unhandled_message", _with_warning)
+
+
+def _patch(owner: object, name: str, wrap: Callable[[Any], Any]) -> None:
     with _lock:
-        for holder in map(importlib.import_module, _HOLDERS):
-            current: _Lookup = getattr(holder, _NAME)
-            if not hasattr(current, _MARK):
-                setattr(holder, _NAME, _extended(current))
+        current = getattr(owner, name)
+        if not hasattr(current, _MARK):
+            wrapper = wrap(current)
+            setattr(wrapper, _MARK, True)
+            setattr(owner, name, wrapper)
 
 
-def _extended(original: _Lookup) -> _Lookup:
+def _with_fallback(fallback: _Lookup, original: _Lookup) -> _Lookup:
     def try_get_known_serializers_for_type(cls: type[Any]) -> list[MessageSerializer[Any]]:
         """AutoGen's serializers for a message type, else those of zmqagents."""
         try:
-            return original(cls) or _own_serializers(cls)
+            return original(cls) or fallback(cls)
         except (ValueError, TypeError):  # TypeError: list[str] and the like are not classes
-            own = _own_serializers(cls)
+            own = fallback(cls)
             if not own:
                 raise
             return own
 
-    setattr(try_get_known_serializers_for_type, _MARK, True)
     return try_get_known_serializers_for_type
 
 
-def _own_serializers(annotation: Any) -> list[MessageSerializer[Any]]:
-    cls = get_origin(annotation) or annotation
-    if is_structured(cls):
-        return [JsonSerializer(cls), TaggedJsonSerializer(cls)]
-    return list(VALUE_SERIALIZERS.get(cls, ()))
+def _with_warning(original: Callable[..., Any]) -> Callable[..., Any]:
+    async def on_unhandled_message(self: RoutedAgent, message: Any, ctx: MessageContext) -> Any:
+        response = await original(self, message, ctx)
+        warned = _warned.get(self.runtime)
+        pair = self.id.type, type(message)
+        if ctx.is_rpc and response is None and warned is not None and pair not in warned and len(warned) < MAX_WARNINGS:
+            warned.add(pair)
+            logger.warning(
+                "Agents of type %r have no handler for calls with a %s: such a call does nothing, and returns None."
+                " Add a method with @rpc or @message_handler that takes this class",
+                self.id.type,
+                type(message).__qualname__,
+            )
+        return response
+
+    return on_unhandled_message

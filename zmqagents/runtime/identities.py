@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Callable
 from functools import lru_cache
-from operator import attrgetter
 
 from autogen_core import AgentId, TopicId
 
@@ -20,9 +18,6 @@ _UUID_CHARS, _HYPHENS = 36, 4
 
 _UUID = re.compile(r"[ _.:-]?[0-9a-fA-F]{8}-?(?:[0-9a-fA-F]{4}-?){3}[0-9a-fA-F]{12}")
 
-type_of: Callable[[AgentId], str] = attrgetter("_type")
-"""The agent's type, in half the time that AgentId's own property takes: each message asks for some."""
-
 _ids: dict[AgentKey, AgentId] = {}
 
 
@@ -30,7 +25,7 @@ def agent_key(agent_id: AgentId) -> AgentKey:
     """The text ``type/key``. Raises TypeError for anything but an AgentId."""
     if not isinstance(agent_id, AgentId):
         raise TypeError(f"{agent_id!r:.80} is no AgentId: write AgentId(type, key)")
-    return f"{agent_id._type}/{agent_id._key}"  # noqa: SLF001 - as its __str__, in half the time
+    return str(agent_id)
 
 
 def check_topic(topic_id: TopicId) -> None:

@@ -11,13 +11,13 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from threading import get_ident
 
+from zmqagents._tasks import create_task
 from zmqagents.config import RuntimeConfig
 from zmqagents.discovery.addresses import resolved
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
 from zmqagents.protocol.wire.ids import agent_type_of
-from zmqagents.runtime.agents.context import caller_of
+from zmqagents.runtime.agents.context import caller_of, until
 from zmqagents.runtime.agents.dead_letters import DeadLetters
-from zmqagents.runtime.agents.deadlines import until
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.loop_end import LoopEnd
 from zmqagents.runtime.messaging.startup_queue import StartupQueue
@@ -193,7 +193,7 @@ class Lifecycle:
         if self._stopping is None:
             await closing
         else:
-            self._later = asyncio.get_running_loop().create_task(closing)
+            self._later = create_task(closing)
 
     async def _close(self, stopping: asyncio.Task[None] | None) -> None:
         """``stopping`` is a stop that is under way, which has to end before."""
@@ -218,7 +218,7 @@ class Lifecycle:
         self._closed = self._has_left = self._told_of_waiting = False
         self._stopped = asyncio.Event()  # the old one may belong to another event loop
         with until(None), outside_of_spans():  # incoming messages are handled in the context of this task
-            self._starting = asyncio.get_running_loop().create_task(self._start())
+            self._starting = create_task(self._start())
         return _Starting(self._starting)
 
     async def _start(self) -> None:
@@ -239,7 +239,7 @@ class Lifecycle:
             raise
         self.joined = running
         running.reminding.look()
-        self._watch = asyncio.get_running_loop().create_task(self._watch_loop(running))
+        self._watch = create_task(self._watch_loop(running))
         self.startup_queue.open()
 
     async def _abort(self, error: BaseException) -> None:
@@ -300,7 +300,7 @@ class Lifecycle:
         If a handler calls this, it returns at once, as ``stop`` does.
         """
         await self.wait_until_joined()
-        stopping = asyncio.get_running_loop().create_task(self._stop_when(idle))
+        stopping = create_task(self._stop_when(idle))
         if self._is_called_by_handler():
             self._later = stopping
         else:
@@ -321,7 +321,7 @@ class Lifecycle:
         self.require_started()
         if self._stopping is None:
             with until(None):
-                self._stopping = asyncio.get_running_loop().create_task(self._stop())
+                self._stopping = create_task(self._stop())
         if self._is_called_by_handler():
             return
         await asyncio.shield(self._stopping)
@@ -439,7 +439,7 @@ class Lifecycle:
 
         def on_signal(number: signal.Signals) -> None:
             logger.info("%s: leaving the cluster", number.name)
-            stops.append(asyncio.get_running_loop().create_task(self.stop()))
+            stops.append(create_task(self.stop()))
 
         async with signals_handled(signals, on_signal):
             await self._stopped.wait()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import signal
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from functools import partial
@@ -31,15 +32,15 @@ from opentelemetry.trace import TracerProvider
 from typing_extensions import Self, Unpack
 
 from zmqagents._text import check_text
-from zmqagents.config import Settings, make_config
+from zmqagents.config import RuntimeConfig, Settings, make_config
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.wire.frames import Operation
-from zmqagents.runtime import validation as arguments
+from zmqagents.runtime import validation
+from zmqagents.runtime.agents.context import check_timeout
 from zmqagents.runtime.agents.dead_letters import DeadLetter
-from zmqagents.runtime.agents.deadlines import check_timeout
 from zmqagents.runtime.agents.placement import hosted_type
 from zmqagents.runtime.agents.registry import Registry
-from zmqagents.runtime.autogen_compat import install_autogen_extension
+from zmqagents.runtime.autogen_compat import extend_serializer_lookup
 from zmqagents.runtime.identities import agent_id, agent_key
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.messaging.call_route import TOLD_AFTER_S
@@ -49,9 +50,11 @@ from zmqagents.runtime.peer_info import PeerInfo
 from zmqagents.runtime.sender import Sender
 from zmqagents.runtime.serialization.exceptions import AgentNotFound
 from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.serialization.selection import fallback_serializers
 from zmqagents.runtime.telemetry.stats import Asked, Stats
+from zmqagents.state import default_url
 
-logger = logging.getLogger("autogen_core")
+logger = logging.getLogger("zmqagents")
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.metrics.export import MetricProducer
@@ -83,8 +86,8 @@ class ZmqAgentRuntime(AgentRuntime):
 
         ``on_dead_letter`` is called for every event that could not reach an agent; it must not block.
         """
-        arguments.check_hooks(intervention_handlers, tracer_provider, exceptions, on_dead_letter)
-        install_autogen_extension()
+        validation.check_hooks(intervention_handlers, tracer_provider, exceptions, on_dead_letter)
+        extend_serializer_lookup(fallback_serializers)
         config = make_config(settings)
         self._registry = Registry(
             self,
@@ -134,7 +137,7 @@ class ZmqAgentRuntime(AgentRuntime):
 
     async def stop_when(self, condition: Callable[[], bool], check_period: float = 1.0) -> None:
         """Stop once ``condition()`` is true; it is called every ``check_period`` seconds."""
-        arguments.check_condition(condition, check_period)
+        validation.check_condition(condition, check_period)
         self._lifecycle.require_started()
         while not condition():  # noqa: ASYNC110 - a condition of the user's, which nothing signals
             await asyncio.sleep(check_period)
@@ -247,8 +250,8 @@ class ZmqAgentRuntime(AgentRuntime):
         ``expected_class`` handles a message that nobody can serialize, ConfigError if the class doesn't support
         its placement policy.
         """
-        agent_type = arguments.as_agent_type(type)
-        arguments.check_factory(agent_factory, expected_class)
+        agent_type = validation.as_agent_type(type)
+        validation.check_factory(agent_factory, expected_class)
         check_text("the agent type", AgentId(agent_type, "any").type)
         payloads = self._registry.payloads
         # Raises here: nobody could be told later.
@@ -263,7 +266,7 @@ class ZmqAgentRuntime(AgentRuntime):
 
     async def register_agent_instance(self, agent_instance: Agent, agent_id: AgentId) -> AgentId:
         """Register one agent, which stays in this process."""
-        arguments.check_agent(agent_instance)
+        validation.check_agent(agent_instance)
         check_text("the agent id", agent_key(agent_id))
         self._registry.payloads.add_handler_class(agent_instance.__class__)
         await self._registry.catalog.add_instance(agent_instance, agent_id)
@@ -296,7 +299,7 @@ class ZmqAgentRuntime(AgentRuntime):
         self, id_or_type: AgentId | AgentType | str, /, key: str = "default", *, lazy: bool = True
     ) -> AgentId:
         """The AgentId. Unless ``lazy``, the agent is created if it doesn't exist yet."""
-        identity = arguments.as_agent_id(id_or_type, key)
+        identity = validation.as_agent_id(id_or_type, key)
         if not lazy:
             await self._operate(identity, Operation.ACTIVATE)
         return identity
@@ -307,7 +310,7 @@ class ZmqAgentRuntime(AgentRuntime):
         Raises NotAccessibleError if it lives in another process, else LookupError and TypeError as AutoGen
         does.
         """
-        arguments.check_class("type", type)
+        validation.check_class("type", type)
         self._lifecycle.check_caller()
         running = self._lifecycle.joined
         if running is None:
@@ -331,7 +334,7 @@ class ZmqAgentRuntime(AgentRuntime):
 
     async def agent_load_state(self, agent: AgentId, state: Mapping[str, Any]) -> None:
         """Restore the agent's state, in whatever process it lives."""
-        await self._operate(agent, Operation.LOAD_STATE, arguments.as_state(state, "agent_save_state()"))
+        await self._operate(agent, Operation.LOAD_STATE, validation.as_state(state, "agent_save_state()"))
 
     async def forget(self, agent: AgentId) -> None:
         """End the agent, and delete its state, its reminders, and what a state store has of it."""
@@ -375,13 +378,13 @@ class ZmqAgentRuntime(AgentRuntime):
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
         """Restore the saved states of agents whose type this process hosts; others are ignored."""
-        await self._registry.catalog.load_state(arguments.as_state(state, "save_state()"))
+        await self._registry.catalog.load_state(validation.as_state(state, "save_state()"))
 
     async def _operate(self, agent: AgentId, operation: Operation, argument: Any = None) -> Any:
         self._lifecycle.check_caller()
         running = self._lifecycle.joined
         if running is not None:
-            return await running.client.operate(operation, agent_key(agent), argument)
+            return await running.operations.ask_agent(operation, agent_key(agent), argument)
         self._require_known(agent)
         return await self._registry.catalog.operate(operation, agent_key(agent), argument)
 
@@ -395,12 +398,12 @@ class ZmqAgentRuntime(AgentRuntime):
         """The other processes of the cluster. Raises RuntimeNotStartedError before ``start``."""
         return self._lifecycle.require_running().cluster.peers()
 
-    async def figures(
+    async def stats(
         self, of: PeerInfo | None = None, *, runs_behind: int | None = None, agent: str = "", timeout_s: float = 2.0
     ) -> Stats:
         """What this process counts about itself, or another one, which may be a PeerInfo of ``peers``.
 
-        ``runs_behind`` asks for single handlers, too: 0 for the first look, and then ``figures.runs.last``;
+        ``runs_behind`` asks for single handlers, too: 0 for the first look, and then ``stats.runs.last``;
         ``agent``, as ``type/key``, whether the process has that one. Raises
         CallTimeoutError, as for a process whose event loop is blocked, PeerLost or UndeliverableException.
         """
@@ -409,7 +412,12 @@ class ZmqAgentRuntime(AgentRuntime):
         if of is None or of.node_id == running.node.node_id.hex():
             return running.stats.take(asked)
         node_id = bytes.fromhex(of.node_id)
-        return convert(await running.client.ask_node(node_id, Operation.FIGURES, to_builtins(asked), timeout_s), Stats)
+        return convert(
+            await running.operations.ask_node(node_id, Operation.FIGURES, to_builtins(asked), timeout_s), Stats
+        )
+
+    figures = stats
+    """An alias of ``stats``."""
 
     def metric_producer(self) -> MetricProducer:
         """The same figures for a MetricReader of OpenTelemetry's SDK: pass it as one of its ``metric_producers``."""
@@ -429,8 +437,8 @@ class ZmqAgentRuntime(AgentRuntime):
     async def wait_for_agents(self, type: str | AgentType, count: int = 1, timeout_s: float = 30.0) -> None:
         """Wait until ``count`` processes, including this one, host the type, or raise TimeoutError."""
         check_timeout(timeout_s)
-        arguments.check("count", count, int, "a number of processes, such as 1")
-        agent_type = arguments.as_agent_type(type).type
+        validation.check("count", count, int, "a number of processes, such as 1")
+        agent_type = validation.as_agent_type(type).type
         await self._lifecycle.wait_until_joined()
         running = self._lifecycle.require_running()
         running.refresh_record()
@@ -449,3 +457,55 @@ class ZmqAgentRuntime(AgentRuntime):
                 f"{directory.process_count(agent_type)} processes of cluster {self.config.cluster!r} host agent type"
                 f" {agent_type!r} after {timeout_s:g} s, where {count} were waited for. {running.cluster.explain()}"
             )
+
+
+def create_distributed_runtime(  # type: ignore[misc]  # these two are of Settings too, taken here by position
+    broker_url: str | None = None,
+    instance_id: str | None = None,
+    *,
+    intervention_handlers: Sequence[InterventionHandler] | None = None,
+    tracer_provider: TracerProvider | None = None,
+    ignore_unhandled_exceptions: bool = True,
+    exceptions: Iterable[type[BaseException]] = (),
+    on_dead_letter: Callable[[DeadLetter], None] | None = None,
+    **settings: Unpack[Settings],
+) -> ZmqAgentRuntime:
+    """A runtime that is not started yet. ``async with`` starts it; awaiting it returns it.
+
+    ``broker_url`` names the forwarders to attach to; by default there are none. ``broker_url`` and ``instance_id``
+    default to the environment variables ``BROKER_URL`` and ``INSTANCE_ID``; all other settings are those of
+    ``RuntimeConfig``. Raises ConfigError, which says what to write instead.
+
+    Unless ``state`` says otherwise, agents' states are kept in an SQLite file of this user as long as the cluster is
+    this machine alone: ``~/.local/state/zmqagents/<cluster>.db``.
+    """
+    if broker_url is not None:
+        settings["broker_url"] = broker_url
+    if instance_id is not None:
+        settings["instance_id"] = instance_id
+    if "state" not in settings and not os.environ.get("ZMQAGENTS_STATE"):
+        settings["state"] = _default_store(make_config(settings))
+    return ZmqAgentRuntime(
+        intervention_handlers=intervention_handlers,
+        tracer_provider=tracer_provider,
+        ignore_unhandled_exceptions=ignore_unhandled_exceptions,
+        exceptions=exceptions,
+        on_dead_letter=on_dead_letter,
+        **settings,
+    )
+
+
+def _default_store(config: RuntimeConfig) -> str | None:
+    """The file for the states of this user's agents; None, and a line in the log, if it can't serve all processes."""
+    advice = (
+        "agents' states are kept in memory alone, and end with their last process: %s. Set ZMQAGENTS_STATE to %s, or to"
+        " 'memory' if that is what you want"
+    )
+    if not config.is_local:
+        logger.warning(advice, "the cluster may have other machines", "a store that all of them reach")
+        return None
+    try:
+        return default_url(config.cluster)
+    except (OSError, RuntimeError) as error:  # there is no home
+        logger.warning(advice, error, "a store")
+        return None

@@ -1,36 +1,41 @@
-"""What each call and event of a runtime goes through on its way out: arguments, logs, traces, and its turn."""
+"""The first step of every outgoing call and event: validation, logs, traces and intervention handlers."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
+from contextvars import Context
 from typing import Any
 
-from autogen_core import AgentId, CancellationToken, TopicId
+from autogen_core import AgentId, CancellationToken, MessageContext, TopicId
+from autogen_core.exceptions import MessageDroppedException
 from autogen_core.logging import DeliveryStage, MessageKind
 
+from zmqagents._text import printable
+from zmqagents.errors import CallTimeoutError
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
-from zmqagents.runtime import validation as arguments
-from zmqagents.runtime.agents.context import current_chain
-from zmqagents.runtime.agents.deadlines import current_deadline_s
+from zmqagents.runtime import validation
+from zmqagents.runtime.agents.context import current_chain, current_deadline_s
+from zmqagents.runtime.agents.interventions import DROPPED
 from zmqagents.runtime.agents.registry import Registry
-from zmqagents.runtime.identities import MessageIds, agent_key, check_topic, type_of
-from zmqagents.runtime.in_turn import InTurn
+from zmqagents.runtime.identities import MessageIds, agent_key, check_topic
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.messaging.rpc_client import Call
 from zmqagents.runtime.messaging.streaming import Inbox
 from zmqagents.runtime.services import Services
 
+logger = logging.getLogger("autogen_core")
+
 
 class Sender:
-    """Sends at once if the runtime has joined and nothing waits before; else in turn."""
+    """Passes messages to ``RpcClient`` and ``PubSub``: at once if possible, else through the ``StartupQueue``."""
 
     def __init__(self, lifecycle: Lifecycle, registry: Registry) -> None:
         self._lifecycle = lifecycle
         self._registry = registry
         self._startup_queue = lifecycle.startup_queue
         self._intervened = bool(registry.interventions)
-        self._in_turn = InTurn(lifecycle, registry)
         self._message_ids = MessageIds()
         self._under_way = 0
 
@@ -50,7 +55,7 @@ class Sender:
         inbox: Inbox | None = None,
     ) -> Any:
         """Call an agent, and return its answer. ``inbox`` takes the parts before it."""
-        arguments.check_message(sender, cancellation_token, message_id)
+        validation.check_message(sender, cancellation_token, message_id)
         log, telemetry = self._registry.log, self._registry.telemetry
         now_s = asyncio.get_running_loop().time()
         deadline_s = current_deadline_s(timeout_s, self._lifecycle.config.call_timeout_s, now_s)
@@ -61,7 +66,7 @@ class Sender:
         if logged:
             log.message(message, sender, recipient, MessageKind.DIRECT, DeliveryStage.SEND)
         running = self._direct()
-        work = running.client.call(call) if running is not None else self._in_turn.call(call)
+        work = running.client.call(call) if running is not None else self._call_queued(call)
         self._under_way += 1
         try:
             if telemetry.enabled:
@@ -93,13 +98,13 @@ class Sender:
     ) -> None:
         """Publish an event; returns when it is on its way."""
         check_topic(topic)
-        arguments.check_message(sender, cancellation_token, message_id)
+        validation.check_message(sender, cancellation_token, message_id)
         log, telemetry, published = self._registry.log, self._registry.telemetry, self._registry.counts.published
         if log.enabled():
             log.message(message, sender, topic, MessageKind.PUBLISH, DeliveryStage.SEND)
-        published[None if sender is None else type_of(sender), topic.type, type(message), False].begun += 1
+        published[None if sender is None else sender.type, topic.type, type(message), False].begun += 1
         running = self._direct()
-        publish = running.pubsub.publish if running is not None else self._in_turn.publish
+        publish = running.pubsub.publish if running is not None else self._publish_queued
         work = publish(message, topic, sender, cancellation_token, message_id or self._message_ids.next())
         self._under_way += 1
         try:
@@ -135,3 +140,75 @@ class Sender:
         self._under_way -= 1
         if not self._under_way:
             self._lifecycle.changed()
+
+    async def _call_queued(self, call: Call) -> Any:
+        """Send a call when its turn comes; returns the answer, or raises what the call ended with."""
+        self._lifecycle.check_start_can_come(is_call=True)
+        answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+
+        async def admit(context: Context) -> None:
+            if answer.done():
+                return
+            if self._registry.interventions:
+                token = call.token or CancellationToken()
+                message_context = MessageContext(call.sender, None, True, token, call.message_id)
+                changed = await self._registry.interventions.on_send(call.message, message_context, call.recipient)
+                if changed is DROPPED:
+                    self._registry.log.dropped(call.message, call.sender, call.recipient, MessageKind.DIRECT)
+                    raise MessageDroppedException
+                call.message = changed
+            running = self._lifecycle.require_running()
+            task = running.tasks.spawn(running.client.call(call), context)
+            task.add_done_callback(lambda done: running.tasks.relay(done, answer))
+            answer.add_done_callback(lambda done: task.cancel() if done.cancelled() else None)
+
+        def refuse(error: BaseException) -> None:
+            if not answer.done():
+                answer.set_exception(error)
+
+        await self._startup_queue.enter(admit, refuse)
+        if call.token is not None:
+            call.token.link_future(answer)
+        if call.deadline_s is None:
+            return await answer
+        loop = asyncio.get_running_loop()
+        error = CallTimeoutError(f"the call to {call.key} had not left this process when its deadline passed")
+        timer = loop.call_at(call.deadline_s, refuse, error)
+        try:
+            return await answer
+        finally:
+            timer.cancel()
+
+    async def _publish_queued(
+        self,
+        message: Any,
+        topic: TopicId,
+        sender: AgentId | None,
+        token: CancellationToken | None,
+        message_id: str,
+    ) -> None:
+        """Publish an event when its turn comes; its errors are logged, and passed to ``Lifecycle.unhandled``."""
+        self._lifecycle.check_start_can_come(is_call=False)
+
+        async def admit(context: Context) -> None:
+            outgoing = message
+            if self._registry.interventions:
+                message_context = MessageContext(sender, topic, False, token or CancellationToken(), message_id)
+                outgoing = await self._registry.interventions.on_publish(message, message_context)
+                if outgoing is DROPPED:
+                    self._registry.log.dropped(message, sender, topic, MessageKind.PUBLISH)
+                    return
+            running = self._lifecycle.require_running()
+            work = running.pubsub.publish(outgoing, topic, sender, token, message_id)
+            task = running.tasks.spawn(work, context)
+            task.add_done_callback(lambda done: self._publishing_ended(running.tasks.error_of(done)))
+
+        await self._startup_queue.enter(admit, self._publish_refused)
+
+    def _publishing_ended(self, error: BaseException | None) -> None:
+        if error is not None:
+            self._publish_refused(error)
+            self._lifecycle.unhandled(error)
+
+    def _publish_refused(self, error: BaseException) -> None:
+        logger.error("an event could not be published: %s", printable(str(error)), exc_info=error)

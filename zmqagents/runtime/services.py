@@ -9,10 +9,12 @@ from msgspec.structs import replace
 
 from zmqagents.config import RuntimeConfig
 from zmqagents.errors import LocalProtocolError
+from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime.agents.placement import ConflictLog, hosted_type
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import Tasks
 from zmqagents.runtime.cluster import Cluster
+from zmqagents.runtime.messaging.operations import Operations
 from zmqagents.runtime.messaging.pubsub import PubSub
 from zmqagents.runtime.messaging.reminders import ReminderService
 from zmqagents.runtime.messaging.rpc_client import RpcClient
@@ -35,20 +37,15 @@ class Services:
         self.node = self.driver.node
         self.tasks = Tasks(self.driver.changed)
         self.client = RpcClient(config, self.driver, registry, self.tasks, self.refresh_record, self.cluster)
-        self.pubsub = PubSub(config, self.driver, registry, self.client, self.tasks, self.refresh_record)
-        self.reminding = ReminderService(config, self.driver, registry, self.client, self.tasks)
+        self.operations = Operations(config, self.driver, registry, self.client)
+        self.pubsub = PubSub(
+            config, self.driver, registry, self.operations, self.tasks, self.refresh_record, queues=self.client.queues
+        )
+        self.reminding = ReminderService(config, self.driver, registry, self.client, self.operations, self.tasks)
         self.stats = StatsCollector(self.driver, registry, self.client.queues, startup_queue)
         parts = PartsOut(self.driver, registry.payloads, self.client.queues, config.max_message_bytes)
-        self.server = RpcServer(
-            config,
-            self.driver,
-            registry,
-            self.pubsub,
-            self.reminding,
-            self.tasks,
-            parts=parts,
-            stats=self.stats.take,
-        )
+        self.server = RpcServer(config, self.driver, registry, self.pubsub, self.operations, self.tasks, parts=parts)
+        self.operations.serve(Operation.FIGURES, self.stats.serve)
         self._conflicts = ConflictLog(self.node)
         self._record_stale = True
         self.driver.before_flush = self._publish_changes

@@ -12,6 +12,8 @@ from pathlib import Path
 from threading import get_ident
 from typing import Any
 
+import msgspec
+
 from zmqagents._version import __version__
 from zmqagents.driver import Driver
 from zmqagents.protocol.agents.locations import NOWHERE
@@ -68,6 +70,10 @@ class StatsCollector:
             runs=None if asked.runs is None else counts.runs.since(asked.runs),
             held=counts.held.found(),
         )
+
+    async def serve(self, asked: Any) -> bytes:
+        """As ``take``, for another process."""
+        return msgspec.json.encode(self.take(Asked() if asked is None else msgspec.convert(asked, Asked)))
 
     def end(self) -> None:
         """Keep the last figures: from now on, other threads get them without the event loop."""

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from zmqagents._logging import get_logger
+from zmqagents._tasks import create_task
 from zmqagents.errors import StoreError
 from zmqagents.state.store import Change, Row, Store
 
@@ -117,7 +118,7 @@ class GroupCommit(Store):
         request = Request(method, items, keys, size_bytes, loop.create_future())
         self._waiting.append(request)
         if self._worker is None or self._worker.done():
-            self._worker = loop.create_task(self._work())
+            self._worker = create_task(self._work())
         return await request.answer
 
     async def _work(self) -> None:
@@ -154,7 +155,7 @@ class GroupCommit(Store):
             await self._work()
 
         self._fail(batch, f"no answer within {self._timeout_s:g} s")
-        hanging, self._worker = self._worker, asyncio.ensure_future(start_again())
+        hanging, self._worker = self._worker, create_task(start_again())
         if hanging is not None:
             self._abandon(hanging)
 
@@ -212,7 +213,7 @@ class GroupCommit(Store):
 
     async def _close_store(self, within_s: float) -> None:
         self._is_open = False
-        closing = asyncio.ensure_future(self._store.close())
+        closing = create_task(self._store.close())
         done, _ = await asyncio.wait([closing], timeout=within_s)
         if not done:
             self._abandon(closing)

@@ -72,13 +72,6 @@ class TransportEvents(Protocol):
     def on_message(self, path: PathId, parts: list[Part]) -> None:
         """A message has arrived. ``path`` is its number if this node has dialled it, else the peer's node id."""
 
-    def on_lone_message(self, path: PathId, parts: list[Part]) -> None:
-        """As ``on_message``, if it seems to be the only message. The transport must not touch it afterwards.
-
-        Called by the event loop, never from within a task, so that tasks can be resumed within this call. A
-        transport may always call ``on_message`` instead.
-        """
-
     def on_gossip(self, parts: list[Part]) -> None:
         """A gossip message has arrived from a subscribed endpoint."""
 

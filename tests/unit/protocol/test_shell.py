@@ -37,7 +37,7 @@ class Inputs:
         return False
 
     def __getattr__(self, name: str) -> Callable[..., None]:
-        inputs = {"on_message": "receive", "on_lone_message": "receive", "on_gossip": "receive_gossip"}
+        inputs = {"on_message": "receive", "on_gossip": "receive_gossip"}
 
         def tell(*args: Any) -> None:
             assert self.node is not None

@@ -18,6 +18,7 @@ from typing import Any, TypeAlias, cast
 
 from autogen_core import Agent, AgentId, AgentInstantiationContext, AgentRuntime, AgentType
 
+from zmqagents._tasks import create_task
 from zmqagents._text import printable
 from zmqagents.errors import StateError
 from zmqagents.protocol.wire.frames import Operation
@@ -26,7 +27,7 @@ from zmqagents.protocol.wire.records import IN_MEMORY
 from zmqagents.runtime.agents.persistence import kept_every_s
 from zmqagents.runtime.agents.state_manager import Activation, StateManager
 from zmqagents.runtime.agents.tasks import is_cancelled
-from zmqagents.runtime.agents.unhandled import warn_of_unhandled_calls
+from zmqagents.runtime.autogen_compat import warn_of_unhandled_calls
 from zmqagents.runtime.identities import agent_id as parse_agent_id
 from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.serialization.exceptions import cancelled_itself
@@ -240,7 +241,7 @@ class Catalog:
             self._unloaded.add(key)
             return
         self._pop(key)
-        closing = asyncio.get_running_loop().create_task(close_agent(key, activation.agent))
+        closing = create_task(close_agent(key, activation.agent))
         self._closing.add(closing)
         closing.add_done_callback(self._closing.discard)
 

@@ -1,16 +1,20 @@
-"""The call chain of a handler, which the calls it makes belong to (SPEC.md section 8.2).
+"""What the calls of a handler inherit from it: its call chain (SPEC.md section 8.2) and its deadline.
 
 A call is *nested* if a handler makes it before that handler has ended. Nested calls have a chain: ``current_chain()``
 here, ``Request.chain`` or ``Agent.chain`` on the wire. All calls that they lead to have the same one. For other calls
 it is None.
 
-The running handler is kept in a context variable, as its deadline is. Background tasks that it leaves behind inherit
-the context, but once the handler has ended, their calls are not nested any more.
+Both are in context variables, because agents call through AutoGen's ``BaseAgent.send_message``, which takes neither.
+Background tasks that a handler leaves behind inherit the context, but once it has ended, their calls are not nested
+any more. Times are those of the event loop's clock, in seconds.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
+import asyncio
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from time import monotonic
 from typing import Any, Protocol
@@ -20,10 +24,8 @@ from msgspec import Struct
 
 from zmqagents.protocol.agents.call_chains import Chains
 from zmqagents.protocol.wire.ids import AgentKey, ChainId
-from zmqagents.runtime.identities import type_of
 from zmqagents.runtime.telemetry.counters import Counts, Tally
 from zmqagents.runtime.telemetry.runs import Runs
-from zmqagents.runtime.telemetry.stats import BOUNDS_S
 
 
 class PartSender(Protocol):
@@ -40,8 +42,8 @@ class RunningHandler(Struct, eq=False):
     key: AgentKey
     own_chain: ChainId | None
     """That of the call it handles: None for an event, or if that call is not nested."""
-    number: int = 0
-    """That of its task in the runtime."""
+    task: asyncio.Task[Any] | None = None
+    """The task that it runs in, until it ends."""
     parts: Any = None
     """A ``PartSender`` for the parts of its answer; None if its caller wants none."""
     joined: bool = False
@@ -58,7 +60,7 @@ class RunningHandler(Struct, eq=False):
         """It is about to be called, and counts from now on."""
         _handler.set(self)
         sender = context.sender
-        sender_type = None if sender is None else type_of(sender)
+        sender_type = None if sender is None else sender.type
         tally = self.tally = counts.handled[sender_type, agent_type, type(message), context.is_rpc]
         tally.begun += 1
         if counts.held.wants_wake:
@@ -87,13 +89,12 @@ class RunningHandler(Struct, eq=False):
     def end(self) -> None:
         """The handler has ended."""
         self.has_ended = True
+        self.task = None  # whose context refers to this object
         tally = self.tally
         if tally is not None:
             if self.error is not None:
                 tally = tally.failed(self.error)
-            taken_s = monotonic() - self.began_s  # as ``Tally.add``, whose call would take as long as what it does
-            tally.total_s += taken_s
-            tally.buckets[bisect_left(BOUNDS_S, taken_s)] += 1
+            tally.add(monotonic() - self.began_s)
             if self.runs is not None:
                 self.runs.end(self, self.error, self.own_chain)
         if self.joined and self.own_chain is not None:
@@ -114,7 +115,69 @@ def current_chain() -> ChainId | None:
     return None if handler is None else handler.call()
 
 
-def caller_of(chains: Chains) -> int | None:
-    """The task number of the running handler of the node of ``chains`` that has led to this call, or None."""
+def caller_of(chains: Chains) -> asyncio.Task[Any] | None:
+    """The task of the running handler of the node of ``chains`` that has led to this call, or None."""
     handler = _handler.get()
-    return None if handler is None or handler.chains is not chains or handler.has_ended else handler.number
+    return None if handler is None or handler.chains is not chains else handler.task
+
+
+_deadline_s: ContextVar[float | None] = ContextVar("zmqagents_deadline_s", default=None)
+
+
+@contextmanager
+def call_timeout(timeout_s: float) -> Iterator[None]:
+    """Calls made inside this block have to end within ``timeout_s`` seconds from its start.
+
+    If not, they raise CallTimeoutError. An earlier deadline from outside, such as that of the call being handled,
+    stays in force. Raises ValueError if ``timeout_s`` is not above 0, TypeError if it is not a number.
+    """
+    check_timeout(timeout_s)
+    if timeout_s <= 0:
+        raise ValueError(f"timeout_s is {timeout_s}: it must be above 0")
+    with until(earliest(_deadline_s.get(), asyncio.get_running_loop().time() + timeout_s)):
+        yield
+
+
+@contextmanager
+def until(deadline_s: float | None) -> Iterator[None]:
+    """Calls made inside this block have the deadline ``deadline_s``, or none; outer deadlines don't apply."""
+    token = _deadline_s.set(deadline_s)
+    try:
+        yield
+    finally:
+        _deadline_s.reset(token)
+
+
+def set_deadline(deadline_s: float | None) -> None:
+    """As ``until``, for the rest of this task."""
+    if _deadline_s.get() is not deadline_s:
+        _deadline_s.set(deadline_s)
+
+
+def current_deadline_s(timeout_s: float | None, default_timeout_s: float | None, now_s: float) -> float | None:
+    """The deadline of a call made now, from its own or the default timeout; the enclosing deadline if earlier.
+
+    Raises what ``check_timeout`` does.
+    """
+    own = timeout_s if timeout_s is not None else default_timeout_s
+    if own is None:
+        return _deadline_s.get()
+    check_timeout(own)
+    return earliest(_deadline_s.get(), now_s + own)
+
+
+def check_timeout(timeout_s: float) -> None:
+    """Raises TypeError if it is not a number, ValueError for NaN."""
+    try:
+        is_nan = math.isnan(0.0 + timeout_s)
+    except TypeError:
+        raise TypeError(f"timeout_s={timeout_s!r:.80}: write a number of seconds, such as 3 or 0.5") from None
+    if is_nan:
+        raise ValueError(f"timeout_s={timeout_s}: write a number of seconds, such as 3 or 0.5")
+
+
+def earliest(one_s: float | None, other_s: float | None) -> float | None:
+    """The earlier of two deadlines; None means none."""
+    if one_s is None or other_s is None:
+        return other_s if one_s is None else one_s
+    return min(one_s, other_s)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from autogen_core import Agent, AgentId, MessageContext, MessageHandlerContext
+from autogen_core import Agent, AgentId, MessageContext
 from autogen_core.exceptions import MessageDroppedException
 from autogen_core.logging import DeliveryStage, MessageKind
 
@@ -22,6 +22,7 @@ from zmqagents.runtime.agents.catalog import Catalog
 from zmqagents.runtime.agents.deduplication import Deduplicator
 from zmqagents.runtime.agents.interventions import DROPPED, Interventions
 from zmqagents.runtime.agents.tasks import STOPPED
+from zmqagents.runtime.autogen_compat import enter_handler
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.serialization.exceptions import cancelled_itself
 from zmqagents.runtime.telemetry.event_log import EventLog
@@ -31,9 +32,6 @@ logger = logging.getLogger("autogen_core")
 
 _TRY_AGAIN_S = (0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 5.0)
 """Before each new try of an event whose agent's state could not be loaded or kept."""
-
-_enter_handler = MessageHandlerContext._MESSAGE_HANDLER_CONTEXT.set  # noqa: SLF001 - see below
-"""As AutoGen's ``populate_context``, but never reset: each handler has a context of its own."""
 
 
 class Dispatcher:
@@ -89,11 +87,7 @@ class Dispatcher:
             else:
                 if starting is not None:
                     starting()
-                if self._telemetry.enabled and not self._telemetry.passes_on(carrier):
-                    response = await self._traced(agent, identity, message, context, carrier)
-                else:
-                    _enter_handler(identity)
-                    response = await agent.on_message(message, ctx=context)
+                response = await self._on_message(agent, identity, message, context, carrier)
         except BaseException as error:
             self._log.handler_exception(message, identity, error)
             raise
@@ -109,20 +103,6 @@ class Dispatcher:
             self._log.dropped(response, sender, recipient, MessageKind.RESPOND)
             raise MessageDroppedException
         return changed
-
-    def at_once(self, key: AgentKey, identity: AgentId, carrier: dict[str, str] | None) -> Agent | None:
-        """The agent, if its ``on_message`` is all that an event takes: no factory, no store, no span, no log record.
-
-        To await that, and not ``event``, takes a twentieth less time.
-        """
-        if self._catalog.state_manager is not None or self._log.enabled():
-            return None
-        if self._telemetry.enabled and not self._telemetry.passes_on(carrier):
-            return None
-        agent = self._catalog.ready(key)
-        if agent is not None:
-            _enter_handler(identity)
-        return agent
 
     async def event(
         self, key: AgentKey, message: Any, context: MessageContext, carrier: dict[str, str] | None
@@ -165,9 +145,11 @@ class Dispatcher:
     async def _on_message(
         self, agent: Agent, identity: AgentId, message: Any, context: MessageContext, carrier: dict[str, str] | None
     ) -> Any:
+        """The one place where handlers are called. The watchdog reads the first three arguments from the stack."""
+        enter_handler(identity)
         if self._telemetry.enabled and not self._telemetry.passes_on(carrier):
-            return await self._traced(agent, identity, message, context, carrier)
-        _enter_handler(identity)
+            with self._telemetry.handling(agent, identity, message, context, carrier, self._log.text_of):
+                return await agent.on_message(message, ctx=context)
         return await agent.on_message(message, ctx=context)
 
     def event_failed(self, key: AgentKey, message: Any, error: BaseException) -> None:
@@ -175,10 +157,3 @@ class Dispatcher:
         logger.error("Error processing publish message for %s", printable(key), exc_info=error)
         self._log.handler_exception(message, agent_id(key), error)
         self._unhandled(cancelled_itself(error) if isinstance(error, asyncio.CancelledError) else error)
-
-    async def _traced(
-        self, agent: Agent, identity: AgentId, message: Any, context: MessageContext, carrier: dict[str, str] | None
-    ) -> Any:
-        _enter_handler(identity)
-        with self._telemetry.handling(agent, identity, message, context, carrier, self._log.text_of):
-            return await agent.on_message(message, ctx=context)

@@ -26,6 +26,7 @@ from typing import NamedTuple
 
 from autogen_core import Agent
 
+from zmqagents._tasks import create_task
 from zmqagents._text import printable
 from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey
@@ -260,7 +261,7 @@ class StateManager:
         if self._is_committing or self._is_starting or not (self._changed or self._snapshots):
             return
         self._is_starting = True
-        worker = asyncio.get_running_loop().create_task(self._work())
+        worker = create_task(self._work())
         self._workers.add(worker)
         worker.add_done_callback(self._workers.discard)
 

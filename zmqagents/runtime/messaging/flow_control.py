@@ -15,8 +15,10 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeAlias
 
 from zmqagents.driver import Driver
-from zmqagents.errors import RuntimeNotStartedError
+from zmqagents.errors import MessageTooLargeError, RuntimeNotStartedError
+from zmqagents.protocol.wire.frames import MessagePayload
 from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.protocol.wire.records import Record
 
 Sender: TypeAlias = asyncio.Future[Any]
 
@@ -147,3 +149,26 @@ class SendQueues:
 
 
 _EXPIRE_S = 0.01  # at most this often, even if the first ones have been sent meanwhile
+
+
+def limit_bytes(own_limit_bytes: int, reader: Record | None) -> int:
+    """The limit for messages to ``reader``. Larger ones would break the connection."""
+    if reader is None or not reader.max_payload_bytes:
+        return own_limit_bytes
+    return min(own_limit_bytes, reader.max_payload_bytes)
+
+
+def check_size(payload: MessagePayload, own_limit_bytes: int, reader: Record | None) -> None:
+    """Raises MessageTooLargeError, with both figures, if the payload is too large for ``reader``."""
+    size = len(payload)
+    if size > own_limit_bytes or (reader is not None and 0 < reader.max_payload_bytes < size):
+        raise MessageTooLargeError(size, limit_bytes(own_limit_bytes, reader))
+
+
+def least_bytes(message: object) -> int:
+    """A cheap lower bound of the payload's size, so that most large messages are serialized only once."""
+    size_bytes = 0
+    for value in getattr(message, "__dict__", {}).values():
+        if type(value) is str or type(value) is bytes:
+            size_bytes += len(value)
+    return size_bytes

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from threading import Lock
 from typing import Any, TypeAlias
 
 from autogen_core import AgentId, CancellationToken, MessageContext, TopicId
@@ -22,41 +21,23 @@ from zmqagents.protocol.agents.locations import NOWHERE
 from zmqagents.protocol.link.events import Receipt
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
-from zmqagents.runtime.agents.context import RunningHandler
+from zmqagents.runtime.agents.context import RunningHandler, set_deadline
 from zmqagents.runtime.agents.dead_letters import DeadLetters
-from zmqagents.runtime.agents.deadlines import set_deadline
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import STOPPED, Tasks
-from zmqagents.runtime.identities import agent_id, agent_key, check_topic, type_of
+from zmqagents.runtime.identities import agent_id, agent_key, check_topic
 from zmqagents.runtime.messaging.flow_control import Kind, SendQueues
+from zmqagents.runtime.messaging.operations import Operations
 from zmqagents.runtime.messaging.recipients import Readers, RecipientFinder
-from zmqagents.runtime.messaging.rpc_client import RpcClient
 
 logger = logging.getLogger("zmqagents")
 
-BURST = 256  # events that leave together, for an eighth less CPU time than 32; then other tasks get their turn
+BURST = 256  # events that leave together; then other tasks get their turn
 MAX_CACHED_TOPICS = 10_000
 MAX_RUNNING = 16_384  # handlers of this process's own events; beyond it, its publishers wait
 
 _Opened: TypeAlias = tuple[Any, MessageContext, f.Context]
 """The message of an event, and what its handlers are told beside it."""
-
-
-class EventToken(CancellationToken):
-    """A token that nobody cancels, unless its handler does. Its lock and its list are made when they are needed.
-
-    They would take 4 % of an event's time at its receiver. Made by ``__new__`` alone.
-    """
-
-    def __getattr__(self, name: str) -> Any:
-        with _making:
-            if not vars(self):
-                super().__init__()
-        return object.__getattribute__(self, name)
-
-
-_making = Lock()
-_new_token = EventToken.__new__
 
 
 class PubSub:
@@ -67,13 +48,15 @@ class PubSub:
         config: RuntimeConfig,
         driver: Driver,
         registry: Registry,
-        client: RpcClient,
+        operations: Operations,
         tasks: Tasks,
         refresh_record: Callable[[], None],
+        *,
+        queues: SendQueues,
     ) -> None:
         self._driver = driver
         self._node = driver.node
-        self._recipients = RecipientFinder(config, driver.node, registry, client)
+        self._recipients = RecipientFinder(config, driver.node, registry, operations)
         self._dispatcher = registry.dispatcher
         self._payloads = registry.payloads
         self._telemetry = registry.telemetry
@@ -83,7 +66,7 @@ class PubSub:
         self._refresh_record = refresh_record
         self._burst = 0
         self._own_running = 0
-        self._queues: SendQueues = client.queues
+        self._queues = queues
         self._events_in_turn = Kind(driver.node.can_publish, self._take_turn)
         self._own_in_turn = Kind(lambda _: self._own_running < MAX_RUNNING, _start_in_turn)
         self._topics: dict[tuple[str, str], TopicId] = {}
@@ -165,7 +148,7 @@ class PubSub:
             self._own_running += 1
             started = copy_context()
             started.run(set_deadline, None)  # not that of the publisher: nobody waits for an event
-            self._tasks.start_brief(started, self._handle, own, None, key, (message, context, carrier))
+            self._tasks.spawn(self._handle(own, None, key, (message, context, carrier)), started)
 
     def _still_here(self, keys: list[AgentKey], message: Any, context: MessageContext) -> Iterator[AgentKey]:
         """The agents that can take the event now; the node delivers it to those that are about to move."""
@@ -180,13 +163,10 @@ class PubSub:
                 self._node.deliver(event, self._driver.now_s)
                 self._driver.perform()
 
-    async def _handle(
-        self, number: int, peer: NodeId, receipt: Receipt | None, key: AgentKey, event: f.Event | _Opened
-    ) -> None:
+    async def _handle(self, peer: NodeId, receipt: Receipt | None, key: AgentKey, event: f.Event | _Opened) -> None:
         """Let one agent handle one event, and tell the node that it has, or that the handler was interrupted.
 
-        An event that came is opened here, and not when it comes. So few objects live at a time; the garbage collector
-        looked through thousands again and again, which took an eighth of an event's time.
+        An event is decoded here, not on arrival, so that the garbage collector has few objects to scan in a burst.
         """
         if isinstance(event, f.Event):
             try:
@@ -200,19 +180,14 @@ class PubSub:
         else:
             opened = event
         message, context, carrier = opened
-        handler = RunningHandler(self._node.agents.chains, key, None, number)
-        identity = agent_id(key)
-        handler.begin(self._counts, type_of(identity), message, context)
-        agent = self._dispatcher.at_once(key, identity, carrier)
+        handler = RunningHandler(self._node.agents.chains, key, None, self._tasks.current())
+        handler.begin(self._counts, agent_id(key).type, message, context)
         cut_off = False
         try:
-            if agent is not None:
-                await agent.on_message(message, ctx=context)
-            else:
-                handler.error = await self._dispatcher.event(key, message, context, carrier)
+            handler.error = await self._dispatcher.event(key, message, context, carrier)
         except BaseException as error:  # noqa: BLE001 - nobody waits for an event: ``unhandled`` decides
             handler.error = error
-            cut_off = self._failed(peer, key, opened, error, in_store=agent is None)
+            cut_off = self._failed(peer, key, opened, error)
         finally:
             handler.end()
             self._own_running -= peer == self._node.node_id
@@ -223,14 +198,14 @@ class PubSub:
             if not self._driver.flush_scheduled:
                 self._driver.schedule_flush()
 
-    def _failed(self, peer: NodeId, key: AgentKey, opened: _Opened, error: BaseException, *, in_store: bool) -> bool:
-        """A handler has raised, or its agent's state could not be kept. Whether it was cut off: this process stops."""
+    def _failed(self, peer: NodeId, key: AgentKey, opened: _Opened, error: BaseException) -> bool:
+        """A handler was cancelled, or its state could not be persisted. Returns whether ``stop`` has cut it off."""
         message, context, _ = opened
         is_stopped = isinstance(error, STOPPED)
         cut_off = is_stopped and self._tasks.cut_off
         if cut_off and peer != self._node.node_id and self._node.membership.get(peer) is not None:
             return True  # its publisher has it
-        if cut_off or (in_store and not is_stopped):
+        if cut_off or not is_stopped:
             reason = "its handler was cut off by stop()" if cut_off else str(error)
             self.dead_letters.add(key, str(context.topic_id), context.message_id, type(message).__name__, reason)
         else:
@@ -285,7 +260,7 @@ class PubSub:
                 opened = self._open(event)
         for key in event.recipients:
             self._own_running += peer == self._node.node_id
-            self._tasks.start_brief(None, self._handle, peer, receipt, key, opened)
+            self._tasks.spawn(self._handle(peer, receipt, key, opened), self._tasks.context)
 
     def _open(self, event: f.Event) -> _Opened:
         """What its handlers get. Raises ValueError for an invalid id, or as SerializationError."""
@@ -293,7 +268,7 @@ class PubSub:
         topic = self._topics.get(name) or self._new_topic(*name)
         sender = agent_id(event.sender) if event.sender is not None else None
         message = self._payloads.decode(event.type_name, event.content_type, event.payload)
-        return message, MessageContext(sender, topic, False, _new_token(EventToken), event.message_id), event.context
+        return message, MessageContext(sender, topic, False, CancellationToken(), event.message_id), event.context
 
     def _new_topic(self, topic_type: str, source: str) -> TopicId:
         """A TopicId, kept because AutoGen's check of its type is slow. ValueError if AutoGen allows no such type."""

@@ -20,8 +20,8 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.agents.placement import conflict_text
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.identities import agent_key, is_agent_key
-from zmqagents.runtime.messaging.message_size import limit_bytes
-from zmqagents.runtime.messaging.rpc_client import RpcClient
+from zmqagents.runtime.messaging.flow_control import limit_bytes
+from zmqagents.runtime.messaging.operations import Operations
 from zmqagents.runtime.serialization.content_types import read_as
 from zmqagents.runtime.serialization.registry import Accepts
 
@@ -61,7 +61,7 @@ class Recipients(NamedTuple):
 class RecipientFinder:
     """Finds and caches the recipients of topics."""
 
-    def __init__(self, config: RuntimeConfig, node: Node, registry: Registry, client: RpcClient) -> None:
+    def __init__(self, config: RuntimeConfig, node: Node, registry: Registry, operations: Operations) -> None:
         self._config = config
         self._node = node
         self._directory = node.directory
@@ -70,7 +70,7 @@ class RecipientFinder:
         self._locations = node.agents.locations
         self._subscriptions = registry.subscriptions
         self._payloads = registry.payloads
-        self._client = client
+        self._operations = operations
         self._found: dict[tuple[str, str, AgentKey | None], Recipients] = {}
         self._matches: dict[tuple[str, str], tuple[int, list[AgentKey]]] = {}
 
@@ -188,7 +188,7 @@ class RecipientFinder:
         wait_s = self._config.call_timeout_s or self._config.send_timeout_s
         question = [topic.type, topic.source]
         try:
-            answer = await self._client.ask_node(owner, f.Operation.MATCH, question, wait_s)
+            answer = await self._operations.ask_node(owner, f.Operation.MATCH, question, wait_s)
         except (DeliveryError, UndeliverableException) as error:
             logger.warning("%s could not be asked for its subscriptions: %s", self._node.label(owner), error)
             return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import secrets
 from datetime import datetime, timezone
+from functools import partial
 from typing import Any, NamedTuple, cast
 
 from zmqagents._text import check_text
@@ -17,7 +18,8 @@ from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.reminders import Reminders, Row
 from zmqagents.runtime.agents.tasks import Tasks
 from zmqagents.runtime.identities import agent_id
-from zmqagents.runtime.messaging.message_size import check_size
+from zmqagents.runtime.messaging.flow_control import check_size
+from zmqagents.runtime.messaging.operations import Operations
 from zmqagents.runtime.messaging.rpc_client import Call, RpcClient
 
 
@@ -36,13 +38,22 @@ class ReminderService:
     """Sets, lists and cancels reminders for agents in any process, and sends those that are kept here."""
 
     def __init__(
-        self, config: RuntimeConfig, driver: Driver, registry: Registry, client: RpcClient, tasks: Tasks
+        self,
+        config: RuntimeConfig,
+        driver: Driver,
+        registry: Registry,
+        client: RpcClient,
+        operations: Operations,
+        tasks: Tasks,
     ) -> None:
         self._config = config
         self._driver = driver
         self._node = driver.node
         self._payloads = registry.payloads
         self._client = client
+        self._operations = operations
+        for operation in (Operation.REMIND, Operation.REMINDERS, Operation.CANCEL_REMINDER):
+            operations.serve(operation, partial(self.answer, operation))
         store = registry.store
         self._kept = None if store is None else Reminders(self._node, store, tasks, self._send)
 
@@ -90,7 +101,7 @@ class ReminderService:
         if home == self._node.node_id:
             return await self.answer(operation, argument)
         wait_s = self._config.call_timeout_s or self._config.send_timeout_s
-        return await self._client.ask_node(home, operation, argument, wait_s)
+        return await self._operations.ask_node(home, operation, argument, wait_s)
 
     async def answer(self, operation: Operation, argument: Any) -> Any:
         """What this process answers as the agent's home. Raises StateError if it has no store."""

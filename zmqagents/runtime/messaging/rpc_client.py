@@ -1,4 +1,4 @@
-"""Outgoing calls and agent operations, to agents here or elsewhere.
+"""Outgoing calls, to agents here or elsewhere.
 
 For an agent in this process, the message object itself is handed over, and handled in a task of its own. For others, it
 is serialized in a format that the receiver can read. If the receiver is lost before the message was sent, the agent is
@@ -8,7 +8,6 @@ looked up again: a call that has certainly not run finds the agent's new home by
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import math
 from collections.abc import Callable
@@ -28,15 +27,12 @@ from zmqagents.protocol.link.calls import NESTED, SMALL, Window, window_of
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, CallId, ChainId, NodeId, agent_type_of, short
 from zmqagents.protocol.wire.records import ANSWERS_IN_PARTS, Record
-from zmqagents.runtime.agents.context import RunningHandler, current_chain
-from zmqagents.runtime.agents.deadlines import set_deadline
-from zmqagents.runtime.agents.parking import Prompt
+from zmqagents.runtime.agents.context import RunningHandler, current_chain, set_deadline
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import TELLS_WHO_CANCELS, Tasks, is_cancelled
-from zmqagents.runtime.identities import agent_key, type_of
+from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.messaging.call_route import Clues, Route
-from zmqagents.runtime.messaging.flow_control import Kind, SendQueues
-from zmqagents.runtime.messaging.message_size import check_size, least_bytes
+from zmqagents.runtime.messaging.flow_control import Kind, SendQueues, check_size, least_bytes
 from zmqagents.runtime.messaging.streaming import Answer, Inbox, PartsHere
 from zmqagents.runtime.serialization.exceptions import from_wire, peer_lost, undeliverable
 
@@ -60,7 +56,7 @@ class Call(Struct, eq=False):
     deadline_s: float | None
     began_s: float
     chain: ChainId | None
-    """Set if a running handler makes the call; see ``chains.py``."""
+    """Set if a running handler makes the call; see ``agents/context.py``."""
     carrier: f.Context = None
     """The trace context that travels with the call."""
     hops: int = 0
@@ -77,7 +73,7 @@ class Call(Struct, eq=False):
 
 
 @dataclass(slots=True)
-class _Operation:
+class OperationCall:
     """An outgoing operation on an agent or a node."""
 
     operation: f.Operation
@@ -101,7 +97,7 @@ class _Ending(NamedTuple):
 
 
 class RpcClient:
-    """Sends calls and agent operations."""
+    """Sends calls, and waits for their outcomes."""
 
     def __init__(
         self,
@@ -115,8 +111,7 @@ class RpcClient:
         self._config = config
         self._driver = driver
         self._node = driver.node
-        self._now = asyncio.get_running_loop().time
-        self._catalog = registry.catalog
+        self._loop = asyncio.get_running_loop()
         self._dispatcher = registry.dispatcher
         self._payloads = registry.payloads
         self._exceptions = registry.exceptions
@@ -144,7 +139,7 @@ class RpcClient:
             call.carrier = self._telemetry.carrier()
         sender = call.sender
         tally = self._counts.called[
-            None if sender is None else type_of(sender), type_of(call.recipient), type(call.message), True
+            None if sender is None else sender.type, call.recipient.type, type(call.message), True
         ]
         tally.begun += 1
         try:
@@ -153,7 +148,7 @@ class RpcClient:
                 return await self._call_on_way(call, None)
             answer = self._begin(node_id, call)
             try:
-                outcome = await answer  # not by way of _exchange: one coroutine less for each call
+                outcome = await answer  # not by way of exchange: one coroutine less for each call
             except asyncio.CancelledError:
                 self._give_up(call)
                 raise
@@ -168,7 +163,7 @@ class RpcClient:
             if call.is_here:  # it is counted there
                 tally.begun -= 1
             else:
-                tally.add(self._now() - call.began_s)
+                tally.add(self._loop.time() - call.began_s)
 
     async def _call_on_way(self, call: Call, tried: tuple[Record, Outcome] | None) -> Any:
         """As ``call``, if the agent has to be found first, or was not where it was ``tried``, with that outcome."""
@@ -183,15 +178,15 @@ class RpcClient:
                 if _is_unknown(outcome) and call.losses < MAX_LOST and self._may_run_twice(record, call):
                     call.losses += 1
                 elif not route.goes_on(record.node_id, outcome):
-                    raise self._failure(outcome, call.key, record)
+                    raise self.failure(outcome, call.key, record)
             tried = None
-            reached = await self._next(route)
+            reached = await self.next_host(route)
             if reached is None:
                 return await self._call_here(call)
             call.hops = route.hops
-            tried = reached, await self._exchange(reached.node_id, call)
+            tried = reached, await self.exchange(reached.node_id, call)
 
-    async def _next(self, route: Route) -> Record | None:
+    async def next_host(self, route: Route) -> Record | None:
         """The process to send to; None if it is this one. Raises what ``Route.next`` does."""
         while (node_id := await route.next()) != self._node.node_id:
             record = self._node.membership.get(node_id)
@@ -207,34 +202,14 @@ class RpcClient:
         hosted = record.types.get(agent_type_of(call.key))
         return hosted is not None and self._payloads.name_of_message(call.message) in hosted.idempotent
 
-    def _route_to(self, key: AgentKey, deadline_s: float | None) -> Route:
+    def route_to(self, key: AgentKey, deadline_s: float | None) -> Route:
+        """Begin the search for an agent."""
         self._refresh_record()
         return self._route(key, deadline_s=deadline_s, began_s=self._driver.now_s, chain=current_chain())
 
     async def where(self, key: AgentKey) -> NodeId:
         """The node where the agent is, or will be created. Raises AgentNotFound after ``discovery_timeout_s``."""
-        return await self._route_to(key, None).next(enter=False)
-
-    async def operate(self, operation: f.Operation, key: AgentKey, argument: Any = None) -> Any:
-        """Do an operation on an agent, wherever it is. Raises what it raises there."""
-        deadline_s = None
-        if self._config.call_timeout_s is not None:
-            deadline_s = self._driver.now_s + self._config.call_timeout_s
-        route = self._route_to(key, deadline_s)
-        while (record := await self._next(route)) is not None:
-            outcome = await self._ask(record, operation, key, argument, deadline_s)
-            if isinstance(outcome, f.Reply):
-                return json.loads(bytes(outcome.payload)) if outcome.payload else None
-            if not route.goes_on(record.node_id, outcome):
-                raise self._failure(outcome, key, record)
-        try:
-            return await self._catalog.operate(operation, key, argument)
-        finally:
-            self.left(key)
-
-    def _ended_here(self, number: int, key: AgentKey) -> None:
-        self._tasks.end(number)
-        self.left(key)
+        return await self.route_to(key, None).next(enter=False)
 
     def left(self, key: AgentKey) -> None:
         """A handler or operation that was admitted, by ``Route.next`` for instance, has ended."""
@@ -253,9 +228,8 @@ class RpcClient:
             cancellation_token=call.token or CancellationToken(),
             message_id=call.message_id,
         )
-        number = self._tasks.number()
-        task = self._tasks.start(number, self._handle_here(number, call, context))
-        task.add_done_callback(lambda _: self._ended_here(number, call.key))
+        task = self._tasks.spawn(self._handle_here(call, context))
+        task.add_done_callback(lambda _: self.left(call.key))
         if call.token is None and call.deadline_s is None and TELLS_WHO_CANCELS:
             try:
                 answer = await task
@@ -269,12 +243,12 @@ class RpcClient:
             raise answer.error
         return answer
 
-    async def _handle_here(self, number: int, call: Call, context: MessageContext) -> Any:
+    async def _handle_here(self, call: Call, context: MessageContext) -> Any:
         starting = None if call.deadline_s is None else partial(self._check_deadline, call)
         set_deadline(call.deadline_s)
         parts = None if call.inbox is None else PartsHere(call.inbox)
-        handler = RunningHandler(self._node.agents.chains, call.key, call.chain, number, parts)
-        handler.begin(self._counts, type_of(call.recipient), call.message, context)
+        handler = RunningHandler(self._node.agents.chains, call.key, call.chain, self._tasks.current(), parts)
+        handler.begin(self._counts, call.recipient.type, call.message, context)
         try:
             carrier = self._telemetry.carrier_here() if self._telemetry.enabled else None
             return await self._dispatcher.call(call.key, call.message, context, carrier, starting, call.losses)
@@ -313,7 +287,7 @@ class RpcClient:
             call.losses,
         )
 
-    def _agent(self, call: _Operation) -> f.Agent:
+    def _agent(self, call: OperationCall) -> f.Agent:
         timeout_ms = self._remaining_ms(call.deadline_s)
         return f.Agent(call.call_id, call.operation, call.key, timeout_ms, call.payload, call.chain)
 
@@ -322,7 +296,7 @@ class RpcClient:
             return None
         return max(math.ceil(min((deadline_s - self._driver.now_s) * 1_000, MAX_TIMEOUT_MS)), 0)
 
-    async def _exchange(self, node_id: NodeId, call: Call | _Operation) -> Outcome:
+    async def exchange(self, node_id: NodeId, call: Call | OperationCall) -> Outcome:
         """Send a call and wait for its outcome. If the caller gives up, the call is cancelled at the receiver."""
         try:
             return await self._begin(node_id, call)
@@ -330,21 +304,19 @@ class RpcClient:
             self._give_up(call)
             raise
 
-    def _begin(self, node_id: NodeId, call: Call | _Operation) -> asyncio.Future[Outcome]:
+    def _begin(self, node_id: NodeId, call: Call | OperationCall) -> asyncio.Future[Outcome]:
         """Send a call as soon as its receiver has room. Returns a future for its outcome."""
         if self._driver.closed:
             raise RuntimeNotStartedError("the runtime was stopped before the message was sent")
         node = self._node
-        loop = asyncio.get_running_loop()
         answer: asyncio.Future[Outcome]
-        # A Prompt costs more than a plain future, and pays only for a call that is alone.
         if call.inbox is not None and (record := node.membership.get(node_id)) is not None:
             answer = self._begin_in_parts(record, call, call.inbox)
         else:
-            answer = loop.create_future() if node.pending.calls else Prompt(loop=loop)
+            answer = self._loop.create_future()
         call.call_id = node.pending.next_id()
         call.window = window_of(
-            len(call.payload) if isinstance(call, _Operation) else least_bytes(call.message), call.chain
+            len(call.payload) if isinstance(call, OperationCall) else least_bytes(call.message), call.chain
         )
         if self.queues.must_wait(node_id, self._kinds[call.window]):
             self._wait(node_id, call, answer)
@@ -360,18 +332,18 @@ class RpcClient:
             raise undeliverable(text, call.key, _label(record))
         return Answer(inbox, self._driver, partial(self._read_reply, peer=record, asked=call.message))
 
-    def _wait(self, node_id: NodeId, call: Call | _Operation, answer: asyncio.Future[Outcome]) -> None:
+    def _wait(self, node_id: NodeId, call: Call | OperationCall, answer: asyncio.Future[Outcome]) -> None:
         """Send a call once its receiver has room, if that is before its deadline."""
         self.queues.wait(node_id, self._kinds[call.window], call, answer)
         if call.deadline_s is not None:
             timer = asyncio.get_running_loop().call_at(call.deadline_s, _end, answer, Fate.DEADLINE)
             answer.add_done_callback(lambda _: timer.cancel())
 
-    def _give_up(self, call: Call | _Operation) -> None:
+    def _give_up(self, call: Call | OperationCall) -> None:
         self._node.cancel(call.call_id)
         self._driver.schedule_flush()
 
-    def _send(self, node_id: NodeId, call: Call | _Operation, answer: asyncio.Future[Outcome]) -> None:
+    def _send(self, node_id: NodeId, call: Call | OperationCall, answer: asyncio.Future[Outcome]) -> None:
         """Send a call to a node that has room, or queue it again if it proves to be large.
 
         The frame is not kept: neither while the call waits nor while its handler runs.
@@ -402,7 +374,8 @@ class RpcClient:
             )
         return message
 
-    def _failure(self, outcome: f.Error | Fate, key: AgentKey, peer: Record) -> BaseException:
+    def failure(self, outcome: f.Error | Fate, key: AgentKey, peer: Record) -> BaseException:
+        """The exception for a call that ``peer`` did not respond to with a result."""
         label = _label(peer)
         if isinstance(outcome, f.Error):
             return from_wire(self._exceptions, outcome, key, label)
@@ -411,26 +384,6 @@ class RpcClient:
         if outcome is Fate.UNDELIVERABLE:
             return undeliverable("It went away.", key, label)
         return peer_lost(key, label)
-
-    # -- agent operations --------------------------------------------------------------------------------------
-
-    async def ask_node(self, node_id: NodeId, operation: f.Operation, argument: Any, timeout_s: float) -> Any:
-        """Ask a node, rather than an agent; returns its JSON answer, or raises the error the call ended with."""
-        record = self._node.membership.get(node_id)
-        if record is None:
-            raise undeliverable("It went away.", "", short(node_id))
-        outcome = await self._ask(record, operation, "", argument, self._driver.now_s + timeout_s)
-        if isinstance(outcome, f.Reply):
-            return json.loads(bytes(outcome.payload)) if outcome.payload else None
-        raise self._failure(outcome, "", record)
-
-    async def _ask(
-        self, record: Record, operation: f.Operation, key: AgentKey, argument: Any, deadline_s: float | None
-    ) -> Outcome:
-        chain = current_chain()
-        payload = b"" if argument is None else _to_json(argument)
-        check_size(payload, self._config.max_message_bytes, record)
-        return await self._exchange(record.node_id, _Operation(operation, key, payload, deadline_s, chain))
 
 
 def _label(record: Record) -> str:
@@ -443,13 +396,6 @@ def _is_unknown(outcome: f.Error | Fate) -> bool:
     if isinstance(outcome, f.Error):
         return outcome.code == f.ErrorCode.CANCELLED or outcome.exception == NOT_KEPT
     return outcome is Fate.PEER_LOST
-
-
-def _to_json(value: Any) -> bytes:
-    try:
-        return json.dumps(value).encode()
-    except (TypeError, ValueError, RecursionError) as error:
-        raise SerializationError(f"an agent's state has to be JSON: {error}") from error
 
 
 def _end(future: asyncio.Future[Any], outcome: Fate) -> None:

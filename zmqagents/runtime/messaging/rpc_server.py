@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-import msgspec
-from autogen_core import AgentId, CancellationToken, MessageContext, TopicId, UnknownPayload
+from autogen_core import AgentId, CancellationToken, MessageContext, UnknownPayload
 from autogen_core.exceptions import MessageDroppedException
 from msgspec.structs import replace
 
@@ -24,26 +22,20 @@ from zmqagents.protocol.members.membership import Change, MemberChange
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import IN_MEMORY, Record
-from zmqagents.runtime.agents.context import RunningHandler
-from zmqagents.runtime.agents.deadlines import set_deadline
+from zmqagents.runtime.agents.context import RunningHandler, set_deadline
 from zmqagents.runtime.agents.handoff import Handoff
-from zmqagents.runtime.agents.parking import Prompt
 from zmqagents.runtime.agents.registry import Registry
-from zmqagents.runtime.agents.schemas import message_schemas
 from zmqagents.runtime.agents.tasks import STOPPED, Tasks
 from zmqagents.runtime.identities import agent_id
-from zmqagents.runtime.messaging.message_size import check_size, limit_bytes
+from zmqagents.runtime.messaging.flow_control import check_size, limit_bytes
+from zmqagents.runtime.messaging.operations import Operations
 from zmqagents.runtime.messaging.pubsub import PubSub
-from zmqagents.runtime.messaging.reminders import ReminderService
 from zmqagents.runtime.messaging.streaming import Answer, PartsOut, PartsToPeer
 from zmqagents.runtime.serialization.exceptions import wire_text
-from zmqagents.runtime.telemetry.stats import Asked, Stats
 
 logger = logging.getLogger("zmqagents")
 
 MOST_KEPT_BYTES = 4_096  # larger payloads are dropped once decoded; for smaller ones that costs more than it saves
-
-_OF_REMINDERS = (f.Operation.REMIND, f.Operation.REMINDERS, f.Operation.CANCEL_REMINDER)
 
 
 @dataclass(slots=True)
@@ -82,26 +74,21 @@ class RpcServer:
         driver: Driver,
         registry: Registry,
         pubsub: PubSub,
-        reminding: ReminderService,
+        operations: Operations,
         tasks: Tasks,
         *,
-        stats: Callable[[Asked], Stats],
         parts: PartsOut,
     ) -> None:
-        """``figures`` tells those of this process, with the runs behind that of a number, or without any."""
         self._config = config
         self._driver = driver
         self._node = driver.node
         self._pubsub = pubsub
-        self._reminding = reminding
-        self._catalog = registry.catalog
+        self._operations = operations
         self._dispatcher = registry.dispatcher
         self._payloads = registry.payloads
         self._exceptions = registry.exceptions
-        self._subscriptions = registry.subscriptions
         self._tasks = tasks
         self._counts = registry.counts
-        self._stats = stats
         self._parts = parts
         self.handoff = Handoff(registry.catalog, driver, tasks, config.max_message_bytes)
         if config.idle_s is not None:
@@ -126,9 +113,7 @@ class RpcServer:
     def on_call_ended(self, token: Any, peer: NodeId, outcome: f.Reply | f.Error | Fate) -> None:
         """See Application. ``token`` is the future that the caller awaits."""
         del peer
-        if self._driver.is_lone and type(token) is Prompt:
-            self._driver.call_last(partial(token.resume, outcome))
-        elif not token.done():
+        if not token.done():
             token.set_result(outcome)
 
     def on_part(self, token: Any, frame: f.AnswerPart) -> None:
@@ -217,19 +202,15 @@ class RpcServer:
             served.parts = PartsToPeer(self._parts, peer, request.call_id)
         if len(request.payload) > MOST_KEPT_BYTES:
             request = replace(request, payload=b"")
-        begin = self._tasks.start_parked(self._handle, peer, request, message, served) if self._driver.is_lone else None
-        if begin is None:
-            self._tasks.start_brief(None, self._handle, peer, request, message, served)
-        else:
-            self._driver.call_last(begin)
+        self._tasks.spawn(self._handle(peer, request, message, served), self._tasks.context)
 
     def _refuse(self, peer: NodeId, call_id: int, code: f.ErrorCode, reason: object) -> None:
         """End a call whose handler was not started."""
         self._answer(peer, f.Error(call_id, code, "", wire_text(reason), b""))
 
-    async def _handle(self, number: int, peer: NodeId, request: f.Request, message: Any, served: _Served) -> None:
-        served.task = asyncio.current_task()
-        handler = RunningHandler(self._node.agents.chains, request.agent, request.chain, number, served.parts)
+    async def _handle(self, peer: NodeId, request: f.Request, message: Any, served: _Served) -> None:
+        served.task = self._tasks.current()
+        handler = RunningHandler(self._node.agents.chains, request.agent, request.chain, served.task, served.parts)
         try:
             if served.cancelled:
                 raise asyncio.CancelledError
@@ -247,7 +228,7 @@ class RpcServer:
         else:
             self._answer(peer, self._reply(peer, request, response))
         finally:
-            served.task = None  # or it would be shared with no other
+            served.task = None
             handler.end()
 
     def _reply(self, peer: NodeId, request: f.Request, response: Any) -> f.Reply | f.Error:
@@ -319,11 +300,11 @@ class RpcServer:
             return
         served = _Served(CancellationToken(), started=True)
         self._node.served.attach(peer, frame.call_id, served)
-        served.task = self._tasks.spawn(self._run(peer, frame, operation))
+        served.task = self._tasks.spawn(self._run(peer, frame, operation), self._tasks.context)
 
     async def _run(self, peer: NodeId, frame: f.Agent, operation: f.Operation) -> None:
         try:
-            result = await self._perform(operation, frame.agent, frame.payload)
+            result = await self._operations.perform(operation, frame.agent, frame.payload)
         except BaseException as error:  # noqa: BLE001 - whatever an agent raises ends the call
             self._answer(peer, self._failure(peer, frame.call_id, error))
             return
@@ -335,19 +316,3 @@ class RpcServer:
             self._answer(peer, f.Error(frame.call_id, f.ErrorCode.UNSERIALIZABLE, "", text, b""))
             return
         self._answer(peer, f.Reply(frame.call_id, "", "application/json", payload))
-
-    async def _perform(self, operation: f.Operation, key: AgentKey, argument: bytes) -> Any:
-        """What becomes JSON, or is JSON as bytes (SPEC.md section 8.4)."""
-        if operation is f.Operation.FIGURES:
-            asked = msgspec.json.decode(argument, type=Asked) if argument else Asked()
-            return msgspec.json.encode(self._stats(asked))
-        if operation is f.Operation.MATCH:
-            topic_type, topic_source = json.loads(argument)
-            return self._subscriptions.match(TopicId(topic_type, topic_source))
-        if operation in _OF_REMINDERS:
-            return await self._reminding.answer(operation, json.loads(argument))
-        given = json.loads(argument) if operation is f.Operation.LOAD_STATE else None
-        result = await self._catalog.operate(operation, key, given)
-        if operation is f.Operation.MESSAGES:
-            return message_schemas(type(self._catalog.instances[key]), self._payloads)
-        return None if result is None else dict(result)

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
 from typing import NamedTuple
 
+from zmqagents._tasks import create_task
 from zmqagents.runtime.agents.tasks import is_cancelled
 from zmqagents.runtime.serialization.exceptions import cancelled_itself
 
@@ -63,7 +64,7 @@ class StartupQueue:
     def open(self) -> None:
         """Start to admit messages."""
         if self._usher is None:
-            self._usher = asyncio.get_running_loop().create_task(self._let_out())
+            self._usher = create_task(self._let_out())
 
     async def _let_out(self) -> None:
         while True:

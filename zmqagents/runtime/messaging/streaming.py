@@ -16,12 +16,12 @@ from typing import Any
 from autogen_core import MessageHandlerContext
 from typing_extensions import Self
 
+from zmqagents._tasks import create_task
 from zmqagents.driver import Driver
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import CallId, NodeId
 from zmqagents.runtime.agents.context import running_handler
-from zmqagents.runtime.messaging.flow_control import Kind, Sender, SendQueues
-from zmqagents.runtime.messaging.message_size import check_size
+from zmqagents.runtime.messaging.flow_control import Kind, Sender, SendQueues, check_size
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 MOST_AHEAD = 32  # parts that a handler may be ahead of a reader in its own process
@@ -118,7 +118,7 @@ class Stream:
     async def __aenter__(self) -> Self:
         if self._answer is not None:
             raise RuntimeError("a stream can be used once: call runtime.stream() again")
-        self._answer = asyncio.get_running_loop().create_task(self._call(self._inbox))
+        self._answer = create_task(self._call(self._inbox))
         self._answer.add_done_callback(lambda _: self._inbox.changed.set())
         return self
 

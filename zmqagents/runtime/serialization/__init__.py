@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from autogen_core._serialization import ProtobufMessageSerializer
-
+from zmqagents.runtime.autogen_compat import ProtobufMessageSerializer
 from zmqagents.runtime.serialization.binary import CborSerializer, MsgpackSerializer
 from zmqagents.runtime.serialization.json_codecs import JsonSerializer, TaggedJsonSerializer
 

@@ -20,9 +20,9 @@ from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization import content_types, large_json, names
 from zmqagents.runtime.serialization.fast import msgspec_reads
 from zmqagents.runtime.serialization.serializer import Serializer
+from zmqagents.runtime.serialization.shape import UnfitError, split
 from zmqagents.runtime.serialization.tagged.compiler import instance_of
 from zmqagents.runtime.serialization.tagged.instances import Instance
-from zmqagents.runtime.serialization.tagged.shape import UnfitError, split
 
 T = TypeVar("T")
 

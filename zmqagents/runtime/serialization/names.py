@@ -20,7 +20,7 @@ from typing import Any, TypeGuard, cast
 from google.protobuf.message import Message
 from pydantic import BaseModel
 
-from zmqagents.runtime.serialization.tagged.shape import UnfitError
+from zmqagents.runtime.serialization.shape import UnfitError
 
 # Found classes by (declared class, key). Limited, as keys come from peers and several can mean one class.
 _MEMO_LIMIT = 4096

@@ -36,6 +36,7 @@ from zmqagents.errors import SerializationError
 from zmqagents.protocol.link.pieces import Dividable, Gathering, in_memory
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.frames import MessagePayload, Part
+from zmqagents.runtime.autogen_compat import extra_handled_types
 from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.large_json import LARGE, TextReader
 from zmqagents.runtime.serialization.long_text import LongText, TextGathering
@@ -43,7 +44,7 @@ from zmqagents.runtime.serialization.lookup import loaded_class, namesakes
 from zmqagents.runtime.serialization.names import class_key, describe, is_class, is_current, is_message_class, type_name
 from zmqagents.runtime.serialization.selection import Codec, as_bytes, builtin_codecs, is_builtin
 from zmqagents.runtime.serialization.serializer import unreadable, unwritable
-from zmqagents.runtime.serialization.tagged.shape import bounded
+from zmqagents.runtime.serialization.shape import bounded
 from zmqagents.runtime.serialization.values import NULL_NAME, VALUE_NAMES, VALUE_SERIALIZERS
 from zmqagents.runtime.validation import check_serializers
 
@@ -129,7 +130,7 @@ class PayloadRegistry:
         Raises SerializationError for a message type that can't be serialized. For a return type, ``encode``
         raises it later, as it may never be sent.
         """
-        for _, serializers in getattr(cls, "internal_extra_handles_types", ()):
+        for _, serializers in extra_handled_types(cls):
             self.add(serializers)
         for name in dir(cls):
             handler = getattr(cls, name, None)

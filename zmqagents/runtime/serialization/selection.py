@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_origin
 
-# These classes are private to autogen_core; their wire format is not. That of the two for JSON our own codec reads and
-# writes, and more, so they are only recognized.
-from autogen_core._serialization import (
+from autogen_core import MessageSerializer
+from google.protobuf.message import Message
+
+from zmqagents.protocol.wire.frames import Part
+from zmqagents.runtime.autogen_compat import (
     DataclassJsonMessageSerializer,
     ProtobufMessageSerializer,
     PydanticJsonMessageSerializer,
 )
-from google.protobuf.message import Message
-
-from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization.json_codecs import JsonSerializer, TaggedJsonSerializer
 from zmqagents.runtime.serialization.long_text import LongText
-from zmqagents.runtime.serialization.names import is_message_class
+from zmqagents.runtime.serialization.names import is_message_class, is_structured
 from zmqagents.runtime.serialization.serializer import Serializer
 from zmqagents.runtime.serialization.values import VALUE_SERIALIZERS, ValueSerializer
 
@@ -79,3 +78,11 @@ def is_builtin(serializer: Any) -> bool:
     """Whether a serializer does the same as the built-in ones (AutoGen's own and our two JSON codecs)."""
     autogens = {DataclassJsonMessageSerializer, PydanticJsonMessageSerializer, ProtobufMessageSerializer}
     return type(serializer) in {JsonSerializer, TaggedJsonSerializer, ValueSerializer, *autogens}
+
+
+def fallback_serializers(annotation: Any) -> list[MessageSerializer[Any]]:
+    """Our serializers for a message type that AutoGen has none for."""
+    cls = get_origin(annotation) or annotation
+    if is_structured(cls):
+        return [JsonSerializer(cls), TaggedJsonSerializer(cls)]
+    return list(VALUE_SERIALIZERS.get(cls, ()))

@@ -13,7 +13,7 @@ from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import MessagePayload, Part
 from zmqagents.runtime.serialization.long_text import LongText
 from zmqagents.runtime.serialization.names import describe
-from zmqagents.runtime.serialization.tagged.shape import bounded
+from zmqagents.runtime.serialization.shape import bounded
 
 T = TypeVar("T")
 

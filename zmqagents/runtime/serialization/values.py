@@ -16,8 +16,8 @@ from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.json_codecs import open_document
 from zmqagents.runtime.serialization.serializer import Serializer
+from zmqagents.runtime.serialization.shape import UnfitError, kind_of
 from zmqagents.runtime.serialization.tagged.compiler import shape_of
-from zmqagents.runtime.serialization.tagged.shape import UnfitError, kind_of
 
 NULL_NAME = "null"
 _encode = json.Encoder().encode

@@ -180,3 +180,7 @@ def quantile_s(buckets: list[int], part: float) -> float:
             return low_s + (high_s - low_s) * (rank - before) / count
         before += count
     return 0.0
+
+
+Figures = Stats
+"""An alias of ``Stats``."""

@@ -40,9 +40,9 @@ class Reader:
         on_stray: Callable[[str], None],
         is_late: Callable[[], bool] = bool,
         *,
-        deliver_lone: Callable[..., None] | None = None,
+        low_latency: bool = False,
     ) -> None:
-        """``deliver_lone``, if given, gets messages that come one at a time, before the socket is polled again."""
+        """With ``low_latency``, messages that come one at a time are handled before the socket is polled again."""
         self._idle = True
         """Whether ``touch`` has to schedule anything."""
         self._answered = False
@@ -56,8 +56,8 @@ class Reader:
         self._deliver = deliver
         self._on_stray = on_stray
         self._is_late = is_late
-        self._deliver_lone = deliver_lone
-        self._lone = deliver_lone
+        self._low_latency = low_latency
+        self._lone = low_latency
         """Set while the next message is likely to be the only one, as the last one was."""
         self._fd = get_int(socket, zmq.FD)
         loop.add_reader(self._fd, self._on_readable)
@@ -93,19 +93,18 @@ class Reader:
     def _look(self) -> None:
         self._idle = True
         if self._open and self._events() & _POLLIN:
-            self._lone = None
+            self._lone = False
             self._drain()
 
     def _on_readable(self) -> None:
-        deliver_lone = self._lone
-        if deliver_lone is None:
+        if not self._lone:
             if self._drain() == 1:
-                self._lone = self._deliver_lone
+                self._lone = self._low_latency
             return
         self._idle = False
         self._answered = False
         try:
-            self._read(deliver_lone)
+            self._read(self._deliver)
         finally:
             self._idle = True
             if self._answered:

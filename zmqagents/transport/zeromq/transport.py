@@ -62,7 +62,7 @@ class _Sockets:
             events.on_message,
             events.on_stray,
             events.is_late,
-            deliver_lone=events.on_lone_message,
+            low_latency=True,
         )
         self.dialler = Dialler(self._new, options, events, self._pairs)
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from zmqagents.runtime.agents.deadlines import call_timeout, current_deadline_s, earliest, set_deadline, until
+from zmqagents.runtime.agents.context import call_timeout, current_deadline_s, earliest, set_deadline, until
 
 
 @pytest.mark.parametrize(

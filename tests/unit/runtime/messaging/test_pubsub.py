@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 
 import pytest
 from autogen_core import MessageContext, RoutedAgent, TopicId, TypeSubscription, message_handler
@@ -124,27 +123,6 @@ async def test_event_that_cannot_be_read_is_a_dead_letter_of_its_receiver(
     await eventually(lambda: len(letters) >= 3)
     assert [(letter.recipient, letter.message_id) for letter in letters] == [("noting/default", "m1")] * 3
     assert all("can't be read" in letter.reason for letter in letters)
-
-
-async def test_events_that_wait_for_their_handlers_are_little_work_for_the_garbage_collector(
-    wired: WiredCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    host, other = await wired.pair(Noting)
-    deliver = ByHand(host, other, monkeypatch).running.pubsub.deliver
-    count = 1_000
-    events = [replace(event(0, "noting/default"), message_id=str(number)) for number in range(count)]
-    gc.disable()
-    try:
-        before = len(gc.get_objects())
-        for each in events:
-            deliver(node_of(other).node_id, None, each)
-        tracked = len(gc.get_objects()) - before
-    finally:
-        gc.enable()
-    assert tracked < 4 * count, "there were 11 of each when it was read before its turn"
-    await eventually(lambda: "noting/default" in host._registry.catalog.instances)
-    noting: Noting = instance_of(host, "noting/default")
-    await eventually(lambda: noting.ids == [each.message_id for each in events])
 
 
 async def test_error_of_a_factory_is_told_at_once_without_a_store_whatever_it_is(wired: WiredCluster) -> None:

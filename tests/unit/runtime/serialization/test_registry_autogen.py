@@ -26,9 +26,10 @@ from autogen_core import (
 )
 from pydantic import BaseModel
 
-from zmqagents.runtime.autogen_compat import install_autogen_extension
+from zmqagents.runtime.autogen_compat import extend_serializer_lookup
 from zmqagents.runtime.serialization.content_types import JSON, TAGGED_JSON
 from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.serialization.selection import fallback_serializers
 
 HOLDERS: list[Any] = [autogen_core, _serialization, _base_agent, _routed_agent, _closure_agent]
 
@@ -73,7 +74,7 @@ def extension(monkeypatch: pytest.MonkeyPatch) -> None:
     """The extension, for the time of a test."""
     for holder in HOLDERS:
         monkeypatch.setattr(holder, "try_get_known_serializers_for_type", holder.try_get_known_serializers_for_type)
-    install_autogen_extension()
+    extend_serializer_lookup(fallback_serializers)
 
 
 def found(cls: Any) -> list[tuple[str, str]]:
@@ -89,7 +90,7 @@ def test_every_module_of_autogen_has_the_extension() -> None:
 
 def test_installing_again_changes_nothing() -> None:
     before = [holder.try_get_known_serializers_for_type for holder in HOLDERS]
-    install_autogen_extension()
+    extend_serializer_lookup(fallback_serializers)
     assert [holder.try_get_known_serializers_for_type for holder in HOLDERS] == before
 
 

@@ -28,6 +28,7 @@ from zmqagents.runtime.serialization.annotations import (
     unwrap,
 )
 from zmqagents.runtime.serialization.names import choose, class_key, is_class, is_structured
+from zmqagents.runtime.serialization.shape import Shape, UnfitError
 from zmqagents.runtime.serialization.tagged.containers import ArrayShape, DictShape
 from zmqagents.runtime.serialization.tagged.instances import DataclassInstance, Instance, ModelInstance, RootInstance
 from zmqagents.runtime.serialization.tagged.polymorphic import (
@@ -46,7 +47,6 @@ from zmqagents.runtime.serialization.tagged.scalars import (
     LeafShape,
     NativeShape,
 )
-from zmqagents.runtime.serialization.tagged.shape import Shape, UnfitError
 
 _SEQUENCES: dict[Any, tuple[type, bool]] = {
     list: (list, False),

@@ -6,8 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import count, repeat
 from typing import Any
 
-from zmqagents.runtime.serialization.tagged.scalars import NativeShape
-from zmqagents.runtime.serialization.tagged.shape import (
+from zmqagents.runtime.serialization.shape import (
     Dumped,
     Shape,
     TypeTable,
@@ -17,6 +16,7 @@ from zmqagents.runtime.serialization.tagged.shape import (
     kind_of,
     split,
 )
+from zmqagents.runtime.serialization.tagged.scalars import NativeShape
 
 KINDS: dict[str, type] = {
     "builtins:list": list,

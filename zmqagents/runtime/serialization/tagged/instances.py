@@ -17,7 +17,7 @@ from pydantic import BaseModel, RootModel
 
 from zmqagents.runtime.serialization.annotations import initvars
 from zmqagents.runtime.serialization.names import describe
-from zmqagents.runtime.serialization.tagged.shape import Shape, UnfitError, dump_parts, kind_of, load_parts
+from zmqagents.runtime.serialization.shape import Shape, UnfitError, dump_parts, kind_of, load_parts
 
 
 class DataclassInstance:

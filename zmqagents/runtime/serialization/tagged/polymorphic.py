@@ -10,6 +10,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from zmqagents.runtime.serialization.names import class_key, describe, is_structured, loaded_subclass
+from zmqagents.runtime.serialization.shape import Dumped, Shape, TypeTable, UnfitError, join, kind_of, split
 from zmqagents.runtime.serialization.tagged.containers import DICT_KEY, KIND_KEYS, KINDS, ArrayShape, DictShape
 from zmqagents.runtime.serialization.tagged.instances import Instance
 from zmqagents.runtime.serialization.tagged.scalars import (
@@ -20,7 +21,6 @@ from zmqagents.runtime.serialization.tagged.scalars import (
     adapter_for,
     validated,
 )
-from zmqagents.runtime.serialization.tagged.shape import Dumped, Shape, TypeTable, UnfitError, join, kind_of, split
 
 # Values that are written unchanged. CBOR has more, but we never write those.
 _PLAIN = NATIVE | {float, bytes}

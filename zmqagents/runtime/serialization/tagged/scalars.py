@@ -15,7 +15,7 @@ from pydantic import ConfigDict, Field, PydanticUserError, TypeAdapter, Validati
 from typing_extensions import is_typeddict
 
 from zmqagents.runtime.serialization.names import class_key, is_class
-from zmqagents.runtime.serialization.tagged.shape import Dumped, Shape, TypeTable, UnfitError, bounded, kind_of, split
+from zmqagents.runtime.serialization.shape import Dumped, Shape, TypeTable, UnfitError, bounded, kind_of, split
 
 NATIVE: frozenset[type] = frozenset({str, int, bool, NoneType})
 """What JSON can always represent directly."""
