@@ -38,7 +38,7 @@ from zmqagents.forwarder.main import _options, _parser, _settings
 from zmqagents.forwarder.settings import DEFAULT_DRAIN_S, ForwarderSettings
 from zmqagents.keys import make_key
 
-GUIDE = (DEPLOY / "README.md").read_text()
+GUIDE = (DEPLOY.parents[1] / "docs" / "containers.md").read_text()
 IMAGES = [image(file.name.removesuffix(".Dockerfile")) for file in DOCKERFILES]
 CONTAINERS = all_containers()
 PODS = [(file, item) for file in MANIFESTS for item in objects(file) if runs_our_image(item)]

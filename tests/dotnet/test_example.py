@@ -25,7 +25,7 @@ from zmqagents import ZmqAgentRuntime
 
 pytestmark = MARKS
 
-GUIDE = (ROOT / "examples" / "dotnet" / "README.md").read_text(encoding="utf-8")
+GUIDE = (ROOT / "docs" / "dotnet.md").read_text(encoding="utf-8")
 
 
 def command(text: str) -> str:

@@ -32,10 +32,10 @@ def rows(document: str, heading: str) -> dict[str, list[str]]:
     return {row[0].strip("`"): row[1:] for row in cells}
 
 
-SETTINGS = rows("reference.md", "Settings")
-ARGUMENTS = rows("reference.md", "Other arguments")
+SETTINGS = rows("settings.md", "Settings")
+ARGUMENTS = rows("settings.md", "Other arguments")
 OPTIONS = rows("forwarder.md", "Options")
-GATEWAY_OPTIONS = rows("gateway.md", "Options")
+GATEWAY_OPTIONS = rows("grpc-gateway.md", "Options")
 MCP_OPTIONS = rows("mcp.md", "Options")
 FIELDS = {field.name: field for field in fields(RuntimeConfig)}
 
@@ -96,7 +96,7 @@ def test_every_other_argument_is_in_the_reference_with_its_default(made_by: obje
 def test_every_exception_is_in_the_reference() -> None:
     own = {name for name, value in vars(errors).items() if inspect.isclass(value) and issubclass(value, Exception)}
     autogen = {f"autogen_core.exceptions.{name}" for name in autogen_core.exceptions.__all__}
-    assert set(rows("reference.md", "Exceptions")) == own | autogen
+    assert set(rows("exceptions.md", "Exceptions")) == own | autogen
 
 
 def test_every_option_of_the_forwarder_is_in_its_guide() -> None:
