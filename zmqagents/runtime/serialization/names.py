@@ -78,10 +78,16 @@ def short_key(key: str) -> str:
 
 def is_current(cls: type[Any]) -> bool:
     """Whether the name of ``cls`` in its module still refers to it; a notebook cell may have redefined it."""
-    found: Any = sys.modules.get(cls.__module__)
-    for part in cls.__qualname__.split("."):
-        found = getattr(found, part, None)
-    return found is cls
+    return loaded_by_key(f"{cls.__module__}:{cls.__qualname__}") is cls
+
+
+def loaded_by_key(key: str) -> object:
+    """What ``module:qualname`` refers to now, or None. Avoids ``getattr``, with which a lazy module would import."""
+    module, _, qualname = key.partition(":")
+    found: object = sys.modules.get(module)
+    for part in qualname.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    return found
 
 
 def choose(candidates: Iterable[type[Any]], key: str) -> type[Any] | None:

@@ -1,0 +1,265 @@
+"""Encodes an agent's state for the store, for a handoff and for the state operations (SPEC.md section 8.4).
+
+A state is one JSON object. If JSON loses something, such as that a key is an integer, a *type tree* restores it. The
+tree comes first, under the name of the state's first member::
+
+    {"at": {"$types": {"items": {"at": "tuple"}}}, "at": [1, 2]}
+
+JSON parsers keep the last of two members with one name. So release 0.1.0, which may share the store, reads exactly what
+it would have written, and never writes a stale tree back. With an envelope or an additional member, its ``load_state``
+would get a state that ``save_state`` never returned. For the same reason, this is not the tagged JSON of messages,
+which writes ``{7: 100}`` as a list of pairs.
+"""
+
+from __future__ import annotations
+
+import base64
+import datetime as dt
+import enum
+import json
+import re
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping
+from decimal import Decimal
+from fractions import Fraction
+from pathlib import Path, PurePosixPath, PureWindowsPath
+from types import NoneType
+from typing import Any, NamedTuple
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+from autogen_core import AgentId, TopicId
+from pydantic import SecretBytes, SecretStr
+
+from zmqagents.errors import SerializationError
+from zmqagents.runtime.serialization.names import class_key, is_class, loaded_by_key
+from zmqagents.runtime.serialization.numpy_scalars import python_scalar
+from zmqagents.runtime.serialization.shape import UnfitError, bounded, kind_of
+
+_TREE_START = re.compile(r'\{("(?:[^"\\]|\\.)*"): \{"\$types": ')
+_PLAIN = frozenset({str, int, float, bool, NoneType})
+_ARRAYS: dict[str, Any] = {cls.__name__: cls for cls in (list, tuple, set, frozenset, deque)}
+_MAPPINGS: dict[str, Any] = {cls.__name__: cls for cls in (OrderedDict, Counter)}
+_FACTORIES: dict[str, Any] = {**_ARRAYS, **_MAPPINGS, "dict": dict, "int": int, "float": float, "str": str}
+
+
+def encode_state(state: Mapping[str, Any]) -> bytes:
+    """The state as JSON. Raises SerializationError, naming the field, for a value that could not be restored."""
+    try:
+        return join_state(*_dump(dict(state)))
+    except (ValueError, RecursionError) as error:
+        raise SerializationError(f"an agent's state has to be JSON, or standard Python values: {error}") from None
+
+
+def decode_state(payload: bytes) -> dict[str, Any]:
+    """The inverse of ``encode_state``. Raises SerializationError."""
+    try:
+        state: dict[str, Any] = _load(*split_state(payload))
+    except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, OSError, RecursionError) as error:
+        raise SerializationError(f"an agent's state can't be decoded: {bounded(error)}") from error
+    return state
+
+
+def split_state(payload: bytes) -> tuple[Any, Any]:
+    """The plain JSON value of an encoded state, and its type tree or None. Raises ValueError."""
+    text = payload.decode()
+    if start := _TREE_START.match(text):
+        tree, end = json.JSONDecoder().raw_decode(text, start.end())
+        if text.startswith(f"}}, {start[1]}: ", end):
+            return json.loads("{" + text[end + len("}, ") :]), tree
+    return json.loads(text), None
+
+
+def join_state(data: dict[str, Any], tree: Any) -> bytes:
+    """The inverse of ``split_state``. Raises TypeError if ``tree`` is neither an object nor None."""
+    if tree is not None and not isinstance(tree, dict):
+        raise TypeError("the types of a state are an object")
+    text = json.dumps(data)
+    if tree and data:
+        first = json.dumps({next(iter(data)): {"$types": tree}})
+        text = f"{first[:-1]}, {text[1:]}"
+    return text.encode()
+
+
+class _Scalar(NamedTuple):
+    cls: type
+    dump: Callable[[Any], Any]
+    load: Callable[[Any], Any]
+
+
+def _base64(value: bytes) -> str:
+    return base64.b64encode(value).decode()
+
+
+def _dump_time(value: dt.datetime | dt.time) -> str:
+    """ISO 8601, followed by the name of the time zone in brackets, if it has one."""
+    zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
+    return f"{value.isoformat()}[{zone}]" if zone else value.isoformat()
+
+
+def _load_time(cls: type[dt.datetime | dt.time], text: str) -> dt.datetime | dt.time:
+    iso, _, zone = text.removesuffix("]").partition("[")
+    value = cls.fromisoformat(iso)
+    if not zone:
+        return value
+    zoned = value.replace(tzinfo=ZoneInfo(zone))
+    return zoned if zoned.utcoffset() == value.utcoffset() else zoned.replace(fold=1)
+
+
+# A subclass comes before its base class.
+_SCALARS = {
+    scalar.cls.__name__: scalar
+    for scalar in (
+        _Scalar(dt.datetime, _dump_time, lambda text: _load_time(dt.datetime, text)),
+        _Scalar(dt.date, dt.date.isoformat, dt.date.fromisoformat),
+        _Scalar(dt.time, _dump_time, lambda text: _load_time(dt.time, text)),
+        _Scalar(dt.timedelta, lambda v: [v.days, v.seconds, v.microseconds], lambda parts: dt.timedelta(*parts)),
+        _Scalar(bytes, _base64, base64.b64decode),
+        _Scalar(bytearray, _base64, lambda text: bytearray(base64.b64decode(text))),
+        _Scalar(UUID, str, UUID),
+        _Scalar(Decimal, str, Decimal),
+        _Scalar(Fraction, lambda v: [v.numerator, v.denominator], lambda parts: Fraction(parts[0], int(parts[1]))),
+        _Scalar(complex, lambda v: [v.real, v.imag], lambda parts: complex(*parts)),
+        _Scalar(Path, str, Path),
+        _Scalar(PurePosixPath, str, PurePosixPath),
+        _Scalar(PureWindowsPath, str, PureWindowsPath),
+        _Scalar(AgentId, str, AgentId.from_str),
+        _Scalar(TopicId, str, TopicId.from_str),
+        _Scalar(SecretStr, SecretStr.get_secret_value, SecretStr),
+        _Scalar(SecretBytes, lambda v: _base64(v.get_secret_value()), lambda text: SecretBytes(base64.b64decode(text))),
+    )
+}
+
+
+def _dump(value: Any) -> tuple[Any, Any]:
+    """Plain data, and the type tree or None. Raises UnfitError."""
+    if type(value) is dict:
+        data, node = _dump_mapping(value)
+    elif isinstance(value, enum.Enum):
+        data, node = _dump_enum(value)
+    elif isinstance(value, (list, tuple, set, frozenset, deque)):
+        data, node = _dump_array(value)
+    elif isinstance(value, Mapping):
+        data, node = _dump_mapping(value)
+        node.update(_mapping_type(value))
+    else:
+        return _dump_scalar(python_scalar(value))
+    return data, node["type"] if len(node) == 1 and "type" in node else node or None
+
+
+def _dump_scalar(value: Any) -> tuple[Any, str | None]:
+    if isinstance(value, (str, int, float, NoneType)):
+        return value, None
+    for name, scalar in _SCALARS.items():
+        if isinstance(value, scalar.cls):
+            return scalar.dump(value), name
+    raise UnfitError(
+        f"{kind_of(value)} is not JSON serializable; convert it in save_state(), for example with "
+        'model_dump(mode="json"), dataclasses.asdict() or tolist(), and rebuild it in load_state()'
+    )
+
+
+def _dump_enum(member: enum.Enum) -> tuple[Any, dict[str, Any]]:
+    data, tree = _dump(member.value)
+    key, optional = class_key(type(member)), isinstance(member, (str, int, float))
+    if not optional and loaded_by_key(key) is None:
+        raise UnfitError(f"{kind_of(member)} can't be found by name; define it at the top level of a module")
+    return data, {"type": "enum", "class": key, "value": tree, "optional": optional}
+
+
+def _dump_array(value: Any) -> tuple[Any, dict[str, Any]]:
+    data = list(value)
+    node = _dump_items(data, enumerate(data))
+    if not isinstance(value, list):
+        node["type"] = next(name for name, cls in _ARRAYS.items() if isinstance(value, cls))
+        if isinstance(value, deque):
+            node["maxlen"] = value.maxlen
+    return data, node
+
+
+def _dump_mapping(value: Mapping[Any, Any]) -> tuple[Any, dict[str, Any]]:
+    for key in value:
+        if type(key) is not str:
+            data, keys = _name_keys(value)
+            return data, {"keys": keys, **_dump_items(data, data.items())}
+    data = dict(value)
+    return data, _dump_items(data, data.items())
+
+
+def _name_keys(value: Mapping[Any, Any]) -> tuple[dict[str, Any], Any]:
+    """The mapping with the names that ``json.dumps`` gives its keys, made unique; and how to get the keys back."""
+    if all(type(key) is int for key in value):
+        return {str(key): item for key, item in value.items()}, "int"
+    data: dict[str, Any] = {}
+    keys: dict[str, Any] = {}
+    taken = {key for key in value if type(key) is str}
+    for key, item in value.items():
+        name = key
+        if type(key) is not str:
+            plain, tree = _dump(key)
+            name = plain if isinstance(plain, str) else json.dumps(plain)
+            while name in taken or name in keys:
+                name += "'"
+            keys[name] = [plain, tree]
+        data[name] = item
+    return data, keys
+
+
+def _mapping_type(value: Mapping[Any, Any]) -> dict[str, str]:
+    """Empty for a mapping that is restored as an equal ``dict``."""
+    if isinstance(value, defaultdict) and value.default_factory and value.default_factory in _FACTORIES.values():
+        return {"type": "defaultdict", "factory": value.default_factory.__name__}
+    return {"type": type(value).__name__} if type(value) in _MAPPINGS.values() else {}
+
+
+def _dump_items(data: Any, items: Iterable[tuple[Any, Any]]) -> dict[str, Any]:
+    """Replace the items of a list or dictionary by their plain data. Returns the container's node of the tree."""
+    trees: dict[str, Any] = {}
+    for place, item in items:
+        if type(item) not in _PLAIN:
+            try:
+                data[place], tree = _dump(item)
+            except UnfitError as error:
+                error.path.insert(0, f"[{place!r}]")
+                raise
+            if tree is not None:
+                trees[str(place)] = tree
+    return {"items": trees} if trees else {}
+
+
+def _load(data: Any, tree: Any) -> Any:
+    if tree is None:
+        return data
+    node = {"type": tree} if isinstance(tree, str) else tree
+    kind, trees = node.get("type"), node.get("items", {})
+    if kind in _SCALARS:
+        return _SCALARS[kind].load(data)
+    if kind == "enum":
+        return _load_enum(_load(data, node["value"]), node)
+    if isinstance(data, list):
+        items = [_load(item, trees.get(str(index))) for index, item in enumerate(data)]
+        return deque(items, node["maxlen"]) if kind == "deque" else _ARRAYS[kind or "list"](items)
+    keys = node.get("keys", {})
+    mapping = {_load_key(name, keys): _load(item, trees.get(name)) for name, item in data.items()}
+    if kind == "defaultdict":
+        return defaultdict(_FACTORIES[node["factory"]], mapping)
+    return mapping if kind is None else _MAPPINGS[kind](mapping)
+
+
+def _load_key(name: str, keys: Any) -> Any:
+    if keys == "int":
+        return int(name)
+    return _load(*keys[name]) if name in keys else name
+
+
+def _load_enum(value: Any, node: dict[str, Any]) -> Any:
+    """The member. The class is optional if its members equal their values, as those of an IntEnum do."""
+    cls = loaded_by_key(node["class"])
+    try:
+        if not (is_class(cls) and issubclass(cls, enum.Enum)):
+            raise UnfitError(f"the enum {node['class']!r} is not loaded; import the module that defines it")
+        return cls(value)
+    except ValueError:
+        if node["optional"]:
+            return value
+        raise
