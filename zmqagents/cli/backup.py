@@ -1,6 +1,7 @@
 """``zmqagents state export`` and ``import``: states and reminders as lines of JSON.
 
 A line is ``{"agent": "type/key", "state": {...}}``, or ``{"reminder": {...}}`` with the fields of ``reminders.Row``.
+The line of a state that JSON alone would change also has ``types``, its type tree.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from zmqagents.cli.output import print_json, progress
 from zmqagents.cli.session import FAILED, CommandError
 from zmqagents.errors import StoreError
 from zmqagents.runtime.agents import reminders
+from zmqagents.runtime.serialization.state import join_state, split_state
 from zmqagents.state.store import Change, Store
 
 BATCH = 500  # rows written at a time
@@ -37,7 +39,8 @@ async def export_states(place: Place, beginning: str) -> None:
         with progress("exported", shown=not sys.stdout.isatty()) as done:
             async with place.opened() as (store, _):
                 async for key, value in agents_of(store, beginning):
-                    done(_write({"agent": key, "state": json.loads(value)}))
+                    state, types = split_state(value)
+                    done(_write({"agent": key, "state": state} | ({"types": types} if types else {})))
                 async for row in reminders_of(store, beginning):
                     done(_write({"reminder": msgspec.to_builtins(msgspec.structs.asdict(row))}))
                 sys.stdout.flush()
@@ -109,7 +112,7 @@ def _row(document: Any) -> tuple[str, bytes]:
         return reminders.key_of(str(parse_agent(row.agent)), row.name), reminders.encode(row)
     if not isinstance(document["state"], dict):
         raise TypeError("a state is an object")
-    return str(parse_agent(str(document["agent"]))), json.dumps(document["state"]).encode()
+    return str(parse_agent(str(document["agent"]))), join_state(document["state"], document.get("types"))
 
 
 async def _lines(file: BinaryIO) -> AsyncIterator[bytes]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import json
 import logging
 import warnings
 from collections import Counter, deque
@@ -31,6 +30,7 @@ from zmqagents.runtime.autogen_compat import warn_of_unhandled_calls
 from zmqagents.runtime.identities import agent_id as parse_agent_id
 from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.serialization.exceptions import cancelled_itself
+from zmqagents.runtime.serialization.state import decode_state
 from zmqagents.runtime.telemetry.event_log import EventLog
 from zmqagents.state.store import Store
 
@@ -300,7 +300,7 @@ class Catalog:
         """Restore the state that the agent has moved here with. False if that fails: the state is lost."""
         loaded = True
         try:
-            await agent.load_state(json.loads(self.arrived[key]))
+            await agent.load_state(decode_state(self.arrived[key]))
         except Exception:
             logger.exception("the state of %s is lost: load_state() failed, and the agent begins anew", printable(key))
             loaded = False
@@ -401,7 +401,7 @@ class Catalog:
 
     async def save_state(self) -> dict[str, Any]:
         """The states of all instances, by ``type/key``."""
-        unmade = {key: json.loads(state) for key, state in self.arrived.items()}
+        unmade = {key: decode_state(state) for key, state in self.arrived.items()}
         return unmade | {key: dict(await agent.save_state()) for key, agent in list(self.instances.items())}
 
     async def load_state(self, state: Mapping[str, Any]) -> None:

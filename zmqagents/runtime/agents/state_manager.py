@@ -16,7 +16,6 @@ of a killed process wait until they expire.
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -30,6 +29,7 @@ from zmqagents._tasks import create_task
 from zmqagents._text import printable
 from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.serialization.state import decode_state, encode_state
 from zmqagents.state.store import Change, Store
 
 logger = logging.getLogger("zmqagents")
@@ -144,7 +144,7 @@ class StateManager:
             raise StateError(f"{key} can't be loaded, and its handler did not run: {error}") from error
         state = row.value if moved is None else moved
         if state is not None:
-            await agent.load_state(json.loads(state))
+            await agent.load_state(decode_state(state))
         digest = None if row.value is None else hash(row.value)
         activation = self._activations[key] = Activation(key, agent, row.version, digest, every_s, now_s)
         if moved is not None:
@@ -367,5 +367,5 @@ def _not_kept(activation: Activation) -> StateError:
 
 
 async def state_of(agent: Agent) -> bytes:
-    """The agent's state as JSON. Raises what ``save_state`` raises, or TypeError or ValueError if it isn't JSON."""
-    return json.dumps(dict(await agent.save_state())).encode()
+    """The agent's encoded state. Raises what ``save_state`` raises, or SerializationError."""
+    return encode_state(await agent.save_state())

@@ -23,6 +23,7 @@ from zmqagents.runtime.agents.schemas import message_schemas
 from zmqagents.runtime.messaging.flow_control import check_size
 from zmqagents.runtime.messaging.rpc_client import OperationCall, Outcome, RpcClient
 from zmqagents.runtime.serialization.exceptions import undeliverable
+from zmqagents.runtime.serialization.state import decode_state, encode_state
 
 Handler: TypeAlias = Callable[[Any], Awaitable[Any]]
 """Serves an operation on this node. It gets the decoded argument, and returns a JSON value, or JSON as bytes."""
@@ -50,7 +51,8 @@ class Operations:
         while (record := await self._client.next_host(route)) is not None:
             outcome = await self._ask(record, operation, key, argument, deadline_s)
             if isinstance(outcome, f.Reply):
-                return _from_json(outcome)
+                is_state = operation is f.Operation.SAVE_STATE and outcome.payload
+                return decode_state(bytes(outcome.payload)) if is_state else _from_json(outcome)
             if not route.goes_on(record.node_id, outcome):
                 raise self._client.failure(outcome, key, record)
         try:
@@ -71,7 +73,8 @@ class Operations:
     async def _ask(
         self, record: Record, operation: f.Operation, key: AgentKey, argument: Any, deadline_s: float | None
     ) -> Outcome:
-        payload = b"" if argument is None else _to_json(argument)
+        encode = encode_state if operation is f.Operation.LOAD_STATE else _to_json
+        payload = b"" if argument is None else encode(argument)
         check_size(payload, self._config.max_message_bytes, record)
         call = OperationCall(operation, key, payload, deadline_s, current_chain())
         return await self._client.exchange(record.node_id, call)
@@ -87,8 +90,13 @@ class Operations:
         handler = self._handlers.get(operation)
         if handler is not None:
             return await handler(json.loads(argument) if argument else None)
-        state = json.loads(argument) if operation is f.Operation.LOAD_STATE else None
+        state = decode_state(argument) if operation is f.Operation.LOAD_STATE else None
         result = await self._catalog.operate(operation, key, state)
+        if operation is f.Operation.SAVE_STATE and result is not None:
+            try:
+                return encode_state(result)
+            except SerializationError as error:
+                raise SerializationError(f"the state of {key} can't be sent: {error}") from None
         if operation is f.Operation.MESSAGES:
             return message_schemas(type(self._catalog.instances[key]), self._registry.payloads)
         return None if result is None else dict(result)
@@ -106,4 +114,4 @@ def _to_json(value: Any) -> bytes:
     try:
         return json.dumps(value).encode()
     except (TypeError, ValueError, RecursionError) as error:
-        raise SerializationError(f"an agent's state has to be JSON: {error}") from error
+        raise SerializationError(f"the argument of an operation has to be JSON: {error}") from error
