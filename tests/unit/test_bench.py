@@ -64,6 +64,13 @@ def test_goal_is_judged_by_the_ratio_to_its_reference(better: Better, ours: floa
     assert row(better, goal, ours=[ours], theirs=[10.0]).verdict(goal) is verdict
 
 
+def test_only_a_must_can_be_missed():
+    must, aim = Goal("ours", "", must=2), Goal("ours", "", aim=2)
+    slow, fast = (row(Better.MORE, must, ours=[value]) for value in (1.0, 3.0))
+    assert (slow.verdict(must), fast.verdict(must)) == (Verdict.MISSED, Verdict.MUST)
+    assert (slow.verdict(aim), fast.verdict(aim)) == (Verdict.SHORT, Verdict.AIM)
+
+
 def test_goal_without_a_reference_is_judged_by_the_value() -> None:
     goal = Goal("ours", "", 0.5, 0.2)
 
@@ -133,7 +140,9 @@ def test_every_row_names_contenders_that_exist_and_can_be_measured() -> None:
         assert set(each.contenders) <= CONTENDERS.keys()
         assert {name for goal in each.goals for name in (goal.subject, goal.reference) if name} <= set(each.contenders)
         assert (each.how is None) != (each.how_alone is None)
-        assert all((goal.aim > goal.must) == (each.better is Better.MORE) for goal in each.goals)
+        assert all((goal.must, goal.aim) != (None, None) for goal in each.goals)
+        with_both = [goal for goal in each.goals if None not in (goal.must, goal.aim)]
+        assert all((goal.aim > goal.must) == (each.better is Better.MORE) for goal in with_both)
 
 
 def test_every_contender_is_in_a_row() -> None:

@@ -60,7 +60,7 @@ def _panel(axes: Any, row: RowResult) -> None:
     for goal in row.goals:
         reference = row.result(goal.reference)
         unit = 1.0 if not goal.reference else reference.median if reference is not None else None
-        if unit is not None:
+        if unit is not None and goal.must is not None:
             axes.axvline(goal.must * unit, color=_GOAL, linestyle=":")
     axes.margins(x=0.15)
     axes.set_ylim(-0.6, max(len(bars), _LEAST_BARS) - 0.4)

@@ -22,6 +22,7 @@ class Verdict(Enum):
 
     AIM = "aim reached"
     MUST = "reached"
+    SHORT = "short of aim"
     MISSED = "MISSED"
     UNKNOWN = "not measured"
 
@@ -32,8 +33,10 @@ class Goal:
 
     subject: str
     reference: str
-    must: float
-    aim: float
+    must: float | None = None
+    """A requirement: it holds on any machine."""
+    aim: float | None = None
+    """A target, which may depend on the processor or the disk."""
 
 
 @dataclass
@@ -102,8 +105,10 @@ class RowResult:
         if achieved is None:
             return Verdict.UNKNOWN
         sign = 1 if self.better is Better.MORE else -1
-        if sign * achieved >= sign * goal.aim:
+        if goal.aim is not None and sign * achieved >= sign * goal.aim:
             return Verdict.AIM
+        if goal.must is None:
+            return Verdict.SHORT
         return Verdict.MUST if sign * achieved >= sign * goal.must else Verdict.MISSED
 
     def to_json(self) -> Json:

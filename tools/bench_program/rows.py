@@ -41,7 +41,7 @@ _ALL = (
         MORE,
         _CALLED,
         measures.calls,
-        goals=(Goal(OWN, AUTOGEN, 8, 15), Goal(OWN, CEILING, 0.7, 1.0)),
+        goals=(Goal(OWN, AUTOGEN, must=12, aim=15), Goal(OWN, "nats", must=1.5), Goal(OWN, CEILING, aim=1.0)),
     ),
     Row(
         "sequential",
@@ -50,7 +50,7 @@ _ALL = (
         LESS,
         _CALLED,
         measures.one_by_one,
-        goals=(Goal(OWN, CEILING, 1.5, 1.2),),
+        goals=(*(Goal(OWN, peer, must=1.0) for peer in ("nats", "grpc", "xoscar")), Goal(OWN, CEILING, aim=1.2)),
     ),
     Row(
         "at-once",
@@ -59,7 +59,7 @@ _ALL = (
         LESS,
         ("zmqagents-at-once", "zmqagents-500"),
         measures.at_once,
-        goals=(Goal("zmqagents-at-once", "zmqagents-500", 1.3, 1.1),),
+        goals=(Goal("zmqagents-at-once", "zmqagents-500", aim=1.1),),
     ),
     Row(
         "echo",
@@ -69,7 +69,7 @@ _ALL = (
         (OWN, "zmqagents-msgpack", AUTOGEN, CEILING, "pyzmq-copying", "pyzmq-json", "grpc", "nats", "xoscar"),
         measures.echo,
         # Against the one that copies, since who is given a message as an object has its bytes copied once at least.
-        goals=(Goal(OWN, "pyzmq-copying", 0.6, 0.9), Goal("zmqagents-msgpack", "pyzmq-copying", 0.6, 0.9)),
+        goals=(Goal(OWN, "pyzmq-copying", aim=0.9), Goal("zmqagents-msgpack", "pyzmq-copying", aim=0.9)),
     ),
     Row(
         "parts",
@@ -78,7 +78,7 @@ _ALL = (
         MORE,
         ("zmqagents-streamed", OWN),
         measures.parts,
-        goals=(Goal("zmqagents-streamed", OWN, 5, 15),),
+        goals=(Goal("zmqagents-streamed", OWN, aim=15),),
     ),
     Row(
         "part-delay",
@@ -87,7 +87,7 @@ _ALL = (
         LESS,
         ("zmqagents-streamed", OWN),
         measures.delay_of_parts,
-        goals=(Goal("zmqagents-streamed", OWN, 2, 1.2),),
+        goals=(Goal("zmqagents-streamed", OWN, aim=1.2),),
     ),
     Row(
         "turns",
@@ -96,7 +96,7 @@ _ALL = (
         LESS,
         ("zmqagents-turns", "a2a"),
         measures.cpu_of_turns,
-        goals=(Goal("zmqagents-turns", "a2a", 0.1, 0.05),),
+        goals=(Goal("zmqagents-turns", "a2a", aim=0.05),),
     ),
     Row(
         "curve",
@@ -105,7 +105,7 @@ _ALL = (
         MORE,
         (OWN, "zmqagents-curve", CEILING, "pyzmq-curve"),
         measures.calls,
-        goals=(Goal("zmqagents-curve", OWN, 0.6, 0.8),),
+        goals=(Goal("zmqagents-curve", OWN, aim=0.8),),
     ),
     Row(
         "uvloop",
@@ -122,7 +122,7 @@ _ALL = (
         MORE,
         (OWN, "zmqagents-relayed"),
         measures.calls,
-        goals=(Goal("zmqagents-relayed", OWN, 0.4, 0.6),),
+        goals=(Goal("zmqagents-relayed", OWN, aim=0.6),),
     ),
     Row(
         "gateway",
@@ -131,7 +131,7 @@ _ALL = (
         MORE,
         ("autogen-gateway", "gateway-mixed", AUTOGEN),
         measures.calls,
-        goals=(Goal("autogen-gateway", AUTOGEN, 1.0, 2.0), Goal("gateway-mixed", AUTOGEN, 1.0, 2.0)),
+        goals=(Goal("autogen-gateway", AUTOGEN, aim=2.0), Goal("gateway-mixed", AUTOGEN, aim=2.0)),
     ),
     Row(
         "dotnet",
@@ -140,7 +140,7 @@ _ALL = (
         MORE,
         (OWN, "zmqagents-dotnet"),
         measures.calls,
-        goals=(Goal("zmqagents-dotnet", OWN, 0.5, 1.5),),
+        goals=(Goal("zmqagents-dotnet", OWN, aim=1.5),),
     ),
     Row(
         "publish",
@@ -150,7 +150,7 @@ _ALL = (
         (OWN, AUTOGEN, CEILING, "nats"),
         measures.publish,
         measures.prepare_publish,
-        goals=(Goal(OWN, AUTOGEN, 8, 15), Goal(OWN, CEILING, 0.8, 1.0)),
+        goals=(Goal(OWN, AUTOGEN, must=10, aim=15), Goal(OWN, CEILING, aim=1.0)),
     ),
     Row(
         "local",
@@ -159,7 +159,7 @@ _ALL = (
         MORE,
         ("zmqagents-local", "autogen-local"),
         measures.calls,
-        goals=(Goal("zmqagents-local", "autogen-local", 4, 8),),
+        goals=(Goal("zmqagents-local", "autogen-local", aim=8),),
     ),
     Row(
         "local-sequential",
@@ -177,7 +177,7 @@ _ALL = (
         ("zmqagents-10k-subscriptions", "zmqagents-10-subscriptions"),
         measures.publish_cost,
         measures.prepare_publish_cost,
-        goals=(Goal("zmqagents-10k-subscriptions", "zmqagents-10-subscriptions", 1.1, 1.0),),
+        goals=(Goal("zmqagents-10k-subscriptions", "zmqagents-10-subscriptions", aim=1.0),),
     ),
     Row(
         "beside-subscriptions",
@@ -186,7 +186,7 @@ _ALL = (
         LESS,
         ("zmqagents-beside",),
         measures.beside_subscriptions,
-        goals=(Goal("zmqagents-beside", "", 20, 5),),
+        goals=(Goal("zmqagents-beside", "", aim=5),),
     ),
     Row(
         "beside-large",
@@ -195,7 +195,7 @@ _ALL = (
         LESS,
         ("zmqagents-large",),
         measures.beside_large,
-        goals=(Goal("zmqagents-large", "", 50, 20),),
+        goals=(Goal("zmqagents-large", "", aim=20),),
     ),
     Row(
         "start",
@@ -204,7 +204,7 @@ _ALL = (
         LESS,
         (OWN, AUTOGEN),
         how_alone=measures.first_call,
-        goals=(Goal(OWN, "", 0.5, 0.2),),
+        goals=(Goal(OWN, "", aim=0.2),),
     ),
     Row(
         "idle-cpu",
@@ -213,7 +213,7 @@ _ALL = (
         LESS,
         (OWN,),
         how_alone=measures.idle_cpu,
-        goals=(Goal(OWN, "", 1.0, 0.3),),
+        goals=(Goal(OWN, "", aim=0.3),),
         most_rounds=1,
     ),
     Row(
@@ -223,7 +223,7 @@ _ALL = (
         LESS,
         (OWN,),
         how_alone=measures.idle_memory,
-        goals=(Goal(OWN, "", 20, 10),),
+        goals=(Goal(OWN, "", aim=10),),
         most_rounds=1,
     ),
     Row(
@@ -233,7 +233,7 @@ _ALL = (
         LESS,
         ("zmqagents-agents",),
         how_alone=measures.agent_memory,
-        goals=(Goal("zmqagents-agents", "", 1.0, 0.5),),
+        goals=(Goal("zmqagents-agents", "", aim=0.5),),
         most_rounds=1,
     ),
     Row(
@@ -243,7 +243,7 @@ _ALL = (
         MORE,
         ("zmqagents-kept", "zmqagents-forgetful"),
         measures.calls,
-        goals=(Goal("zmqagents-kept", "zmqagents-forgetful", 0.4, 0.6),),
+        goals=(Goal("zmqagents-kept", "zmqagents-forgetful", aim=0.6),),
     ),
     Row(
         "store-unused",
@@ -252,7 +252,7 @@ _ALL = (
         MORE,
         ("zmqagents-store-unused", "zmqagents-no-store"),
         measures.calls,
-        goals=(Goal("zmqagents-store-unused", "zmqagents-no-store", 0.98, 1.0),),
+        goals=(Goal("zmqagents-store-unused", "zmqagents-no-store", aim=1.0),),
     ),
     Row(
         "kept-sequential",
@@ -261,7 +261,7 @@ _ALL = (
         LESS,
         ("zmqagents-kept",),
         measures.kept_one_by_one,
-        goals=(Goal("zmqagents-kept", "", 0.5, 0.2),),
+        goals=(Goal("zmqagents-kept", "", aim=0.2),),
     ),
     Row(
         "saves",
@@ -270,7 +270,7 @@ _ALL = (
         MORE,
         ("zmqagents-saves", "sqlite-saves"),
         measures.saves,
-        goals=(Goal("zmqagents-saves", "sqlite-saves", 10, 25),),
+        goals=(Goal("zmqagents-saves", "sqlite-saves", aim=25),),
     ),
     Row(
         "idle-agents",
@@ -279,7 +279,7 @@ _ALL = (
         LESS,
         ("zmqagents-idle-agents",),
         how_alone=measures.idle_agents,
-        goals=(Goal("zmqagents-idle-agents", "", 200, 1),),
+        goals=(Goal("zmqagents-idle-agents", "", aim=1),),
         most_rounds=1,
     ),
     Row(
@@ -289,7 +289,7 @@ _ALL = (
         LESS,
         ("zmqagents-leaving",),
         how_alone=measures.leaving,
-        goals=(Goal("zmqagents-leaving", "", 10, 5),),
+        goals=(Goal("zmqagents-leaving", "", aim=5),),
         most_rounds=1,
     ),
 )

@@ -9,7 +9,13 @@ from rich.table import Table
 
 from .results import Goal, Result, RowResult, Verdict
 
-_COLOURS = {Verdict.AIM: "green", Verdict.MUST: "cyan", Verdict.MISSED: "bold red", Verdict.UNKNOWN: "dim"}
+_COLOURS = {
+    Verdict.AIM: "green",
+    Verdict.MUST: "cyan",
+    Verdict.SHORT: "yellow",
+    Verdict.MISSED: "bold red",
+    Verdict.UNKNOWN: "dim",
+}
 
 
 def number(value: float) -> str:
@@ -61,5 +67,6 @@ def _compared(row: RowResult, goal: Goal | None) -> tuple[str, str, str]:
     else:
         against = f"{number(achieved)}x {goal.reference if reference is None else reference.title}"
     unit = "x" if goal.reference else f" {row.unit}"
-    required = f"{goal.must:g}{unit} ({goal.aim:g}{unit})"
-    return against, required, f"[{_COLOURS[verdict]}]{verdict.value}[/]"
+    must = "" if goal.must is None else f"{goal.must:g}{unit}"
+    aim = "" if goal.aim is None else f"({goal.aim:g}{unit})"
+    return against, f"{must} {aim}".strip(), f"[{_COLOURS[verdict]}]{verdict.value}[/]"
