@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.compatibility.releases import LATEST, checkout
 from tests.integration.single_file import built_in
+from tests.timeouts import FACTOR
 
 if TYPE_CHECKING:
     from tests.databases import PostgresqlServer, RedisServer
@@ -34,8 +36,21 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """All others stay as they were found."""
+def pytest_addoption(parser):
+    parser.addoption("--all", action="store_true", help="also run the tests that are marked soak")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config):
+    if config.option.timeout is None:
+        config.option.timeout = float(config.getini("timeout")) * FACTOR
+
+
+def pytest_collection_modifyitems(config, items):
+    """Deselect soaks unless ``--all`` or ``-m`` asks for them, and start the longest files first."""
+    if not config.getoption("--all") and "soak" not in config.option.markexpr:
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("soak")])
+        items[:] = [item for item in items if not item.get_closest_marker("soak")]
     items.sort(key=lambda item: not item.nodeid.startswith(FIRST))
 
 
@@ -43,6 +58,12 @@ def pytest_collection_finish() -> None:
     """Exempt the tests themselves from garbage collection, which stopped the event loop for half a second each time."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="session")
+def earlier(tmp_path_factory):
+    """The source of the latest release, for ``launch(..., source=earlier)`` and ``run_python``."""
+    return checkout(LATEST, tmp_path_factory.mktemp("earlier"))
 
 
 @pytest.fixture(scope="session")

@@ -15,13 +15,12 @@ from typing import Any, TypeVar
 
 from autogen_core import RoutedAgent
 
+from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.node import Node
 from zmqagents.runtime.cluster import _warn_of_local_users
 
 _warn_of_local_users()  # said once for each process: so it stands in no test's log, whoever else uses this machine
-
-DEADLINE_S = 60.0  # far beyond what any step needs: reaching it is a failure, not a measurement
 
 T = TypeVar("T")
 
@@ -140,7 +139,7 @@ class Cluster:
         """Stop whatever still runs."""
         async with contextlib.AsyncExitStack() as stack:
             for runtime in self._made:
-                stack.push_async_callback(within, runtime.close(), 20.0)
+                stack.push_async_callback(within, runtime.close())
 
 
 @contextlib.asynccontextmanager

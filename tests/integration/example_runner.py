@@ -12,10 +12,12 @@ import uuid
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from tests import timeouts
+
 ROOT = Path(__file__).resolve().parents[2]
 
 # For all of a test, and under pytest's own limit, so that a test that hangs tells what its programs printed.
-DEADLINE_S = 120.0
+DEADLINE_S = 2 * timeouts.DEADLINE_S
 
 
 class Program:

@@ -18,10 +18,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from tests import timeouts
+
 ROOT = Path(__file__).resolve().parents[2]
 
-# Far beyond what any step takes on a busy machine: reaching it is a failure, not a measurement.
-DEADLINE_S = 90.0
+# Longer than a program's own timeout, so that it can report what it was waiting for.
+DEADLINE_S = 1.5 * timeouts.DEADLINE_S
 
 Report: TypeAlias = dict[str, Any]
 

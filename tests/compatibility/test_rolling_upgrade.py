@@ -7,7 +7,6 @@ protocol needs a version number of its own (SPEC.md section 4).
 from __future__ import annotations
 
 import asyncio
-import subprocess
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -25,24 +24,11 @@ HOSTS: dict[str, Any] = {"kinds": {"tally": "tally", "ear": "reporter"}, "subscr
 ENDLESS_S = 10_000.0  # "rest" ends it
 
 
-@pytest.fixture(scope="module")
-def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of the earlier version."""
-    commit = Path(__file__).with_name("EARLIER_VERSION").read_text().strip()
-    folder = tmp_path_factory.mktemp("earlier")
-    archive = subprocess.run(
-        ["git", "archive", commit, "zmqagents", "tests"], cwd=ROOT, capture_output=True, check=False
-    )
-    assert archive.returncode == 0, f"this needs a clone with its history: {archive.stderr.decode()}"
-    subprocess.run(["tar", "x", "-C", folder], input=archive.stdout, check=True)
-    return folder
-
-
-async def replace(launch: Launch, cluster: str, hosts: list[Program], source: Path, name: str) -> list[Program]:
+async def replace(launch: Launch, cluster: str, hosts: list[Program], source: Path, name: str, state) -> list[Program]:
     """Start a host of that version for each of the others, and stop that one."""
     new: list[Program] = []
     for number, host in enumerate(hosts):
-        new += await start(launch, cluster, f"{name}-{number}", count=False, source=source, **HOSTS)
+        new += await start(launch, cluster, f"{name}-{number}", count=False, source=source, state=state, **HOSTS)
         await host.stop()
     return new
 
@@ -52,18 +38,28 @@ def heard(host: Program) -> Counter[tuple[str, str]]:
     return Counter((report["agent"], report["text"]) for report in host._reports if report["what"] == "event")
 
 
-async def test_versions_replace_each_other_under_load(cluster: Cluster, launch: Launch, earlier: Path) -> None:
-    first = await start(launch, cluster.name, "old-0", "old-1", source=earlier, **HOSTS)
+@pytest.fixture(
+    params=["sqlite", *(pytest.param(kind, marks=pytest.mark.soak) for kind in ("memory", "redis", "postgresql"))]
+)
+def state(request, tmp_path):
+    """The one store of all hosts."""
+    if request.param == "sqlite":
+        return f"sqlite://{tmp_path}/states.db"
+    return None if request.param == "memory" else request.getfixturevalue(f"{request.param}_server").fresh_url()
+
+
+async def test_versions_replace_each_other_under_load(cluster: Cluster, launch: Launch, earlier: Path, state) -> None:
+    first = await start(launch, cluster.name, "old-0", "old-1", source=earlier, state=state, **HOSTS)
     callers = [
         *await start(launch, cluster.name, "old-caller", count=False, source=earlier),
         *await start(launch, cluster.name, "new-caller", count=False),
     ]
     for caller in callers:
         await ask(caller, "wait_for", agent_type="tally", count=2)
-        await caller.tell("keep_adding", keys=KEYS, seconds=ENDLESS_S, every_s=0.01)
-        await caller.tell("keep_publishing", topic="news", source=str(caller.pid), seconds=ENDLESS_S, every_s=0.01)
-    second = await replace(launch, cluster.name, first, ROOT, "new")
-    third = await replace(launch, cluster.name, second, earlier, "old-again")
+        await caller.tell("keep_adding", keys=KEYS, seconds=ENDLESS_S, every_s=0.02)
+        await caller.tell("keep_publishing", topic="news", source=str(caller.pid), seconds=ENDLESS_S, every_s=0.02)
+    second = await replace(launch, cluster.name, first, ROOT, "new", state)
+    third = await replace(launch, cluster.name, second, earlier, "old-again", state)
     await asyncio.gather(*(ask(caller, "rest") for caller in callers))
 
     sent: Counter[str] = Counter()

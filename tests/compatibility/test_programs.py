@@ -1,0 +1,38 @@
+"""Programs written against the latest release work with this tree."""
+
+import pytest
+
+from tests.compatibility.releases import LATEST, checkout, run_python
+from tests.integration.processes import ROOT
+from tests.timeouts import DEADLINE_S
+
+pytestmark = pytest.mark.integration
+
+ONE_OF_EACH_KIND = {
+    "zmqagents.ZmqAgentRuntime.send_message takes timeout_s=",
+    "zmqagents.RuntimeConfig defaults to cluster='default'",
+    "zmqagents.ConfigError is caught as ValueError",
+    "zmqagents state export --state",
+    "zmqagents-forwarder --bind",
+    "variable ZMQAGENTS_GATEWAY_TOKEN",
+    "dashboard route /looks",
+    "forwarder route /healthz",
+}
+
+
+def interface_of(source):
+    return set(run_python(source, ROOT / "tests/compatibility/interface.py").splitlines())
+
+
+def test_names_arguments_settings_variables_flags_and_routes_remain(earlier):
+    released = interface_of(earlier)
+    assert released >= ONE_OF_EACH_KIND
+    lost = sorted(released - interface_of(ROOT))
+    assert not lost, "\n".join(lost)
+
+
+@pytest.mark.parametrize("selection", ["subscriber", pytest.param("not subscriber", marks=pytest.mark.soak)])
+def test_examples_of_the_release_pass_its_tests_unedited(tmp_path, selection):
+    checkout(LATEST, tmp_path, ["examples", "tests", "pyproject.toml"])  # all but the package
+    tests = ["tests/integration/test_examples.py", "examples/testing"]
+    assert " passed" in run_python(tmp_path, "-m", "pytest", "-q", "-k", selection, *tests, timeout_s=4 * DEADLINE_S)
