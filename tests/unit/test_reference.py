@@ -25,14 +25,14 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 def rows(document: str, heading: str) -> dict[str, list[str]]:
     """The rows of all tables in a chapter, by the code in their first column."""
-    chapter = re.split(rf"^## {heading}$", (DOCS / document).read_text(), flags=re.MULTILINE)[1]
-    chapter = re.split(r"^## ", chapter, flags=re.MULTILINE)[0]
+    _, level, chapter = re.split(rf"^(#+) {heading}$", (DOCS / document).read_text(), flags=re.MULTILINE)
+    chapter = re.split(rf"^{level} ", chapter, flags=re.MULTILINE)[0]
     cells = [[cell.strip() for cell in line.split("|")[1:-1]] for line in chapter.splitlines() if line[:3] == "| `"]
     assert len({row[0] for row in cells}) == len(cells), "a row stands there twice"
     return {row[0].strip("`"): row[1:] for row in cells}
 
 
-SETTINGS = rows("settings.md", "Settings")
+SETTINGS = rows("settings.md", "Runtime settings")
 ARGUMENTS = rows("settings.md", "Other arguments")
 OPTIONS = rows("forwarder.md", "Options")
 GATEWAY_OPTIONS = rows("grpc-gateway.md", "Options")
