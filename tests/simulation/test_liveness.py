@@ -111,6 +111,15 @@ class TestSupersession:
         assert all(one.knows(other) for one in (a, b, c, new) for other in (a, b, c, new))
         assert c.node.record.version == version, "it is not accused again and again"
 
+    @pytest.mark.parametrize("seed", range(8))
+    def test_call_in_flight_ends_when_its_host_takes_the_caller_for_superseded(self, seed: int) -> None:
+        network = Network(seed)
+        host, caller, _ = start(network, *"abc", handler_s=None)
+        call = caller.call(host)
+        network.run(1.0)
+        self.restart(network, caller).sight(host, caller)
+        network.run_until(lambda: call.outcome is Fate.PEER_LOST, within_s=SILENCE_KNOWN_S)
+
     def test_life_that_is_leaving_is_left_to_it(self) -> None:
         network = Network()
         a, b = start(network, *"ab")

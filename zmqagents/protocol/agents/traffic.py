@@ -12,12 +12,13 @@ from zmqagents.protocol.agents.locations import NOWHERE
 from zmqagents.protocol.agents.parts import Parts
 from zmqagents.protocol.effects import CallEnded, EventsAbandoned, Fate, Incoming
 from zmqagents.protocol.link.calls import SMALL, Adoption, Window, window_of
-from zmqagents.protocol.link.events import Origin, Receipt, Sent
+from zmqagents.protocol.link.events import SMALL_BYTES, Origin, Receipt, Sent
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.link.windows import RECIPIENT_WEIGHT_BYTES, weight_bytes, weight_of_event
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, CallId, NodeId
+from zmqagents.protocol.wire.records import SMALL_EVENTS
 
 MAX_WAITING = 8_192  # events whose way is not free, in all: as many as a peer may have unfinished
 
@@ -161,11 +162,16 @@ class Traffic:
         if peer is None or self._state.too_large_for(node_id, event.payload):
             return False
         sent = Sent(event, weight_of_event(event), origin)
-        if peer.outbox.has_room(event.hops):
+        small = sent.weight_bytes <= SMALL_BYTES and self._has_small_events(node_id)
+        if peer.outbox.has_room(event.hops, small=small):
             self._put(peer, sent)
         else:
             peer.outbox.keep(sent)
         return True
+
+    def _has_small_events(self, node_id: NodeId) -> bool:
+        record = self._state.membership.get(node_id)
+        return record is not None and SMALL_EVENTS in record.features
 
     def _put(self, peer: Peer, sent: Sent) -> None:
         peer.outbox.sent(peer.link.send(sent.event, sent.weight_bytes), sent)
@@ -196,10 +202,10 @@ class Traffic:
         if origin.receipt.finish(recipients):
             self._state.dirty[origin.peer] = None
 
-    def can_publish(self, node_id: NodeId) -> bool:
+    def can_publish(self, node_id: NodeId, *, small: bool = False) -> bool:
         """Whether an event to the peer would leave at once, and its event window has room.
 
-        For NOWHERE: whether there is room to wait for a host.
+        ``small``: it weighs SMALL_BYTES at most. For NOWHERE: whether there is room to wait for a host.
         """
         routes = self.agency.routes
         if node_id == NOWHERE:
@@ -207,7 +213,8 @@ class Traffic:
         peer = self._state.peers.get(node_id)
         if routes.waiting - routes.homeless.count >= MAX_WAITING:
             return False
-        return peer is None or (peer.link.has_room() and peer.outbox.has_room())
+        small = small and self._has_small_events(node_id)
+        return peer is None or (peer.link.has_room() and peer.outbox.has_room(small=small))
 
     @property
     def unfinished_events(self) -> int:
@@ -285,7 +292,8 @@ class Traffic:
 
     def _events_done(self, peer: Peer, _number: int, frame: f.EventDone) -> None:
         self.agency.routes.done(peer.outbox.done(frame.numbers))
-        while (kept := peer.outbox.take()) is not None:
+        small_events = self._has_small_events(peer.node_id)
+        while (kept := peer.outbox.take(small_events=small_events)) is not None:
             self._put(peer, kept)
 
     def _of_directory(self, peer: Peer, _number: int, frame: f.DataFrame) -> None:

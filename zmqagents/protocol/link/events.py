@@ -3,6 +3,9 @@
 The sender keeps them until EVENT_DONE, so that they can go to their agents' next home if the peer is lost, and counts
 them, so that a peer that handles them slowly slows the publisher rather than fill somebody's memory. The receiver
 counts too, for a sender that doesn't.
+
+One large event can fill the window for as long as its handler runs. So the bytes of large events don't count against
+small ones, if the receiver has the feature SMALL_EVENTS.
 """
 
 from __future__ import annotations
@@ -18,6 +21,8 @@ from zmqagents.protocol.link.windows import Load
 from zmqagents.protocol.wire.bounds import MAX_EVENT_HOPS
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
+
+SMALL_BYTES = 1 << 20  # the weight of a small event at most: a long conversation, but no document or picture
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +56,8 @@ class Receipt(Struct, eq=False, gc=False):
         load = inbox.load  # as its ``remove``, whose call would take longer than what it does
         load.count -= 1
         load.weight_bytes -= self.weight_bytes
+        if self.weight_bytes > SMALL_BYTES:
+            inbox.large_bytes -= self.weight_bytes
         if self.hops:
             inbox.onward.remove(self.hops)
         inbox.done.append(self.number)
@@ -108,7 +115,7 @@ class EventOutbox:
     (after P. M. Merlin and P. J. Schweitzer: Deadlock Avoidance in Store-and-Forward Networks, 1980).
     """
 
-    __slots__ = ("_events", "_later", "_limits", "_load", "_onward")
+    __slots__ = ("_events", "_large_bytes", "_later", "_limits", "_load", "_onward")
 
     def __init__(self, limits: EventLimits | None = None) -> None:
         self._limits = limits or EventLimits()
@@ -117,16 +124,21 @@ class EventOutbox:
         """Those that are kept, by hops."""
         self._onward = _Onward()
         self._load = Load()
+        self._large_bytes = 0
 
     def __len__(self) -> int:
         return len(self._events) + sum(map(len, self._later.values()))
 
-    def has_room(self, hops: int = 0) -> bool:
-        """Whether one more event that has made so many hops may be sent; always, if there is none."""
+    def has_room(self, hops: int = 0, *, small: bool = False) -> bool:
+        """Whether one more event that has made so many hops may be sent; always, if there is none.
+
+        ``small`` says that the event is small, and that the peer has the feature SMALL_EVENTS.
+        """
         if self._later and hops in self._later:
             return False
         load, limits = self._load, self._limits
-        if load.count < limits.window_events and load.weight_bytes < limits.window_bytes:
+        weight_bytes = load.weight_bytes - self._large_bytes if small else load.weight_bytes
+        if load.count < limits.window_events and weight_bytes < limits.window_bytes:
             return True
         return not load.count or (hops > 0 and not self._onward.has_any_from(hops))
 
@@ -134,13 +146,14 @@ class EventOutbox:
         """The event is to be sent when there is room, in its turn."""
         self._later.setdefault(sent.event.hops, deque()).append(sent)
 
-    def take(self) -> Sent | None:
-        """The next event that was kept and that there is room for now."""
+    def take(self, *, small_events: bool = False) -> Sent | None:
+        """The next event that was kept and that there is room for now; ``small_events`` is the peer's feature."""
         hops = max(self._later, default=None)  # if it has no room, none has
         if hops is None:
             return None
         waiting = self._later.pop(hops)
-        sent = waiting.popleft() if self.has_room(hops) else None
+        small = small_events and waiting[0].weight_bytes <= SMALL_BYTES
+        sent = waiting.popleft() if self.has_room(hops, small=small) else None
         if waiting:
             self._later[hops] = waiting
         return sent
@@ -153,6 +166,8 @@ class EventOutbox:
         load = self._load
         load.count += 1
         load.weight_bytes += sent.weight_bytes
+        if sent.weight_bytes > SMALL_BYTES:
+            self._large_bytes += sent.weight_bytes
 
     def done(self, numbers: Iterable[int]) -> list[Sent]:
         """EVENT_DONE came; returns those of the numbers that were unfinished."""
@@ -166,6 +181,8 @@ class EventOutbox:
                     self._onward.remove(sent.event.hops)
         self._load.count -= len(finished)
         self._load.weight_bytes -= sum([sent.weight_bytes for sent in finished])
+        if self._large_bytes:
+            self._large_bytes -= sum(sent.weight_bytes for sent in finished if sent.weight_bytes > SMALL_BYTES)
         return finished
 
     def drain(self) -> list[Sent]:
@@ -177,18 +194,21 @@ class EventOutbox:
         self._later.clear()
         self._onward = _Onward()
         self._load = Load()
+        self._large_bytes = 0
         return events
 
 
 class EventInbox:
     """The events of one life of a link that are being handled here."""
 
-    __slots__ = ("_limits", "done", "load", "onward")
+    __slots__ = ("_limits", "done", "large_bytes", "load", "onward")
 
     def __init__(self, limits: EventLimits | None = None) -> None:
         self._limits = limits or EventLimits()
         self.onward = _Onward()
         self.load = Load()
+        self.large_bytes = 0
+        """The share of large events in ``load``."""
         self.done: list[int] = []
         """The sequence numbers of those that are finished, until the peer is told."""
 
@@ -208,13 +228,19 @@ class EventInbox:
             load.count += 1
             load.weight_bytes += weight
         else:
-            load.admit(weight, "events", limits.window_events, limits.window_bytes)
+            self._admit(weight)
+        if weight > SMALL_BYTES:
+            self.large_bytes += weight
         return Receipt(recipients, self, number, weight, hops)
+
+    def _admit(self, weight: int) -> None:
+        window_bytes = self._limits.window_bytes + (self.large_bytes if weight <= SMALL_BYTES else 0)
+        self.load.admit(weight, "events", self._limits.window_events, window_bytes)
 
     def _came_on(self, weight: int, hops: int) -> None:
         """It was sent on, and may have had room for that reason alone."""
         if self.onward.has_any_from(hops):
-            self.load.admit(weight, "events", self._limits.window_events, self._limits.window_bytes)
+            self._admit(weight)
         else:
             self.load.add(weight)
         self.onward.add(hops)

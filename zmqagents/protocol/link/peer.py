@@ -32,6 +32,8 @@ class Liveness:
     """When its own connection to our ROUTER was found to be lost; None while it has one, or never had."""
     stuck_since_s: float | None = None
     """Since when something waits for it and there is no path."""
+    verify_at_s: float | None = None
+    """When to verify that it still has the link; None unless all is acknowledged and its handlers are awaited."""
     seek_at_s: float = 0.0
     """When others are asked next to have it dial us."""
     seek_wait_s: float = 0.0

@@ -34,6 +34,7 @@ PING_EVERY_S = 1.0  # as often as a heartbeat
 BUSY_AFTER_BEATS = 3  # missed heartbeats; a single one may be lost
 STUCK_AFTER_S = 4.0  # longer than it takes to find a peer dead; with the check under 5 s
 UNREACHABLE_STUCK_AFTER_S = 1.0  # for a member known to be unreachable from here: time for one attempt
+VERIFY_EVERY_S = 2.0  # a call on a link that only the peer has reset ends sooner than one to a dead peer
 _NO_PING = 0  # token of a PING that only tests a connection; those of a link begin at 1
 
 
@@ -223,6 +224,7 @@ class FailureDetector:
         if record is None:
             return
         self._tend_accepted(peer, record, now_s)
+        self._verify_link(peer, now_s)
         waits = not peer.link.is_quiet() or self._state.pending.unanswered(peer.node_id) > 0
         if peer.path is not None or not waits:
             peer.liveness.stuck_since_s = None
@@ -233,6 +235,21 @@ class FailureDetector:
         elif now_s - peer.liveness.stuck_since_s >= (UNREACHABLE_STUCK_AFTER_S if peer.unreachable else STUCK_AFTER_S):
             peer.liveness.stuck_since_s = None
             self._state.reset_link(peer)
+
+    def _verify_link(self, peer: Peer, now_s: float) -> None:
+        """Send PING on a silent link whose calls or events are unfinished; the response names the peer's session.
+
+        A peer that has wrongly declared this node dead has reset its end, and will never respond to those calls. If the
+        refutation reaches it by gossip, nothing else crosses the link to reveal the reset.
+        """
+        liveness = peer.liveness
+        if not peer.link.is_quiet() or not (self._state.pending.unanswered(peer.node_id) or peer.outbox):
+            liveness.verify_at_s = None
+        elif liveness.verify_at_s is None:
+            liveness.verify_at_s = now_s + VERIFY_EVERY_S
+        elif liveness.verify_at_s <= now_s:
+            liveness.verify_at_s = now_s + VERIFY_EVERY_S
+            self._state.control(peer, f.Ping(_NO_PING, 0))
 
     def _tend_accepted(self, peer: Peer, record: Record, now_s: float) -> None:
         """Test the own connection of a peer that can't be dialled, as nothing else shows whether it lives."""

@@ -50,6 +50,7 @@ class SubscriptionKind(IntEnum):
 
 IN_MEMORY = "memory"
 ANSWERS_IN_PARTS = "parts"
+SMALL_EVENTS = "small-events"
 
 
 class HostedType(Struct, frozen=True, array_like=True):

@@ -170,3 +170,23 @@ def test_inbox_refuses_a_sender_that_ignores_its_window(count: int, weight: int)
     assert caught.value.code is WireCode.TOO_LARGE
     first.finish()
     inbox.came(1, 0)
+
+
+def test_large_event_leaves_small_ones_a_window_until_they_fill_it() -> None:
+    outbox = EventOutbox(EventLimits(window_bytes=1_000))
+    outbox.sent(1, Sent(event("large"), 100 << 20))
+    assert (outbox.has_room(), outbox.has_room(small=True)) == (False, True)
+    outbox.sent(2, Sent(event("small"), 1_000))
+    assert not outbox.has_room(small=True)
+    outbox.done([1])
+    assert not outbox.has_room(small=True)
+
+
+def test_inbox_admits_only_small_events_beside_one_of_twice_the_window() -> None:
+    inbox = EventInbox()
+    large = inbox.came(1, 100 << 20)
+    inbox.came(2, 300)
+    with pytest.raises(RemoteProtocolError):
+        inbox.came(3, 2 << 20)
+    large.finish()
+    assert (inbox.load.weight_bytes, inbox.large_bytes) == (300, 0)
