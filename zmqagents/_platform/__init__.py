@@ -1,0 +1,1 @@
+"""Signals, fork, file locks and event loops, with one interface for Linux, macOS and Windows."""
