@@ -1,4 +1,4 @@
-"""What the thresholds are for: no page faults with every large message, and no copies of a text that grows."""
+"""What the thresholds are for: no page faults with every large message, nor with the application's buffers."""
 
 from __future__ import annotations
 
@@ -40,28 +40,21 @@ def test_memory_that_large_messages_take_again_and_again_is_kept() -> None:
     assert kept < given_back / 10
 
 
-_GROW = """
-import resource
+_COPY = """
+import resource, sys
 from zmqagents.transport.zeromq.malloc import set_thresholds
 
-def page_faults():
-    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
-
-def grow(text):
-    most = 0
-    for _ in range(64):
-        before = page_faults()
-        text += "x" * (1 << 20)
-        most = max(most, page_faults() - before)
-    return most
-
 set_thresholds()
-bytes(30 << 20)  # a program that frees such a block raises glibc's own threshold
-print(grow(""))
+photo = b"x" * int(sys.argv[1])
+before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+for _ in range(10):
+    bytearray(photo)
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="of glibc")
-def test_text_that_grows_to_many_megabytes_is_never_copied_as_a_whole() -> None:
-    done = subprocess.run([sys.executable, "-c", _GROW], check=True, capture_output=True, text=True, timeout=60)
-    assert int(done.stdout) < (28 << 20) / resource.getpagesize()  # 38 MiB without the thresholds
+@pytest.mark.parametrize("size_bytes", [12 << 20, 30 << 20])
+def test_large_buffers_of_the_application_reuse_their_memory(size_bytes):
+    faults = int(subprocess.check_output([sys.executable, "-c", _COPY, str(size_bytes)], timeout=60))
+    assert faults < 2 * size_bytes / resource.getpagesize()
