@@ -30,8 +30,11 @@ if TYPE_CHECKING:
 
 try:
     from pytest_asyncio import fixture
-except ModuleNotFoundError:  # anyio's plugin takes pytest's own
-    from pytest import fixture  # type: ignore[no-redef]  # noqa: PT013
+except ModuleNotFoundError:
+    try:  # anyio's plugin takes pytest's own
+        from pytest import fixture  # type: ignore[no-redef]  # noqa: PT013
+    except ModuleNotFoundError:  # AgentCluster also serves other test frameworks
+        from contextlib import asynccontextmanager as fixture  # type: ignore[no-redef]
 
 __all__ = ["AgentCluster", "agent_cluster"]
 

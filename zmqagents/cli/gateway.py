@@ -9,12 +9,11 @@ from typing import Any
 
 import typer
 
+from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents.cli.output import print_note
 from zmqagents.cli.session import FAILED, WRONG_USE
 from zmqagents.cli.target import Target
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.lifecycle import signals_handled
-from zmqagents.runtime.runtime import EXIT_SIGNALS
 
 
 def serve(target: Target, *, verbose: bool, **settings: Any) -> None:
@@ -39,7 +38,7 @@ async def _serve(target: Target, settings: dict[str, Any]) -> None:
 
     gateway = Gateway(GatewaySettings(**settings), target.guest_settings())
     ordered = asyncio.Event()
-    async with signals_handled(EXIT_SIGNALS, lambda _: ordered.set()):
+    with signals_handled(EXIT_SIGNALS, lambda _: ordered.set()):
         address = await gateway.start()
         print_note(f"gRPC workers can connect to {address}; Ctrl-C ends the gateway")
         await ordered.wait()

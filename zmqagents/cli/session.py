@@ -16,6 +16,7 @@ from typing import Any
 
 import typer
 
+from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents.cli.output import print_json, print_note
 from zmqagents.errors import ConfigError, RemoteCallError
 
@@ -54,9 +55,6 @@ def run(work: Coroutine[Any, Any, None], *, as_json: bool = False, verbose: bool
 
 async def _ended_by_signals(work: Coroutine[Any, Any, None], caught: list[signal.Signals]) -> None:
     """Run ``work``, and cancel it at the first signal. It may still clean up after itself."""
-    from zmqagents.runtime.lifecycle import signals_handled
-    from zmqagents.runtime.runtime import EXIT_SIGNALS
-
     task = asyncio.current_task()
 
     def stop(number: signal.Signals) -> None:
@@ -64,7 +62,7 @@ async def _ended_by_signals(work: Coroutine[Any, Any, None], caught: list[signal
         if task is not None:
             task.cancel()
 
-    async with signals_handled(EXIT_SIGNALS, stop):
+    with signals_handled(EXIT_SIGNALS, stop):
         await work
 
 

@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator
 import msgspec
 from msgspec import Struct
 
+from zmqagents._tasks import create_task
 from zmqagents.admin.monitor import NO_FIGURES
 from zmqagents.runtime.peer_info import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
@@ -75,7 +76,7 @@ class Watch:
         """Each look as JSON, for one viewer: those of the last minute first. One that is too slow misses some."""
         self._viewers += 1
         if self._looking is None:
-            self._looking = asyncio.create_task(self._look_on())
+            self._looking = create_task(self._look_on())
         seen = 0
         try:
             while not self._closed:
@@ -133,7 +134,7 @@ class Watch:
         peers = sorted(self._others(), key=lambda peer: peer.instance_id)
         for peer in peers:
             if peer.node_id not in self._asked:
-                self._asked[peer.node_id] = now_s, asyncio.create_task(self._figures(peer))
+                self._asked[peer.node_id] = now_s, create_task(self._figures(peer))
         if self._asked:
             await asyncio.wait([task for _, task in self._asked.values()], timeout=PATIENCE_S)
         processes = [self._seen(peer) for peer in peers]

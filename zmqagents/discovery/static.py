@@ -16,6 +16,7 @@ import socket
 from collections.abc import Awaitable, Callable, Sequence
 
 from zmqagents._logging import get_logger
+from zmqagents._tasks import create_task
 from zmqagents.discovery.base import Advertisement, Found, Sighting
 from zmqagents.endpoints import Endpoint, ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
@@ -86,7 +87,7 @@ class StaticDiscovery:
         self._pending = set(names)
         if not names:
             self._looked_up.set()
-        self._tasks = [asyncio.create_task(self._follow(name), name=f"seed {name[0]}") for name in names]
+        self._tasks = [create_task(self._follow(name)) for name in names]
 
     async def settled(self) -> None:
         """Wait until each name has been looked up once, but at most for a second."""

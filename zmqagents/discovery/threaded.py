@@ -5,7 +5,7 @@ cluster, start its own, and create agents that already exist here. Python lets o
 enough to answer.
 
 The thread has only a weak reference to the program's event loop. So a loop that was never closed can be
-garbage-collected, which ends its runtime (``runtime/loop_end.py``).
+garbage-collected, which ends its runtime (``runtime/process/loop_end.py``).
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import contextvars
+import selectors
 import threading
 import weakref
 from collections import deque
@@ -21,6 +22,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from zmqagents._logging import get_logger
+from zmqagents._platform.forking import close_in_children
 from zmqagents.discovery.base import Advertisement, Finder, Found, Sighting
 
 _log = get_logger(__name__)
@@ -130,7 +132,9 @@ class _Thread(threading.Thread):
         super().__init__(name="zmqagents-discovery", daemon=True)
         self._finder = finder
         self._owner = weakref.ref(owner, lambda _owner: self.end())
-        self._loop = asyncio.new_event_loop()
+        selector = selectors.DefaultSelector()
+        close_in_children(selector, lambda selector: [key.fd for key in (selector.get_map() or {}).values()])
+        self._loop = asyncio.SelectorEventLoop(selector)
         self._ending = False
         self._cancelled = False
         # Without the caller's context, which may refer to the program's event loop.

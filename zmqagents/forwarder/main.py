@@ -7,12 +7,12 @@ import asyncio
 import json
 import logging
 import os
-import signal
 import sys
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._version import __version__
 from zmqagents.config import insecure_lan_from, keys_from_environment, keys_from_file
 from zmqagents.errors import ConfigError
@@ -136,17 +136,16 @@ def _settings(options: dict[str, Any], environment: Mapping[str, str]) -> Forwar
 
 async def _serve(settings: ForwarderSettings) -> None:
     ordered = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, ordered.set)
-    _raise_descriptors(settings.max_peers)
-    forwarder = Forwarder(settings)
-    await forwarder.start()
-    await ordered.wait()
-    ordered.clear()
-    stopping = asyncio.ensure_future(forwarder.stop())
-    again = asyncio.ensure_future(ordered.wait())
-    await asyncio.wait([stopping, again], return_when=asyncio.FIRST_COMPLETED)  # a second signal ends it at once
+    with signals_handled(EXIT_SIGNALS, lambda _: ordered.set()):
+        _raise_descriptors(settings.max_peers)
+        forwarder = Forwarder(settings)
+        await forwarder.start()
+        await ordered.wait()
+        ordered.clear()
+        with signals_handled(EXIT_SIGNALS, lambda _: ordered.set()):  # a second signal ends it at once
+            stopping = asyncio.ensure_future(forwarder.stop())
+            again = asyncio.ensure_future(ordered.wait())
+            await asyncio.wait([stopping, again], return_when=asyncio.FIRST_COMPLETED)
     again.cancel()
     if stopping.done():
         stopping.result()

@@ -18,6 +18,7 @@ from autogen_ext.runtimes.grpc.protos import agent_worker_pb2 as pb2
 from google.protobuf.message import DecodeError
 
 from zmqagents._logging import get_logger
+from zmqagents._tasks import create_task
 from zmqagents.config import Settings
 from zmqagents.gateway.client import Client
 from zmqagents.gateway.outbox import Outbox
@@ -169,7 +170,7 @@ class Service:
             for agent_type in client.types:
                 if self._hosts.get(agent_type) is worker:
                     del self._hosts[agent_type]
-            leaving = asyncio.get_running_loop().create_task(worker.depart())
+            leaving = create_task(worker.depart())
             self._leaving.add(leaving)
             leaving.add_done_callback(self._leaving.discard)
 

@@ -16,6 +16,7 @@ from autogen_ext.runtimes.grpc.protos.agent_worker_pb2 import Message, RpcReques
 from google.protobuf.message import DecodeError
 
 from zmqagents._logging import get_logger
+from zmqagents._tasks import create_task
 from zmqagents.errors import (
     BackpressureError,
     CallTimeoutError,
@@ -177,7 +178,7 @@ class Worker:
             self._refuse(request, BackpressureError(f"{len(self._calls):,} calls of this worker are not answered yet"))
             return
         self._calling_bytes += size_bytes
-        task = asyncio.get_running_loop().create_task(self._call(request))
+        task = create_task(self._call(request))
         self._calls.add(task)
         task.add_done_callback(partial(self._call_ended, size_bytes))
 
@@ -248,9 +249,8 @@ class Worker:
 
         Raises DecodeError for what is no message.
         """
-        loop = asyncio.get_running_loop()
-        self._publishing = loop.create_task(self._events.run())
-        tasks = [loop.create_task(work) for work in (self._read(messages), self._outbox.run(), self._watch_answers())]
+        self._publishing = create_task(self._events.run())
+        tasks = [create_task(work) for work in (self._read(messages), self._outbox.run(), self._watch_answers())]
         try:
             await asyncio.wait({*tasks, end}, return_when=asyncio.FIRST_COMPLETED)
         finally:

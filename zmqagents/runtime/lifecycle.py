@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Generator, Sequence
 from dataclasses import replace
 from threading import get_ident
 
+from zmqagents._platform.signals import signals_handled
 from zmqagents._tasks import create_task
 from zmqagents.config import RuntimeConfig
 from zmqagents.discovery.addresses import resolved
@@ -19,9 +18,10 @@ from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.agents.context import caller_of, until
 from zmqagents.runtime.agents.dead_letters import DeadLetters
 from zmqagents.runtime.agents.registry import Registry
-from zmqagents.runtime.loop_end import LoopEnd
 from zmqagents.runtime.messaging.startup_queue import StartupQueue
-from zmqagents.runtime.neighbours import enter, stop_conflicting
+from zmqagents.runtime.process.host import require_native_threads, this_process
+from zmqagents.runtime.process.loop_end import LoopEnd
+from zmqagents.runtime.process.neighbours import enter, stop_conflicting
 from zmqagents.runtime.services import Services
 from zmqagents.runtime.stats_collector import StatsCollector
 from zmqagents.runtime.telemetry.prometheus import PrometheusPage
@@ -33,20 +33,6 @@ logger = logging.getLogger("zmqagents")
 ENDING_S = 0.25  # for agents to move if the event loop ends and nobody has called ``stop``
 LAST_MOVES_S = 1.0  # for agents whose handlers were cancelled to move: they still have a state
 GIVE_WAY_S = 1.0  # for the handlers of a notebook cell that runs again: its user is waiting
-
-
-class _Process:
-    """The id of this process, cached: asking the operating system for each message would be slower."""
-
-    def __init__(self) -> None:
-        self.id = os.getpid()
-        os.register_at_fork(after_in_child=self._forked)
-
-    def _forked(self) -> None:
-        self.id = os.getpid()
-
-
-_process = _Process()
 
 
 class _Starting(Awaitable[None]):
@@ -101,7 +87,7 @@ class Lifecycle:
         self.stats: StatsCollector | None = None
         """Those since the last start."""
         self._page: PrometheusPage | None = None
-        self.process_id = _process.id
+        self.process_id = this_process.id
         self._thread_id = get_ident()
 
     @property
@@ -128,7 +114,7 @@ class Lifecycle:
     @property
     def inherited(self) -> bool:
         """Whether it was started in the parent process, before a fork. It goes on running there."""
-        return self._starting is not None and self.process_id != _process.id
+        return self._starting is not None and self.process_id != this_process.id
 
     def require_started(self) -> None:
         """Raises RuntimeError if it is not started, as AutoGen's runtime does."""
@@ -156,7 +142,7 @@ class Lifecycle:
 
         Nothing would wake that loop when the answer comes.
         """
-        if self.process_id != _process.id:
+        if self.process_id != this_process.id:
             self.check_process()
         if self._starting is None or get_ident() == self._thread_id:  # asking for the loop costs a system call
             return
@@ -210,9 +196,10 @@ class Lifecycle:
         self.check_process()
         if self._starting is not None:
             raise RuntimeError("Runtime is already started")
-        if self.process_id != _process.id:  # made before a fork: the parent or other children may use its label
+        require_native_threads()
+        if self.process_id != this_process.id:  # made before a fork: the parent or other children may use its label
             self.config = self._given.labelled()
-        self.process_id, self._thread_id = _process.id, get_ident()
+        self.process_id, self._thread_id = this_process.id, get_ident()
         enter(self)
         self._failure = None
         self._closed = self._has_left = self._told_of_waiting = False
@@ -430,6 +417,10 @@ class Lifecycle:
         await running.cluster.leave(max(timeout_s, self._delivery_s))
         _abandon_calls(running)  # calls that were made while this process left
 
+    async def _stop_if_started(self) -> None:
+        if self.started:
+            await self.stop()
+
     async def wait_until_stopped(self, signals: Sequence[signal.Signals]) -> None:
         """Wait until it has stopped; the first of ``signals`` stops it."""
         check_signals(signals)
@@ -439,9 +430,9 @@ class Lifecycle:
 
         def on_signal(number: signal.Signals) -> None:
             logger.info("%s: leaving the cluster", number.name)
-            stops.append(create_task(self.stop()))
+            stops.append(create_task(self._stop_if_started()))
 
-        async with signals_handled(signals, on_signal):
+        with signals_handled(signals, on_signal):
             await self._stopped.wait()
         for stop in stops:
             await stop
@@ -453,34 +444,3 @@ def _abandon_calls(running: Services) -> None:
     for token in running.node.pending.abandon_all():
         if isinstance(token, asyncio.Future) and not token.done():  # else the node itself has made the call
             token.set_exception(RuntimeNotStartedError("the runtime was stopped while the call was in flight"))
-
-
-@asynccontextmanager
-async def signals_handled(
-    signals: Sequence[signal.Signals], handle: Callable[[signal.Signals], None]
-) -> AsyncIterator[None]:
-    """Call ``handle`` for the first of ``signals`` that arrives. A second signal has its usual effect.
-
-    Does nothing where the event loop can't handle signals: on Windows, and outside of the main thread.
-    """
-    loop = asyncio.get_running_loop()
-    handled: list[signal.Signals] = []
-
-    def restore() -> None:
-        while handled:
-            loop.remove_signal_handler(handled.pop())
-
-    def on_signal(number: signal.Signals) -> None:
-        restore()
-        handle(number)
-
-    try:
-        for number in signals:
-            loop.add_signal_handler(number, on_signal, number)
-            handled.append(number)
-    except (NotImplementedError, RuntimeError, ValueError):
-        restore()
-    try:
-        yield
-    finally:
-        restore()

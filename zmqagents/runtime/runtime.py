@@ -31,6 +31,7 @@ from msgspec import convert, to_builtins
 from opentelemetry.trace import TracerProvider
 from typing_extensions import Self, Unpack
 
+from zmqagents._platform.signals import EXIT_SIGNALS
 from zmqagents._text import check_text
 from zmqagents.config import RuntimeConfig, Settings, make_config
 from zmqagents.protocol.members.placement import Policy
@@ -60,8 +61,6 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.metrics.export import MetricProducer
 
 T = TypeVar("T", bound=Agent)
-
-EXIT_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 class ZmqAgentRuntime(AgentRuntime):

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from zmqagents._platform.forking import close_in_children, tcp_sockets
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.telemetry.metrics import Kind, Metric, Times, metrics_of
 from zmqagents.runtime.telemetry.stats import BOUNDS_S, Stats
@@ -39,6 +40,7 @@ class PrometheusPage:
             why = error.strerror or error
             logger.warning("no metrics at %s: %s. Give each process a port of its own", address, why)
             return
+        close_in_children(self, PrometheusPage._descriptors)
         self.url = f"http://{host}:{self._server.server_port}/metrics"
         logger.info("metrics at %s", self.url)
 
@@ -48,6 +50,9 @@ class PrometheusPage:
             self._server.shutdown()
             self._server.server_close()
             self._server = None
+
+    def _descriptors(self) -> list[int]:
+        return [] if self._server is None else tcp_sockets([self._server.server_address])
 
     def collect(self) -> Iterator[Any]:
         """See prometheus_client's Collector. While the event loop is blocked, there is nothing but that it is."""

@@ -96,7 +96,7 @@ class Connection:
         self._pairs = pairs
         self._loop = loop
         self._socket = socket
-        self._endpoint = endpoint
+        self.endpoint = endpoint
         self._reports = reports
         self._redial_s = redial_ms / 1_000
         self._probe = Probe(loop, endpoint, reports.refused)
@@ -170,14 +170,14 @@ class Connection:
         elif self._loop.time() - self._connected_s < _TIMED_OUT_S:
             self._why = _OTHER_KEY if self._pairs else _KEYED_PERHAPS
         elif not self._met:
-            self._reports.turned_away(f"{self._endpoint} {_SILENT}")
+            self._reports.turned_away(f"{self.endpoint} {_SILENT}")
         # else it pauses for a while
 
     def _turned_away(self, why: str) -> None:
         """The peer has ended the handshake: try the next key, or pause."""
         self._verdict = None
         self._cancel_redial()
-        disconnect(self._socket, self._endpoint)
+        disconnect(self._socket, self.endpoint)
         self._fd = _NO_FD
         self._pairs = self._pairs[1:] + self._pairs[:1]
         quick = self._failures < len(_QUICK_S)
@@ -187,7 +187,7 @@ class Connection:
         self._timer = self._loop.call_later(wait_s, self._dial_again)
         if not quick:
             why, self._mismatch = self._mismatch or why, None  # a peer that hangs up first hides it, now and then
-            self._reports.turned_away(f"{self._endpoint} {why}. It is dialled again in {wait_s:g} s")
+            self._reports.turned_away(f"{self.endpoint} {why}. It is dialled again in {wait_s:g} s")
 
     def _dial_again(self) -> None:
         self._timer = None
@@ -197,18 +197,18 @@ class Connection:
     def _complain(self, kind: int, complaint: str) -> None:
         if kind not in self._complaints:  # libzmq tries 20 times a second
             self._complaints.add(kind)
-            self._reports.stray(f"{self._endpoint} {complaint}")
+            self._reports.stray(f"{self.endpoint} {complaint}")
 
     def _connect(self) -> None:
-        use_family(self._socket, ipv6=self._endpoint.is_ipv6)
+        use_family(self._socket, ipv6=self.endpoint.is_ipv6)
         if self._pairs:
             lock_dialled(self._socket, self._pairs[0])
-        self._socket.connect(str(self._endpoint))
+        self._socket.connect(str(self.endpoint))
 
     def _redial(self) -> None:
         """Reconnect if libzmq has given up. It announces its own retries within a millisecond."""
         self._timer = None
-        disconnect(self._socket, self._endpoint)
+        disconnect(self._socket, self.endpoint)
         self._connect()
         self._complain(Event.DISCONNECTED, "broke ZMTP or sent a part over the limit; dialling it again")
 

@@ -7,7 +7,7 @@ from functools import partial
 
 import zmq
 
-from zmqagents.endpoints import parse_numeric
+from zmqagents.endpoints import Endpoint, parse_numeric
 from zmqagents.transport.base import TransportEvents, TransportOptions
 from zmqagents.transport.zeromq.curve import KeyPair
 from zmqagents.transport.zeromq.dialling import Connection, Reports, disconnect
@@ -34,6 +34,11 @@ class Subscriber:
         self._monitor = make_monitor(socket)
         self._reader = Reader(self._loop, socket, events.on_gossip, events.on_stray)
         self._monitor_reader = MonitorReader(self._loop, self._monitor, self._on_event, events.on_stray)
+
+    @property
+    def endpoints(self) -> list[Endpoint]:
+        """The endpoints that it is subscribed to."""
+        return [connection.endpoint for connection in self._connections.values()]
 
     def subscribe(self, endpoint: str) -> None:
         """Connect. An invalid endpoint is reported as stray, since it comes from a peer."""

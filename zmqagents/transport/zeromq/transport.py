@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
 import weakref
 from collections.abc import Callable, Sequence
 
 import zmq
 
+from zmqagents._platform.forking import after_fork, close_in_children, tcp_sockets
+from zmqagents.endpoints import parse_endpoint
 from zmqagents.errors import ForkedProcessError
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.protocol.wire.ids import NodeId, PathId
@@ -104,6 +105,7 @@ class ZeroMqTransport:
             raise RuntimeError("this transport was bound before; make a new one")
         set_thresholds()
         sockets = self._sockets = _Sockets(node_id, options, events)
+        close_in_children(self, ZeroMqTransport._descriptors)
         self._linger_s = options.linger_ms / 1_000
         self._paths = sockets.dialler.paths
         self._router = sender(sockets.router), sockets.router_reader
@@ -190,6 +192,14 @@ class ZeroMqTransport:
         self._check_process()
         return None if self._ending is not None else self._sockets
 
+    def _descriptors(self) -> list[int]:
+        sockets = self._sockets
+        if sockets is None or self._ending is not None:
+            return []
+        dialled = [path.connection.endpoint for path in sockets.dialler.paths.values()] + sockets.subscriber.endpoints
+        bound = [parse_endpoint(endpoint) for endpoint in (*sockets.bound.endpoints, *sockets.bound.gossip_endpoints)]
+        return tcp_sockets(bound, dialled)
+
     def _check_process(self) -> None:
         if self._forked:
             raise ForkedProcessError(
@@ -217,4 +227,4 @@ def _disown_all() -> None:
         _inherited.append(transport)
 
 
-os.register_at_fork(after_in_child=_disown_all)
+after_fork(_disown_all)
