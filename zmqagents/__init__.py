@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING
 from zmqagents._version import __version__
 
 if TYPE_CHECKING:
-    from zmqagents.config import Placement, RuntimeConfig
+    from zmqagents.config import Concurrency, Placement, RuntimeConfig
     from zmqagents.errors import (
         BackpressureError,
         CallTimeoutError,
         ConfigError,
+        DeadlockError,
         DeliveryError,
         MessageTooLargeError,
         PeerLost,
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
         StateError,
         ZmqAgentsError,
     )
+    from zmqagents.runtime.agents.concurrency import concurrency, interleave
     from zmqagents.runtime.agents.context import call_timeout
     from zmqagents.runtime.agents.dead_letters import DeadLetter
     from zmqagents.runtime.agents.persistence import persistent
@@ -47,6 +49,7 @@ _MODULES = (
     "runtime.agents.dead_letters",
     "runtime.agents.persistence",
     "runtime.agents.placement",
+    "runtime.agents.concurrency",
     "runtime.messaging.reminders",
     "runtime.telemetry.stats",
     "runtime.peer_info",
@@ -57,8 +60,10 @@ __all__ = [
     "BackpressureError",
     "CallTimeoutError",
     "CborSerializer",
+    "Concurrency",
     "ConfigError",
     "DeadLetter",
+    "DeadlockError",
     "DeliveryError",
     "Figures",
     "MessageTooLargeError",
@@ -78,8 +83,10 @@ __all__ = [
     "ZmqAgentsError",
     "__version__",
     "call_timeout",
+    "concurrency",
     "create_distributed_runtime",
     "idempotent",
+    "interleave",
     "persistent",
     "placement",
     "send_part",

@@ -8,7 +8,7 @@ import re
 import secrets
 import socket
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, TypedDict
 
@@ -70,6 +70,30 @@ class Placement:
         return Placement(
             other.policy if self.policy is None else self.policy, other.weight if self.weight is None else self.weight
         )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Concurrency:
+    """How many handlers of an agent type may run at once. None means no limit. Raises ConfigError."""
+
+    per_agent: int | None = None
+    """For each agent. With 1, an agent handles one message at a time."""
+    per_process: int | None = None
+    """For all agents of the type in one process."""
+    per_cluster: int | None = None
+    """For all agents of the type. It is divided among the type's hosts, and each gets at least one."""
+    max_queued: int | None = None
+    """How many messages for the type may wait in one process before calls are refused with BackpressureError."""
+
+    def __post_init__(self) -> None:
+        for name, value in asdict(self).items():
+            least = 0 if name == "max_queued" else 1
+            if value is not None:
+                check_number(name, value, least, math.inf, f"write a whole number, at least {least}", whole=True)
+
+    def over(self, other: Concurrency) -> Concurrency:
+        """These limits; what they leave open is taken from ``other``."""
+        return replace(other, **{name: value for name, value in asdict(self).items() if value is not None})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,6 +163,8 @@ class RuntimeConfig:
     placements: Mapping[str, str | Placement] = field(default_factory=dict)
     """Policy or ``Placement`` by agent type. It overrides the ``@placement`` of the agent's class. All processes
     that host a type need the same policy."""
+    concurrency: Mapping[str, Concurrency] = field(default_factory=dict)
+    """``Concurrency``, or a dictionary of its fields, by agent type. It overrides the class's ``@concurrency``."""
     guest: bool = False
     """Whether this process only looks into the cluster, as the command line does; views of it leave such out."""
     metrics: str | None = None
@@ -198,6 +224,7 @@ class RuntimeConfig:
             raise ConfigError(f"metrics={self.metrics!r:.80}: write an address and a port, such as '127.0.0.1:9464'")
         check_weight(self.weight)
         object.__setattr__(self, "placements", _placements(self.placements))
+        object.__setattr__(self, "concurrency", _concurrency(self.concurrency))
         rule = "write a whole number of bytes above 0"
         check_number("max_message_bytes", self.max_message_bytes, 1, MAX_MESSAGE_BYTES, rule, whole=True)
 
@@ -294,6 +321,7 @@ class Settings(TypedDict, total=False):
     send_timeout_s: float
     weight: int
     placements: Mapping[str, str | Placement]
+    concurrency: Mapping[str, Concurrency | Mapping[str, int]]
     guest: bool
     metrics: str | None
     traces: str
@@ -411,6 +439,21 @@ def _placement(agent_type: str, placed: object) -> Placement:
         return Placement(placed)
     except ConfigError as error:
         raise ConfigError(f"placements[{agent_type!r}]: {error}") from None
+
+
+def _concurrency(by_type: object) -> dict[str, Concurrency]:
+    if not isinstance(by_type, Mapping) or not all(isinstance(name, str) for name in by_type):
+        raise ConfigError(f'concurrency={by_type!r:.80}: write limits by agent type: {{"worker": {{"per_agent": 1}}}}')
+    found = {}
+    for agent_type, limits in by_type.items():
+        try:
+            found[agent_type] = limits if isinstance(limits, Concurrency) else Concurrency(**limits)
+        except TypeError:
+            names = ", ".join(asdict(Concurrency()))
+            raise ConfigError(f"concurrency[{agent_type!r}]={limits!r:.80}: write a dictionary of {names}") from None
+        except ConfigError as error:
+            raise ConfigError(f"concurrency[{agent_type!r}]: {error}") from None
+    return found
 
 
 def _texts(name: str, value: object) -> tuple[str, ...]:

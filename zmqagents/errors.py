@@ -14,6 +14,7 @@
         │   ├── PeerLost             the target process went away; whether the handler ran is unknown
         │   ├── CallTimeoutError     (also TimeoutError) the deadline passed; whether the handler ran is unknown
         │   ├── BackpressureError    the peer's window stayed full; certainly not sent
+        │   ├── DeadlockError        handlers waited for each other's turns; not executed
         │   ├── StateError           an agent's state can't be loaded, or was not kept; says whether the handler ran
         │   ├── PolicyConflictError  the target's hosts name different placement policies; nothing was sent
         │   └── RemoteCallError      the remote handler raised a class that this process doesn't know
@@ -98,6 +99,10 @@ class CallTimeoutError(DeliveryError, TimeoutError):
 
 class BackpressureError(DeliveryError):
     """The peer's window stayed full for the send timeout: the message was certainly not sent."""
+
+
+class DeadlockError(DeliveryError):
+    """Handlers waited for each other's turns (``@concurrency``), so this message was not executed."""
 
 
 class StateError(DeliveryError):

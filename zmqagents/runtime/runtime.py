@@ -37,6 +37,7 @@ from zmqagents.config import RuntimeConfig, Settings, make_config
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime import validation
+from zmqagents.runtime.agents.concurrency import TypeLimits
 from zmqagents.runtime.agents.context import check_timeout
 from zmqagents.runtime.agents.dead_letters import DeadLetter
 from zmqagents.runtime.agents.placement import hosted_type
@@ -257,8 +258,11 @@ class ZmqAgentRuntime(AgentRuntime):
         hosted = hosted_type(self.config, agent_type.type, expected_class, payloads.name_of)
         if expected_class is not None:
             payloads.add_handler_class(expected_class)
+        limits = TypeLimits(self.config, agent_type.type, expected_class)
         keyed = Policy(hosted.policy).keyed
         self._registry.catalog.add_factory(agent_type.type, agent_factory, expected_class, keyed=keyed)
+        if limits:
+            self._registry.limits[agent_type.type] = limits
         self._lifecycle.record_changed()
         await self._lifecycle.types_changed()
         return agent_type
@@ -268,7 +272,10 @@ class ZmqAgentRuntime(AgentRuntime):
         validation.check_agent(agent_instance)
         check_text("the agent id", agent_key(agent_id))
         self._registry.payloads.add_handler_class(agent_instance.__class__)
+        limits = TypeLimits(self.config, agent_id.type, agent_instance.__class__)
         await self._registry.catalog.add_instance(agent_instance, agent_id)
+        if limits:
+            self._registry.limits[agent_id.type] = limits
         self._lifecycle.record_changed()
         return agent_id
 

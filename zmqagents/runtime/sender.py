@@ -16,9 +16,10 @@ from zmqagents.errors import CallTimeoutError
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime import validation
-from zmqagents.runtime.agents.context import current_chain, current_deadline_s
+from zmqagents.runtime.agents.context import current_chain, current_deadline_s, running_handler
 from zmqagents.runtime.agents.interventions import DROPPED
 from zmqagents.runtime.agents.registry import Registry
+from zmqagents.runtime.agents.turns import await_call
 from zmqagents.runtime.identities import MessageIds, agent_key, check_topic
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.messaging.rpc_client import Call
@@ -67,6 +68,10 @@ class Sender:
             log.message(message, sender, recipient, MessageKind.DIRECT, DeliveryStage.SEND)
         running = self._direct()
         work = running.client.call(call) if running is not None else self._call_queued(call)
+        if chain is not None and (handler := running_handler()) is not None:
+            call.lineage = handler.lineage
+            if handler.turn is not None:
+                work = await_call(handler.turn, work)
         self._under_way += 1
         try:
             if telemetry.enabled:

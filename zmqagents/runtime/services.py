@@ -13,7 +13,9 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime.agents.placement import ConflictLog, hosted_type
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import Tasks
+from zmqagents.runtime.agents.turns import Turns
 from zmqagents.runtime.cluster import Cluster
+from zmqagents.runtime.messaging.deadlocks import DeadlockDetector
 from zmqagents.runtime.messaging.operations import Operations
 from zmqagents.runtime.messaging.pubsub import PubSub
 from zmqagents.runtime.messaging.reminders import ReminderService
@@ -36,16 +38,30 @@ class Services:
         self.driver = self.cluster.driver
         self.node = self.driver.node
         self.tasks = Tasks(self.driver.changed)
-        self.client = RpcClient(config, self.driver, registry, self.tasks, self.refresh_record, self.cluster)
+        self.turns = Turns(self.node, registry.limits)
+        self.client = RpcClient(
+            config, self.driver, registry, self.tasks, self.refresh_record, self.cluster, turns=self.turns
+        )
         self.operations = Operations(config, self.driver, registry, self.client)
         self.pubsub = PubSub(
-            config, self.driver, registry, self.operations, self.tasks, self.refresh_record, queues=self.client.queues
+            config,
+            self.driver,
+            registry,
+            self.operations,
+            self.tasks,
+            self.refresh_record,
+            queues=self.client.queues,
+            turns=self.turns,
         )
         self.reminding = ReminderService(config, self.driver, registry, self.client, self.operations, self.tasks)
-        self.stats = StatsCollector(self.driver, registry, self.client.queues, startup_queue)
+        self.stats = StatsCollector(self.driver, registry, self.client.queues, startup_queue, self.turns)
         parts = PartsOut(self.driver, registry.payloads, self.client.queues, config.max_message_bytes)
-        self.server = RpcServer(config, self.driver, registry, self.pubsub, self.operations, self.tasks, parts=parts)
+        self.server = RpcServer(
+            config, self.driver, registry, self.pubsub, self.operations, self.tasks, parts=parts, turns=self.turns
+        )
         self.operations.serve(Operation.FIGURES, self.stats.serve)
+        deadlocks = DeadlockDetector(self.node, self.turns, self.operations)
+        self.tasks.sentry.add_done_callback(lambda _: deadlocks.close())
         self._conflicts = ConflictLog(self.node)
         self._record_stale = True
         self.driver.before_flush = self._publish_changes
@@ -84,6 +100,7 @@ class Services:
         except (ValueError, LocalProtocolError):  # a name that a record can't hold, or too many of them
             logger.exception("the others don't learn what was registered here last: it can't be published")
         self._conflicts.look()
+        self.turns.hosts_changed()
         self.reminding.look()
 
     async def wait_while_agents_move(self, condition: Callable[[], bool], timeout_s: float) -> bool:

@@ -19,6 +19,7 @@ from zmqagents.driver import Driver
 from zmqagents.protocol.agents.locations import NOWHERE
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.agents.registry import Registry
+from zmqagents.runtime.agents.turns import Turns
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.messaging.flow_control import SendQueues
 from zmqagents.runtime.messaging.rpc_client import Call
@@ -33,12 +34,15 @@ _STATM = Path("/proc/self/statm")
 class StatsCollector:
     """Takes the figures of one running runtime."""
 
-    def __init__(self, driver: Driver, registry: Registry, queues: SendQueues, startup_queue: StartupQueue) -> None:
+    def __init__(
+        self, driver: Driver, registry: Registry, queues: SendQueues, startup_queue: StartupQueue, turns: Turns
+    ) -> None:
         self._driver = driver
         self._node = driver.node
         self._catalog = registry.catalog
         self._counts = registry.counts
         self._queues = queues
+        self._turns = turns
         self._startup_queue = startup_queue
         self._loop, self._thread_id = asyncio.get_running_loop(), get_ident()
         self._last: Stats | None = None
@@ -64,6 +68,7 @@ class StatsCollector:
             calls_pending=len(node.pending),
             events_unfinished=node.unfinished_events,
             waiting=self._waiting(),
+            queues=[pool.stats() for pool in self._turns.pools.values()],
             peers=self._peers(),
             dead_letters=dict(counts.dead_letters),
             has_agent=asked.agent in self._catalog.instances,

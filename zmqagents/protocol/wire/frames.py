@@ -93,6 +93,7 @@ class Operation(IntEnum):
     CANCEL_REMINDER = 10
     FIGURES = 11
     MESSAGES = 12
+    WAITS = 32
 
 
 class Wired(Struct, frozen=True, array_like=True, gc=False):

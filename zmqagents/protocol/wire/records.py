@@ -49,6 +49,7 @@ class SubscriptionKind(IntEnum):
 
 
 IN_MEMORY = "memory"
+LINEAGE = "lineage"  # it passes on the lineage of calls, and reports its waits (SPEC.md section 8.2)
 ANSWERS_IN_PARTS = "parts"
 SMALL_EVENTS = "small-events"
 

@@ -24,6 +24,7 @@ from msgspec import Struct
 
 from zmqagents.protocol.agents.call_chains import Chains
 from zmqagents.protocol.wire.ids import AgentKey, ChainId
+from zmqagents.runtime.agents.pool import Lineage, Turn
 from zmqagents.runtime.telemetry.counters import Counts, Tally
 from zmqagents.runtime.telemetry.runs import Runs
 
@@ -55,6 +56,10 @@ class RunningHandler(Struct, eq=False):
     runs: Runs | None = None
     """Where it is recorded, while somebody looks."""
     began_s: float = 0.0
+    lineage: Lineage = ()
+    """The turns that wait for this handler, and its own; see ``pool.py``."""
+    turn: Turn | None = None
+    """Set, until it ends, if its agent type has concurrency limits."""
 
     def begin(self, counts: Counts, agent_type: str, message: Any, context: MessageContext) -> None:
         """It is about to be called, and counts from now on."""
@@ -78,6 +83,8 @@ class RunningHandler(Struct, eq=False):
             self.own_chain = self.chains.begin()
         if not self.joined:
             self.joined = True
+            if self.turn is not None:
+                self.turn.chain = self.own_chain
             self.chains.join(self.key, self.own_chain)
         return self.own_chain
 
@@ -90,6 +97,10 @@ class RunningHandler(Struct, eq=False):
         """The handler has ended."""
         self.has_ended = True
         self.task = None  # whose context refers to this object
+        self.lineage = ()
+        if self.turn is not None:
+            self.turn.pool.remove(self.turn)
+            self.turn = None
         tally = self.tally
         if tally is not None:
             if self.error is not None:

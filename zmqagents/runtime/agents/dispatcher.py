@@ -19,6 +19,7 @@ from zmqagents._text import printable
 from zmqagents.errors import StateError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.agents.catalog import Catalog
+from zmqagents.runtime.agents.context import running_handler
 from zmqagents.runtime.agents.deduplication import Deduplicator
 from zmqagents.runtime.agents.interventions import DROPPED, Interventions
 from zmqagents.runtime.agents.tasks import STOPPED
@@ -74,6 +75,8 @@ class Dispatcher:
         if logged:
             self._log.message(message, context.sender, identity, MessageKind.DIRECT, DeliveryStage.DELIVER)
         try:
+            if self._catalog.state_manager is not None and _is_exclusive():
+                await self._catalog.state_manager.settle(key)
             ready = self._catalog.ready(key)
             agent = ready or await self._catalog.get(key)
             activation = None if self._deduplicator is None else self._catalog.activation(key)
@@ -118,6 +121,8 @@ class Dispatcher:
         for wait_s in (*_TRY_AGAIN_S, None):
             failure = None
             try:
+                if state_manager is not None and _is_exclusive():
+                    await state_manager.settle(key)
                 agent = self._catalog.ready(key) or await self._catalog.get(key)
                 activation = self._catalog.activation(key)
                 try:
@@ -147,13 +152,27 @@ class Dispatcher:
     ) -> Any:
         """The one place where handlers are called. The watchdog reads the first three arguments from the stack."""
         enter_handler(identity)
-        if self._telemetry.enabled and not self._telemetry.passes_on(carrier):
-            with self._telemetry.handling(agent, identity, message, context, carrier, self._log.text_of):
-                return await agent.on_message(message, ctx=context)
-        return await agent.on_message(message, ctx=context)
+        state_manager = self._catalog.state_manager
+        activation = state_manager.get(str(identity)) if state_manager is not None and _is_exclusive() else None
+        if activation is not None:
+            activation.in_turn = True
+        try:
+            if self._telemetry.enabled and not self._telemetry.passes_on(carrier):
+                with self._telemetry.handling(agent, identity, message, context, carrier, self._log.text_of):
+                    return await agent.on_message(message, ctx=context)
+            return await agent.on_message(message, ctx=context)
+        finally:
+            if state_manager is not None and activation is not None:
+                state_manager.end_turn(activation)
 
     def event_failed(self, key: AgentKey, message: Any, error: BaseException) -> None:
         """Log the exception of an event handler, and pass it to ``unhandled``."""
         logger.error("Error processing publish message for %s", printable(key), exc_info=error)
         self._log.handler_exception(message, agent_id(key), error)
         self._unhandled(cancelled_itself(error) if isinstance(error, asyncio.CancelledError) else error)
+
+
+def _is_exclusive() -> bool:
+    """Whether the running handler has its agent to itself."""
+    handler = running_handler()
+    return handler is not None and handler.turn is not None and handler.turn.exclusive

@@ -9,6 +9,7 @@ from opentelemetry.trace import TracerProvider
 
 from zmqagents.config import RuntimeConfig
 from zmqagents.runtime.agents.catalog import Catalog
+from zmqagents.runtime.agents.concurrency import TypeLimits
 from zmqagents.runtime.agents.dead_letters import DeadLetter
 from zmqagents.runtime.agents.deduplication import Deduplicator
 from zmqagents.runtime.agents.dispatcher import Dispatcher
@@ -46,6 +47,8 @@ class Registry:
         self.subscriptions = Subscriptions()
         self.exceptions = ExceptionRegistry(exceptions)
         self.on_dead_letter = on_dead_letter
+        self.limits: dict[str, TypeLimits] = {}
+        """Of the agent types that have concurrency limits."""
         self.counts = Counts()
         deduplicator = None
         if self.store is not None and self.catalog.state_manager is not None:

@@ -19,6 +19,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
 from typing import NamedTuple
@@ -67,6 +68,8 @@ class Activation:
     """Set if another snapshot is needed."""
     saving: _Request | None = None
     """Set while a snapshot is being taken or committed."""
+    in_turn: bool = False
+    """Whether a handler runs that has the agent to itself (``per_agent=1``). Snapshots wait for its end."""
     ended: str = ""
     """Why this instance must not be used any more."""
     replaced: bool = False
@@ -222,6 +225,8 @@ class StateManager:
         request = self._request(activation)
         if message_id is not None:
             request.outcomes[message_id] = outcome
+        if activation.in_turn:  # an interleaved or re-entrant handler, which that turn may be waiting for
+            return
         kept: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         request.waiters.append(kept)
         await kept
@@ -241,6 +246,20 @@ class StateManager:
             activation.timer = loop.call_later(activation.every_s, self._is_due, activation)
         else:
             self._request(activation)
+
+    async def settle(self, key: AgentKey) -> None:
+        """Wait for a snapshot of the agent that is under way, so that it includes nothing of the next turn."""
+        activation = self._activations.get(key)
+        if activation is not None and (activation.request is not None or activation.saving is not None):
+            with suppress(StateError):  # the activation has ended, and the turn loads the agent again
+                await self.keep(activation, at_once=True)
+
+    def end_turn(self, activation: Activation) -> None:
+        """Take the snapshot that was requested while ``in_turn`` was set."""
+        activation.in_turn = False
+        if activation.request is not None:
+            self._changed.append(activation)
+            self._go_on()
 
     def _is_due(self, activation: Activation) -> None:
         activation.timer = None
@@ -286,6 +305,8 @@ class StateManager:
 
     async def _save(self, activation: Activation) -> None:
         """Take a snapshot. What handlers do from now on needs another one."""
+        if activation.in_turn or activation.saving is not None:  # it is queued again afterwards
+            return
         request, activation.request = activation.request, None
         if request is None or activation.ended:
             return

@@ -25,6 +25,7 @@ from zmqagents.runtime.agents.context import RunningHandler, set_deadline
 from zmqagents.runtime.agents.dead_letters import DeadLetters
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import STOPPED, Tasks
+from zmqagents.runtime.agents.turns import Turns
 from zmqagents.runtime.identities import agent_id, agent_key, check_topic
 from zmqagents.runtime.messaging.flow_control import Kind, SendQueues
 from zmqagents.runtime.messaging.operations import Operations
@@ -53,6 +54,7 @@ class PubSub:
         refresh_record: Callable[[], None],
         *,
         queues: SendQueues,
+        turns: Turns,
     ) -> None:
         self._driver = driver
         self._node = driver.node
@@ -62,6 +64,7 @@ class PubSub:
         self._telemetry = registry.telemetry
         self.dead_letters = DeadLetters(registry.on_dead_letter, registry.counts)
         self._tasks = tasks
+        self._turns = turns
         self._counts = registry.counts
         self._refresh_record = refresh_record
         self._burst = 0
@@ -181,9 +184,11 @@ class PubSub:
             opened = event
         message, context, carrier = opened
         handler = RunningHandler(self._node.agents.chains, key, None, self._tasks.current())
-        handler.begin(self._counts, agent_id(key).type, message, context)
         cut_off = False
         try:
+            if self._turns.limits:
+                await self._turns.take(handler, message, context, refusable=False, movable=False)
+            handler.begin(self._counts, agent_id(key).type, message, context)
             handler.error = await self._dispatcher.event(key, message, context, carrier)
         except BaseException as error:  # noqa: BLE001 - nobody waits for an event: ``unhandled`` decides
             handler.error = error

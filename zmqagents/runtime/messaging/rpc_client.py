@@ -28,11 +28,14 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, CallId, ChainId, NodeId, agent_type_of, short
 from zmqagents.protocol.wire.records import ANSWERS_IN_PARTS, Record
 from zmqagents.runtime.agents.context import RunningHandler, current_chain, set_deadline
+from zmqagents.runtime.agents.pool import Lineage
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import TELLS_WHO_CANCELS, Tasks, is_cancelled
+from zmqagents.runtime.agents.turns import PassedOnError, Turns
 from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.messaging.call_route import Clues, Route
 from zmqagents.runtime.messaging.flow_control import Kind, SendQueues, check_size, least_bytes
+from zmqagents.runtime.messaging.lineage import add_lineage
 from zmqagents.runtime.messaging.streaming import Answer, Inbox, PartsHere
 from zmqagents.runtime.serialization.exceptions import from_wire, peer_lost, undeliverable
 
@@ -66,6 +69,8 @@ class Call(Struct, eq=False):
     """The flow-control window that it counts against."""
     losses: int = 0
     """How many processes were lost that may have handled it."""
+    lineage: Lineage = ()
+    """The turns that wait for it."""
     is_here: bool = False
     """Whether an agent of this process handles it."""
     inbox: Inbox | None = None
@@ -107,6 +112,8 @@ class RpcClient:
         tasks: Tasks,
         refresh_record: Callable[[], None],
         clues: Clues,
+        *,
+        turns: Turns,
     ) -> None:
         self._config = config
         self._driver = driver
@@ -118,6 +125,7 @@ class RpcClient:
         self._telemetry = registry.telemetry
         self._counts = registry.counts
         self._tasks = tasks
+        self.turns = turns
         self._refresh_record = refresh_record
         self._route = partial(Route, config, driver, clues, registry.counts.seeking)
         self.queues = SendQueues(driver, config.send_timeout_s)
@@ -134,7 +142,10 @@ class RpcClient:
         node = self._node
         node_id = node.agents.known(call.key)  # the fast path: we know where the agent is
         if node_id == node.node_id and node.agents.enter_active(call.key):
-            return await self._call_here(call)
+            try:
+                return await self._call_here(call)
+            except PassedOnError:
+                call.is_here = False
         if self._telemetry.enabled and call.carrier is None:
             call.carrier = self._telemetry.carrier()
         sender = call.sender
@@ -182,7 +193,11 @@ class RpcClient:
             tried = None
             reached = await self.next_host(route)
             if reached is None:
-                return await self._call_here(call)
+                try:
+                    return await self._call_here(call)
+                except PassedOnError:
+                    call.is_here = False
+                    continue
             call.hops = route.hops
             tried = reached, await self.exchange(reached.node_id, call)
 
@@ -248,8 +263,11 @@ class RpcClient:
         set_deadline(call.deadline_s)
         parts = None if call.inbox is None else PartsHere(call.inbox)
         handler = RunningHandler(self._node.agents.chains, call.key, call.chain, self._tasks.current(), parts)
-        handler.begin(self._counts, call.recipient.type, call.message, context)
+        handler.lineage = call.lineage
         try:
+            if self.turns.limits:
+                await self.turns.take(handler, call.message, context)
+            handler.begin(self._counts, call.recipient.type, call.message, context)
             carrier = self._telemetry.carrier_here() if self._telemetry.enabled else None
             return await self._dispatcher.call(call.key, call.message, context, carrier, starting, call.losses)
         except BaseException as error:
@@ -281,7 +299,7 @@ class RpcClient:
             content_type,
             None if call.deadline_s is None else self._remaining_ms(call.deadline_s),
             call.hops,
-            call.carrier,
+            add_lineage(call.carrier, call.lineage, record) if call.lineage else call.carrier,
             payload,
             call.chain,
             call.losses,

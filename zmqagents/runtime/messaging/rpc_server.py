@@ -26,8 +26,10 @@ from zmqagents.runtime.agents.context import RunningHandler, set_deadline
 from zmqagents.runtime.agents.handoff import Handoff
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import STOPPED, Tasks
+from zmqagents.runtime.agents.turns import PassedOnError, Turns
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.messaging.flow_control import check_size, limit_bytes
+from zmqagents.runtime.messaging.lineage import take_lineage
 from zmqagents.runtime.messaging.operations import Operations
 from zmqagents.runtime.messaging.pubsub import PubSub
 from zmqagents.runtime.messaging.streaming import Answer, PartsOut, PartsToPeer
@@ -78,6 +80,7 @@ class RpcServer:
         tasks: Tasks,
         *,
         parts: PartsOut,
+        turns: Turns,
     ) -> None:
         self._config = config
         self._driver = driver
@@ -88,6 +91,7 @@ class RpcServer:
         self._payloads = registry.payloads
         self._exceptions = registry.exceptions
         self._tasks = tasks
+        self._turns = turns
         self._counts = registry.counts
         self._parts = parts
         self.handoff = Handoff(registry.catalog, driver, tasks, config.max_message_bytes)
@@ -216,6 +220,10 @@ class RpcServer:
                 raise asyncio.CancelledError
             sender: AgentId | None = agent_id(request.sender) if request.sender is not None else None
             context = MessageContext(sender, None, True, served.token, request.message_id)
+            if request.chain is not None:
+                handler.lineage = take_lineage(request, self._node.membership.get(peer))
+            if self._turns.limits:
+                await self._turns.take(handler, message, context)
             handler.begin(self._counts, agent_type_of(request.agent), message, context)
             set_deadline(served.deadline_s)
             starting = partial(served.start, self._driver)
@@ -243,7 +251,7 @@ class RpcServer:
 
     def _failure(self, peer: NodeId, call_id: int, error: BaseException) -> f.Error:
         served: _Served | None = self._node.served.get(peer, call_id)
-        if self._tasks.cut_off and served is not None and not served.started:
+        if isinstance(error, PassedOnError) or (self._tasks.cut_off and served is not None and not served.started):
             return f.Error(call_id, f.ErrorCode.UNDELIVERABLE, "", "It is leaving the cluster.", b"")
         # The caller or the stop of this process has cancelled the handler, and not it itself.
         if isinstance(error, STOPPED) and (self._tasks.cut_off or served is None or served.cancelled):

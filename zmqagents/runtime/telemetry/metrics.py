@@ -13,7 +13,7 @@ from enum import Enum, auto
 from operator import add
 from typing import NamedTuple, TypeAlias, TypeVar
 
-from zmqagents.runtime.telemetry.stats import BOUNDS_S, Lag, Row, Stats
+from zmqagents.runtime.telemetry.stats import BOUNDS_S, Lag, Queue, Row, Stats
 
 SYSTEM = "zmqagents"
 AGENT, MESSAGE, SENDER = "zmqagents.agent.type", "zmqagents.message.type", "zmqagents.sender.type"
@@ -74,6 +74,7 @@ def metrics_of(figures: Stats) -> list[Metric]:
         _gauge("zmqagents.calls.pending", "{call}", "Calls to others, unanswered.", {(): figures.calls_pending}),
         _gauge("zmqagents.events.unfinished", "{event}", "Events not handled yet.", {(): figures.events_unfinished}),
         _gauge("zmqagents.messages.waiting", "{message}", "Messages that can't go on.", _waiting(figures)),
+        *_queues(figures.queues),
         _gauge("zmqagents.peers", "{process}", "Other processes.", _peers(figures)),
         Metric(
             "zmqagents.dead_letters",
@@ -91,6 +92,17 @@ def metrics_of(figures: Stats) -> list[Metric]:
         ),
         Metric("process.cpu.time", "s", Kind.COUNTER, "CPU time.", {(): figures.cpu_s}),
         _gauge("process.memory.usage", "By", "Memory in use.", {(): figures.memory_bytes}),
+    ]
+
+
+def _queues(queues: list[Queue]) -> list[Metric]:
+    depths = _by(AGENT, {queue.to: queue.depth for queue in queues})
+    refused = _by(AGENT, {queue.to: queue.refused for queue in queues})
+    waits = _sums((((AGENT, queue.to),), _as_times(queue)) for queue in queues)
+    return [
+        _gauge("zmqagents.queue.depth", "{message}", "Messages that wait for a concurrency limit.", depths),
+        Metric("zmqagents.queue.wait.duration", "s", Kind.HISTOGRAM, "Time waited for a concurrency limit.", waits),
+        Metric("zmqagents.queue.refused", "{call}", Kind.COUNTER, "Calls that a full queue refused.", refused),
     ]
 
 
@@ -121,7 +133,7 @@ def _times(name: str, text: str, rows: Iterable[Row], attributes: Callable[[Row]
     return Metric(name, "s", Kind.HISTOGRAM, text, times)
 
 
-def _as_times(row: Row | Lag) -> Times:
+def _as_times(row: Row | Lag | Queue) -> Times:
     return Times(row.count, row.total_s, row.buckets + [0] * (len(BOUNDS_S) + 1 - len(row.buckets)))
 
 

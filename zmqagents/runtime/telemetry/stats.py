@@ -70,6 +70,29 @@ class Waiting(Struct):
     """The process that accepts no more."""
 
 
+class Queue(Struct):
+    """The queue of an agent type that has concurrency limits."""
+
+    to: str
+    """The agent type."""
+    depth: int = 0
+    """How many messages wait for a turn or a slot."""
+    running: int = 0
+    """How many handlers have a slot."""
+    limit: int = 0
+    """How many slots this process has; 0 if there is no limit."""
+    oldest_s: float = 0.0
+    """How long the oldest queued message has waited."""
+    refused: int = 0
+    """How many calls were refused because the queue was full."""
+    count: int = 0
+    """How many messages have started."""
+    total_s: float = 0.0
+    """The sum of their waiting times."""
+    buckets: list[int] = field(default_factory=list)
+    """Their waiting times, by ``BOUNDS_S``."""
+
+
 class Peers(Struct):
     """Other processes that this one sees alike; see ``PeerInfo`` for the words."""
 
@@ -167,6 +190,8 @@ class Stats(Struct):
     """Whether the agent that was asked for is in the memory of the process."""
     runs: Runs | None = None
     """Only if they were asked for."""
+    queues: list[Queue] = field(default_factory=list)
+    """Of the agent types that have concurrency limits."""
 
 
 def quantile_s(buckets: list[int], part: float) -> float:

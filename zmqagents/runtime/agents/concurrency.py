@@ -1,0 +1,94 @@
+"""The decorators ``@concurrency`` and ``@interleave``, and the limits that they give an agent type."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from autogen_core import Agent, MessageContext
+
+from zmqagents.config import Concurrency, RuntimeConfig
+from zmqagents.errors import ConfigError
+from zmqagents.runtime.serialization.names import describe
+
+AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
+HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
+
+_CONCURRENCY = "__zmqagents_concurrency__"
+_INTERLEAVE = "__zmqagents_interleave__"
+
+
+def concurrency(
+    *,
+    per_agent: int | None = None,
+    per_process: int | None = None,
+    per_cluster: int | None = None,
+    max_queued: int | None = None,
+) -> Callable[[AgentClassT], AgentClassT]:
+    """Class decorator: limit how many handlers run at once; see ``Concurrency``.
+
+    What is left out is inherited from the base class. Raises ConfigError for an invalid limit, and TypeError if it
+    does not decorate a class.
+    """
+    limits = Concurrency(per_agent=per_agent, per_process=per_process, per_cluster=per_cluster, max_queued=max_queued)
+
+    def decorate(cls: AgentClassT) -> AgentClassT:
+        if not isinstance(cls, type):
+            raise TypeError("@concurrency is for agent classes: write it above the class")
+        setattr(cls, _CONCURRENCY, limits.over(getattr(cls, _CONCURRENCY, Concurrency())))
+        return cls
+
+    return decorate
+
+
+def interleave(handler: HandlerT) -> HandlerT:
+    """Handler decorator: its messages skip the queue of ``@concurrency``, and count against no limit.
+
+    Use it for status, cancellation and approval, above or below ``@message_handler``, ``@rpc`` or ``@event``.
+    """
+    if not inspect.isfunction(handler):
+        raise TypeError("@interleave is for handler methods: write it, without parentheses, above @rpc or @event")
+    setattr(handler, _INTERLEAVE, True)
+    return handler
+
+
+class TypeLimits:
+    """The limits of one agent type: the settings override what its class says.
+
+    Raises ConfigError if a method is marked ``@interleave`` but handles no messages.
+    """
+
+    def __init__(self, config: RuntimeConfig, agent_type: str, cls: type[Any] | None) -> None:
+        of_class = getattr(cls, _CONCURRENCY, Concurrency())
+        self.concurrency = config.concurrency.get(agent_type, Concurrency()).over(of_class)
+        self._handlers = {} if cls is None else _interleaving_handlers(cls)
+
+    def __bool__(self) -> bool:
+        return self.concurrency != Concurrency()
+
+    def interleaves(self, message: Any, context: MessageContext) -> bool:
+        """Whether the handler that ``RoutedAgent`` will choose for the message is marked ``@interleave``."""
+        for handler in self._handlers.get(type(message), ()):
+            if handler.router(message, context):
+                return _is_marked(handler)
+        return False
+
+
+def _is_marked(handler: object) -> bool:
+    return getattr(handler, _INTERLEAVE, False) is True
+
+
+def _interleaving_handlers(cls: type[Any]) -> dict[type[Any], list[Any]]:
+    """All handlers of the message classes that have a marked one, in the order in which AutoGen tries them."""
+    handlers: dict[type[Any], list[Any]] = {}
+    for name in dir(cls):
+        handler: Any = getattr(cls, name, None)
+        if getattr(handler, "is_message_handler", False) is True:
+            for message_class in handler.target_types:
+                handlers.setdefault(message_class, []).append(handler)
+        elif _is_marked(handler):
+            raise ConfigError(
+                f"{describe(cls)}.{name} is @interleave but handles no messages: add @message_handler, @rpc or @event"
+            )
+    return {message_class: found for message_class, found in handlers.items() if any(map(_is_marked, found))}
