@@ -1,10 +1,11 @@
-"""Creates tasks that start in a later iteration of the event loop, whatever task factory the application has set."""
+"""Creates the library's tasks, and keeps exceptions of user code from ending them."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
-from typing import Any, TypeVar
+import sys
+from collections.abc import Awaitable, Coroutine
+from typing import Any, NamedTuple, TypeVar
 
 T = TypeVar("T")
 
@@ -30,3 +31,42 @@ def create_task(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop | 
     returned = True
     task.add_done_callback(lambda _: work.close())  # it was never awaited if the task was cancelled early
     return task
+
+
+def raise_if_interrupted(error: BaseException) -> None:
+    """Re-raise Ctrl-C, or the cancellation of the current task. Call it first in ``except BaseException``.
+
+    Around user code, ``except Exception`` is not enough. AutoGen's ToolException is a BaseException, libraries call
+    ``sys.exit``, and awaiting what somebody else has cancelled raises CancelledError (which Python 3.10 can't tell from
+    the task's own cancellation).
+    """
+    if isinstance(error, (KeyboardInterrupt, GeneratorExit)):
+        raise error
+    if isinstance(error, asyncio.CancelledError):
+        try:
+            task = asyncio.current_task()
+        except RuntimeError:  # a thread without an event loop
+            return
+        if task is not None and (sys.version_info < (3, 11) or task.cancelling()):
+            raise error
+
+
+class Exit(NamedTuple):
+    """KeyboardInterrupt or SystemExit as the result of a task. Raised by the task, it would end the event loop."""
+
+    error: BaseException
+
+
+async def catch_exit(work: Awaitable[T]) -> T | Exit:
+    """For a task that runs user code on behalf of a caller, who passes the result to ``result_or_exit``."""
+    try:
+        return await work
+    except (KeyboardInterrupt, SystemExit) as error:
+        return Exit(error)
+
+
+def result_or_exit(result: T | Exit) -> T:
+    """The result; raises what ``catch_exit`` has caught."""
+    if isinstance(result, Exit):
+        raise result.error
+    return result

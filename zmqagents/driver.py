@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 from msgspec.structs import astuple
 
+from zmqagents._tasks import raise_if_interrupted
 from zmqagents.errors import BackpressureError
 from zmqagents.protocol import effects as e
 from zmqagents.protocol.agents.locations import NOWHERE
@@ -271,7 +272,8 @@ class Driver:
                     continue
                 try:
                     tell(*astuple(effect))
-                except Exception:
+                except BaseException as error:
+                    raise_if_interrupted(error)
                     logger.exception("%s could not be handled", type(effect).__name__)
         if self.on_change is not None or self._waiters:
             self._notify()

@@ -2,7 +2,7 @@
 
 The first message for an agent creates it. Messages that arrive while an asynchronous factory runs wait for the same
 instance, and then go on in order. If the factory raises, each of them gets the exception, and the next message tries
-again.
+again. A message that is cancelled meanwhile doesn't cancel the factory.
 """
 
 from __future__ import annotations
@@ -11,18 +11,21 @@ import asyncio
 import inspect
 import logging
 import warnings
-from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from typing import Any, TypeAlias, cast
 
 from autogen_core import Agent, AgentId, AgentInstantiationContext, AgentRuntime, AgentType
 
-from zmqagents._tasks import create_task
+from zmqagents._tasks import create_task, raise_if_interrupted
 from zmqagents._text import printable
 from zmqagents.errors import StateError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import IN_MEMORY
+from zmqagents.runtime.agents.creation import Creation
 from zmqagents.runtime.agents.persistence import kept_every_s
 from zmqagents.runtime.agents.state_manager import Activation, StateManager
 from zmqagents.runtime.agents.tasks import is_cancelled
@@ -41,50 +44,6 @@ Factory: TypeAlias = (
 )
 
 _OF_ANY_NUMBER = frozenset({inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD})
-
-
-class _Gate:
-    """Where messages wait, in order, while one of them creates their agent."""
-
-    def __init__(self) -> None:
-        self._waiting: deque[asyncio.Future[Agent | None]] = deque()
-
-    def __len__(self) -> int:
-        return len(self._waiting)
-
-    async def enter(self) -> Agent | None:
-        """The agent, or its factory's exception. None if the task that was creating it was cancelled."""
-        waiter: asyncio.Future[Agent | None] = asyncio.get_running_loop().create_future()
-        self._waiting.append(waiter)
-        try:
-            return await waiter
-        except asyncio.CancelledError:
-            if waiter.done() and not waiter.cancelled() and waiter.exception() is None and waiter.result() is None:
-                self.hand_over()
-            raise
-
-    def hand_over(self) -> bool:
-        """Let the first waiting message create the agent; False if none waits."""
-        while self._waiting:
-            waiter = self._waiting.popleft()
-            if not waiter.done():
-                waiter.set_result(None)
-                return True
-        return False
-
-    def let_out(self, agent: Agent | None, error: BaseException | None) -> bool:
-        """Give the outcome to all that wait; returns whether there were any."""
-        waiting, self._waiting = self._waiting, deque()
-        for waiter in waiting:
-            if waiter.done():
-                continue
-            if error is None:
-                waiter.set_result(agent)
-            else:
-                # SystemExit and the like are the maker's own; for the others it is an error.
-                mine = error if isinstance(error, Exception) else RuntimeError(f"making the agent failed: {error!r}")
-                waiter.set_exception(mine)
-        return bool(waiting)
 
 
 class Catalog:
@@ -107,7 +66,7 @@ class Catalog:
         """How many instances there are of each type: to count 100,000 would take long."""
         self.arrived: dict[AgentKey, bytes] = {}
         """Agents that have moved here and have not been created yet, with their states as JSON."""
-        self._gates: dict[AgentKey, _Gate] = {}
+        self._creations: dict[AgentKey, Creation] = {}
         self._keyless: set[str] = set()
         """Types whose agents live in all their hosts at once, so that no host's state is *the* state."""
         self.state_manager = None if store is None else StateManager(store, max_state_bytes, self._activation_ended)
@@ -155,7 +114,9 @@ class Catalog:
 
     def ready(self, key: AgentKey) -> Agent | None:
         """The instance, if it can handle a message at once: it exists, is up to date, and no message waits for it."""
-        if key in self._gates or (self.state_manager is not None and not self._is_up_to_date(key, self.state_manager)):
+        if key in self._creations or (
+            self.state_manager is not None and not self._is_up_to_date(key, self.state_manager)
+        ):
             return None
         return self.instances.get(key)
 
@@ -198,6 +159,7 @@ class Catalog:
 
     def remove(self, key: AgentKey) -> Agent | None:
         """Forget the agent's state and its instance, which is returned if there is one."""
+        self._abandon(key)
         self.arrived.pop(key, None)
         if self.state_manager is not None:
             self.state_manager.forget(key)
@@ -250,49 +212,58 @@ class Catalog:
 
         Raises LookupError if its type is not hosted here, else what the factory raises.
         """
-        gate = self._gates.get(key)
-        if gate is not None:
-            came_s = asyncio.get_running_loop().time()
-            made = await gate.enter()
+        creation = self._creations.get(key)
+        if creation is None:
+            made = self.ready(key)
             if made is not None:
-                if self.state_manager is None or self._is_current(key, made, came_s, self.state_manager):
-                    return made
-                while self._gates.get(key) is gate:  # noqa: ASYNC110 - the others go on first, within a turn or two
-                    await asyncio.sleep(0)
-                return await self.get(key)
-        else:
-            ready = self.ready(key)
-            if ready is not None:
-                return ready
-            gate = self._gates[key] = _Gate()
-        identity = parse_agent_id(key)
-        try:
-            agent = await self._activate(key, identity)
-        except asyncio.CancelledError:  # of the message that creates it; the next one does
-            if not gate.hand_over():
-                del self._gates[key]
-            raise
-        except BaseException as error:
-            self._open(key, gate, None, error)
-            raise
-        self._open(key, gate, agent, None)
-        return agent
+                return made
+            identity = parse_agent_id(key)
+            begun = None if key in self.instances else self._begin_making(identity)
+            if begun is not None and not inspect.isawaitable(begun) and not self._has_state(key, begun):
+                self._add(key, begun)  # without suspending, so that handlers start in the order of their messages
+                return begun
+            creation = self._creations[key] = Creation(
+                self._activate(key, identity, begun), partial(self._created, key)
+            )
+            return await creation.wait()
+        came_s = asyncio.get_running_loop().time()
+        made = await creation.wait()
+        if self.state_manager is None or self._is_current(key, made, came_s, self.state_manager):
+            return made
+        while self._creations.get(key) is creation:  # noqa: ASYNC110 - the others resume first
+            await asyncio.sleep(0)
+        return await self.get(key)
 
-    async def _activate(self, key: AgentKey, identity: AgentId) -> Agent:
-        """The instance, made and with its state as need be."""
+    def _has_state(self, key: AgentKey, agent: Agent) -> bool:
+        """Whether a new instance may have a state to load."""
+        return key in self.arrived or self._keeps(agent, agent_type_of(key))
+
+    def _created(self, key: AgentKey, creation: Creation) -> None:
+        if self._creations.get(key) is creation:
+            del self._creations[key]
+
+    def _abandon(self, key: AgentKey) -> None:
+        """Cancel the agent's creation, unless a message waits for it."""
+        creation = self._creations.get(key)
+        if creation is not None and not creation.waiting:
+            del self._creations[key]
+            creation.task.cancel()
+
+    async def _activate(self, key: AgentKey, identity: AgentId, begun: Agent | Awaitable[Agent] | None) -> Agent:
+        """The instance with its state. ``begun`` is what its factory has returned, if that was called already."""
         state_manager = self.state_manager
         activation = self.activation(key)
         if state_manager is not None and activation is not None:
             await state_manager.check(activation)
             if not activation.ended:
                 return activation.agent
-        agent = self.instances.get(key) or await self._make(self._factory_of(identity), identity)
+        agent = self.instances.get(key) or await self._make(identity, begun)
         if state_manager is not None and state_manager.is_open and self._keeps(agent, identity.type):
             await state_manager.activate(key, agent, kept_every_s(type(agent)) or 0.0, self.arrived.get(key))
             self.arrived.pop(key, None)
             self._unloaded.discard(key)
         elif key in self.arrived and not await self._load(agent, key):
-            agent = await self._make(self._factory_of(identity), identity)
+            agent = await self._make(identity)
         self._add(key, agent)
         return agent
 
@@ -301,10 +272,11 @@ class Catalog:
         loaded = True
         try:
             await agent.load_state(decode_state(self.arrived[key]))
-        except Exception:
+        except BaseException as error:
+            raise_if_interrupted(error)
             logger.exception("the state of %s is lost: load_state() failed, and the agent begins anew", printable(key))
             loaded = False
-        self.arrived.pop(key, None)  # kept if the message that creates the agent was cancelled: the next one tries
+        self.arrived.pop(key, None)  # not if the creation was cancelled: the state moves on, or is loaded later
         return loaded
 
     async def operate(self, operation: Operation, key: AgentKey, argument: Any = None) -> Any:
@@ -328,26 +300,19 @@ class Catalog:
 
     def is_making(self, key: AgentKey) -> bool:
         """Whether the agent is being created."""
-        return key in self._gates
+        return key in self._creations
 
     @property
     def awaited(self) -> Counter[str]:
         """How many messages wait for an agent that is being created, by its type."""
         counts: Counter[str] = Counter()
-        for key, gate in self._gates.items():
-            counts[agent_type_of(key)] += len(gate)
+        for key, creation in self._creations.items():
+            counts[agent_type_of(key)] += max(creation.waiting - 1, 0)  # the first one counts as running
         return counts
 
     def count_making(self) -> tuple[int, int]:
-        """How many agents are being created, and how many tasks create them or wait for them."""
-        return len(self._gates), sum(1 + len(gate) for gate in self._gates.values())
-
-    def _open(self, key: AgentKey, gate: _Gate, agent: Agent | None, error: BaseException | None) -> None:
-        """Release the waiting messages; the gate stays until all have gone on, so that none is overtaken."""
-        if gate.let_out(agent, error):
-            asyncio.get_running_loop().call_soon(self._open, key, gate, agent, error)
-        else:
-            del self._gates[key]
+        """How many agents are being created, and how many messages wait for them."""
+        return len(self._creations), sum(creation.waiting for creation in self._creations.values())
 
     def _factory_of(self, identity: AgentId) -> Factory:
         factory = self._factories.get(identity.type)
@@ -364,23 +329,40 @@ class Catalog:
             raise error
         raise LookupError(f"Agent with name {identity.type} not found.")
 
-    async def _make(self, factory: Factory, identity: AgentId) -> Agent:
+    async def _make(self, identity: AgentId, begun: Agent | Awaitable[Agent] | None = None) -> Agent:
+        made = self._begin_making(identity) if begun is None else begun
+        if not inspect.isawaitable(made):
+            return made
+        with self._constructing(identity):
+            return self._checked(await made, identity)
+
+    def _begin_making(self, identity: AgentId) -> Agent | Awaitable[Agent]:
+        """Call the factory. The result of an asynchronous one has to be passed to ``_make``."""
+        factory = self._factory_of(identity)
+        with self._constructing(identity):
+            made = self._call_factory(factory, identity)
+            return made if inspect.isawaitable(made) else self._checked(made, identity)
+
+    @contextmanager
+    def _constructing(self, identity: AgentId) -> Iterator[None]:
         with AgentInstantiationContext.populate_context((self._runtime, identity)):
             try:
-                agent = await self._call_factory(factory, identity)
-                expected = self.factory_classes.get(identity.type)
-                if expected is not None and not isinstance(agent, expected):
-                    raise ValueError(
-                        f"Factory registered using the wrong type: expected {expected.__name__},"
-                        f" got {type(agent).__name__}"
-                    )
+                yield
             except BaseException as error:
+                raise_if_interrupted(error)
                 self._log.construction_exception(identity, error)
                 logger.exception("Error constructing agent %s", printable(str(identity)))
                 raise
-            return agent
 
-    async def _call_factory(self, factory: Factory, identity: AgentId) -> Agent:
+    def _checked(self, agent: Agent, identity: AgentId) -> Agent:
+        expected = self.factory_classes.get(identity.type)
+        if expected is not None and not isinstance(agent, expected):
+            raise ValueError(
+                f"Factory registered using the wrong type: expected {expected.__name__}, got {type(agent).__name__}"
+            )
+        return agent
+
+    def _call_factory(self, factory: Factory, identity: AgentId) -> Agent | Awaitable[Agent]:
         parameters = inspect.signature(factory).parameters.values()
         needed = sum(one.default is one.empty and one.kind not in _OF_ANY_NUMBER for one in parameters)
         if needed == 0:
@@ -395,7 +377,7 @@ class Catalog:
             made = two(self._runtime, identity)
         else:
             raise ValueError("Agent factory must take 0 or 2 arguments.")
-        return await made if inspect.isawaitable(made) else made
+        return made
 
     # -- the whole ---------------------------------------------------------------------------------------------
 
@@ -425,6 +407,8 @@ class Catalog:
 
     async def close_store(self) -> None:
         """Write what has not been written yet. The instances stay, and load their states again if need be."""
+        for key in list(self._creations):  # they would go on after the runtime has stopped
+            self._abandon(key)
         if self.state_manager is not None and self.state_manager.is_open:
             await self.state_manager.close()
 
@@ -438,5 +422,6 @@ async def close_agent(key: AgentKey, agent: Agent) -> None:
     """Call the agent's ``close``, and log what it raises."""
     try:
         await agent.close()
-    except Exception:
+    except BaseException as error:
+        raise_if_interrupted(error)
         logger.exception("%s raised in close()", printable(key))

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from autogen_core import TopicId
 
+from zmqagents._tasks import raise_if_interrupted
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.telemetry.counters import Counts
@@ -75,5 +76,6 @@ class DeadLetters:
             return
         try:
             self._hook(letter)
-        except Exception:
+        except BaseException as error:
+            raise_if_interrupted(error)
             logger.exception("the dead-letter hook raised")

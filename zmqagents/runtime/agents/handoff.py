@@ -9,12 +9,12 @@ rest of its move.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections import deque
 
 from autogen_core import Agent, BaseAgent
 
+from zmqagents._tasks import raise_if_interrupted
 from zmqagents._text import counted
 from zmqagents.driver import Driver
 from zmqagents.protocol.wire.ids import AgentKey
@@ -90,8 +90,10 @@ class Handoff:
         """The agent's state as JSON. None if it has none, if the store has it, or if it can't be sent (logged)."""
         arrived = self._catalog.arrived
         if key in arrived and self._catalog.is_making(key):
-            with contextlib.suppress(Exception):  # the task that creates it gets the exception
+            try:
                 await self._catalog.get(key)
+            except BaseException as error:  # noqa: BLE001 - reported to the message that started the creation
+                raise_if_interrupted(error)
         if key in arrived:
             return arrived[key]
         agent = self._catalog.instances.get(key)
@@ -99,7 +101,8 @@ class Handoff:
             return None
         try:
             state = await state_of(agent)
-        except Exception:
+        except BaseException as error:
+            raise_if_interrupted(error)
             logger.exception("the state of %s is lost on its way to another process: save_state() failed", key)
             return None
         if len(state) > self._max_bytes:
@@ -192,6 +195,7 @@ class Handoff:
             if self._node.agents.is_active(key) and key in self._catalog.arrived:
                 try:
                     await self._catalog.get(key)
-                except Exception:  # the sender of its next message gets the exception, too
+                except BaseException as error:  # the sender of its next message gets the exception, too
+                    raise_if_interrupted(error)
                     logger.exception("%s has come from another process and can't be made here", key)
             self._to_make.popleft()

@@ -11,6 +11,7 @@ from autogen_core import Agent
 from pydantic import TypeAdapter
 from pydantic.errors import PydanticInvalidForJsonSchema, PydanticSchemaGenerationError, PydanticUndefinedAnnotation
 
+from zmqagents._tasks import raise_if_interrupted
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 _FRAMEWORKS = {"autogen_core", "autogen_agentchat", "autogen_ext"}
@@ -43,7 +44,8 @@ def _is_called(handler: Any) -> bool:
         return False
     try:
         return bool(handler.router(None, _CALL))
-    except Exception:  # noqa: BLE001 - a `match` of the user's, which asks for a real message: so it may be a call
+    except BaseException as error:  # noqa: BLE001 - a `match` of the user's, which asks for a real message: so it may be a call
+        raise_if_interrupted(error)
         return True
 
 

@@ -75,11 +75,17 @@ class StartupQueue:
                 try:
                     await entry.admit(entry.context)
                 except asyncio.CancelledError as error:
-                    if is_cancelled(asyncio.current_task()):
+                    task = asyncio.current_task()
+                    if self._usher is not task:
                         entry.refuse(RuntimeError("the runtime was stopped before the message was sent"))
                         raise
-                    entry.refuse(cancelled_itself(error))  # raised by an intervention handler
-                except Exception as error:  # noqa: BLE001 - the sender gets it
+                    entry.refuse(cancelled_itself(error))
+                    if is_cancelled(task):  # perhaps by the intervention handler: later messages need a task
+                        self._usher = create_task(self._let_out())
+                        raise
+                except GeneratorExit:
+                    raise
+                except BaseException as error:  # noqa: BLE001 - the sender gets it; ToolException is no Exception
                     entry.refuse(error)
                 finally:
                     self._admitting = False

@@ -16,7 +16,7 @@ from typing import Any
 from autogen_core import MessageHandlerContext
 from typing_extensions import Self
 
-from zmqagents._tasks import create_task
+from zmqagents._tasks import catch_exit, create_task, result_or_exit
 from zmqagents.driver import Driver
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import CallId, NodeId
@@ -118,9 +118,12 @@ class Stream:
     async def __aenter__(self) -> Self:
         if self._answer is not None:
             raise RuntimeError("a stream can be used once: call runtime.stream() again")
-        self._answer = create_task(self._call(self._inbox))
+        self._answer = create_task(self._run())
         self._answer.add_done_callback(lambda _: self._inbox.changed.set())
         return self
+
+    async def _run(self) -> Any:
+        return await catch_exit(self._call(self._inbox))
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -161,7 +164,7 @@ class Stream:
     def _outcome(self) -> Any:
         if self._left and self._begun().cancelled():
             raise RuntimeError("the stream was left before its answer had come: read it in the block")
-        return self._begun().result()
+        return result_or_exit(self._begun().result())
 
     def _begun(self) -> asyncio.Task[Any]:
         if self._answer is None:
@@ -181,6 +184,7 @@ class PartsHere:
         self._room = asyncio.Event()
         self._left = False
         inbox.taken = lambda _: self._room.set()
+        inbox.read = lambda part: part  # an earlier attempt in another process has set a decoder
         inbox.left = self.leave
 
     def leave(self) -> None:

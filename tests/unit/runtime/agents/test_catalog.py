@@ -85,16 +85,14 @@ async def test_exception_of_a_factory_is_everybodys_who_waits_and_the_next_one_t
     assert slow.calls == 2
 
 
-async def test_agent_is_made_by_the_next_one_who_waits_if_the_first_gives_up(
-    agents: Catalog, slow: SlowFactory
-) -> None:
+async def test_factory_goes_on_for_the_others_if_the_first_gives_up(agents: Catalog, slow: SlowFactory) -> None:
     first, *others = [asyncio.ensure_future(agents.get(KEY)) for _ in range(3)]
     await within(slow.begun.wait())
     first.cancel()
     slow.go_on.set()
     made = await within(asyncio.gather(*others))
     assert made[0] is made[1]
-    assert slow.calls == 2
+    assert slow.calls == 1
     with pytest.raises(asyncio.CancelledError):
         await first
 
@@ -108,17 +106,17 @@ async def test_one_who_waits_and_gives_up_takes_the_agent_from_nobody(agents: Ca
     assert slow.calls == 1
 
 
-async def test_one_who_gives_up_when_it_is_to_make_the_agent_leaves_that_to_the_next(
-    agents: Catalog, slow: SlowFactory
-) -> None:
-    first, second, third = [asyncio.ensure_future(agents.get(KEY)) for _ in range(3)]
+@pytest.mark.parametrize("has_moved", [False, True])
+async def test_factory_that_nobody_waits_for_goes_on_unless_its_agent_has_moved(agents, slow, has_moved) -> None:
+    first = asyncio.ensure_future(agents.get(KEY))
     await within(slow.begun.wait())
     first.cancel()
-    asyncio.get_running_loop().call_soon(second.cancel)  # after the first has handed over, before the second goes on
+    await asyncio.wait([first])
+    if has_moved:
+        agents.remove(KEY)
     slow.go_on.set()
-    assert isinstance(await within(third), Echo)
-    assert second.cancelled()
-    assert slow.calls == 2
+    assert isinstance(await within(agents.get(KEY)), Echo)
+    assert slow.calls == 1 + has_moved
 
 
 async def test_system_exit_of_a_factory_is_an_error_for_the_others_who_wait(agents: Catalog, slow: SlowFactory) -> None:
