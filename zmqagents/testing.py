@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 import uuid
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
@@ -103,6 +104,7 @@ class _TakenPort:
     """Reserves a port of 127.0.0.1.
 
     Linux lets ZeroMQ listen on a port that another socket has bound, as long as that socket doesn't listen itself.
+    Other systems don't, so there the port is only chosen, and released at once.
     """
 
     def __init__(self) -> None:
@@ -111,6 +113,8 @@ class _TakenPort:
         self._socket.bind(("127.0.0.1", 0))
         self.number: int = self._socket.getsockname()[1]
         self.endpoint = f"tcp://127.0.0.1:{self.number}"
+        if sys.platform != "linux":
+            self.give_back()
 
     def give_back(self) -> None:
         self._socket.close()

@@ -43,7 +43,7 @@ def test_lock_names_versions_that_the_package_allows_with_their_hashes() -> None
             assert re.search(r"--hash=sha256:[0-9a-f]{64}", entry), f"{name} has no hash"
     metadata = configparser.ConfigParser()
     metadata.read(ROOT / "setup.cfg", encoding="utf-8")
-    wanted = [Requirement(line) for line in metadata["options"]["install_requires"].split()]
+    wanted = [Requirement(line) for line in metadata["options"]["install_requires"].strip().splitlines()]
     assert {"msgspec", "pyzmq", "pyinstaller"} <= locked.keys()
     assert all(locked[one.name] in one.specifier for one in wanted if one.name in locked)
 

@@ -9,6 +9,7 @@ BASE_PACKAGES=(python3 python3-venv)
 # Debian starts the servers among them, they listen on loopback only, and the tests don't use them but start their own.
 # shellcheck disable=SC2034 # read by .ci/run
 TEST_PACKAGES=(chromium iproute2 libzmq5 mono-mcs nats-server nftables openssl postgresql redis-server shellcheck)
+TEST_PACKAGES+=(binutils-mingw-w64-x86-64 wine wine64) # for tests/windows
 
 have() { command -v "$1" >/dev/null 2>&1; }
 
@@ -39,8 +40,8 @@ apt_install() (
 
 # install_packages NAME...: installs what is missing of them; asks apt nothing when all are there.
 install_packages() {
-  local missing
-  mapfile -t missing < <(missing_packages "$@")
+  local name missing=()
+  while IFS= read -r name; do missing+=("$name"); done < <(missing_packages "$@")
   ((${#missing[@]})) || return 0
   say "installing ${missing[*]} with apt-get"
   export DEBIAN_FRONTEND=noninteractive

@@ -39,7 +39,7 @@ provide_python() {
 definition_hash() {
   local files=(setup.cfg pyproject.toml zmqagents/_version.py)
   (cd "$ROOT" && { "$1" -c 'import sys; print(sys.version, sys.base_prefix)'; say "$ROOT"; cat "${files[@]}"; } |
-    sha256sum | cut -d ' ' -f 1)
+    { if have sha256sum; then sha256sum; else shasum -a 256; fi; } | cut -d ' ' -f 1)
 }
 
 # venv_has EXTRA HASH: whether .venv is good and has what EXTRA names ("test", "bench", or "" for the package alone).

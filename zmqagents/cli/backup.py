@@ -12,7 +12,9 @@ import json
 import os
 import sys
 from collections.abc import AsyncIterator
+from concurrent.futures import Future
 from pathlib import Path
+from threading import Thread
 from typing import Any, BinaryIO
 
 import msgspec
@@ -127,18 +129,18 @@ async def _lines(file: BinaryIO) -> AsyncIterator[bytes]:
 
 
 async def _read(descriptor: int) -> bytes:
-    """What comes next. While a pipe or a terminal has nothing, the event loop goes on, and Ctrl-C is heard."""
-    loop = asyncio.get_running_loop()
-    ready = asyncio.Event()
-    try:
-        loop.add_reader(descriptor, ready.set)
-    except PermissionError:  # a file on disk is always ready
-        return os.read(descriptor, READ_BYTES)
-    try:
-        await ready.wait()
-    finally:
-        loop.remove_reader(descriptor)
-    return os.read(descriptor, READ_BYTES)
+    """The next chunk. Not every event loop can poll files and pipes, and an executor would block the exit at Ctrl-C."""
+    chunk: Future[bytes] = Future()
+    chunk.set_running_or_notify_cancel()
+
+    def read() -> None:
+        try:
+            chunk.set_result(os.read(descriptor, READ_BYTES))
+        except OSError as error:
+            chunk.set_exception(error)
+
+    Thread(target=read, name="zmqagents-import", daemon=True).start()
+    return await asyncio.wrap_future(chunk)
 
 
 async def _put(store: Store, rows: dict[str, bytes]) -> None:

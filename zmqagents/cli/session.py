@@ -9,8 +9,10 @@ by SIGTERM), after leaving the cluster properly.
 from __future__ import annotations
 
 import asyncio
+import io
 import logging
 import signal
+import sys
 from collections.abc import Coroutine
 from typing import Any
 
@@ -41,6 +43,8 @@ def run(work: Coroutine[Any, Any, None], *, as_json: bool = False, verbose: bool
     if verbose:
         logging.basicConfig(format="%(levelname)s %(name)s: %(message)s")
         logging.getLogger("zmqagents").setLevel(logging.INFO)
+    if isinstance(sys.stdout, io.TextIOWrapper):  # a pipe on Windows has a code page that lacks most characters
+        sys.stdout.reconfigure(errors="backslashreplace")
     caught: list[signal.Signals] = []
     try:
         asyncio.run(_ended_by_signals(work, caught))

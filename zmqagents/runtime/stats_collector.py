@@ -8,12 +8,12 @@ import socket
 import time
 from collections import Counter
 from concurrent import futures
-from pathlib import Path
 from threading import get_ident
 from typing import Any
 
 import msgspec
 
+from zmqagents._platform.memory import memory_bytes
 from zmqagents._version import __version__
 from zmqagents.driver import Driver
 from zmqagents.protocol.agents.locations import NOWHERE
@@ -27,8 +27,6 @@ from zmqagents.runtime.messaging.startup_queue import StartupQueue
 from zmqagents.runtime.telemetry.stats import Asked, Peers, Row, Stats, Waiting
 
 ANSWER_S = 3.0  # for the event loop to answer another thread; Prometheus waits 10 s
-
-_STATM = Path("/proc/self/statm")
 
 
 class StatsCollector:
@@ -144,11 +142,3 @@ def _type_of(message: Any) -> str:
         return message.recipient.type
     event = message[0] if isinstance(message, tuple) else None
     return "" if event is None else agent_type_of(event.recipients[0])
-
-
-def memory_bytes() -> int:
-    """What this process has in memory now; 0 where that isn't known."""
-    try:
-        return int(_STATM.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except OSError:  # this is not Linux, or there is no /proc
-        return 0

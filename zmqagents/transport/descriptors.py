@@ -15,10 +15,18 @@ def allow_descriptors(wanted: int) -> int:
     """
     if sys.platform == "win32":
         return UNLIMITED
-    import resource  # noqa: PLC0415 - not on Windows
+    else:  # noqa: RET505 - mypy skips only the branch of the other platform
+        import resource  # noqa: PLC0415 - not on Windows
 
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    return UNLIMITED if soft == resource.RLIM_INFINITY else soft
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if soft == resource.RLIM_INFINITY:
+            return UNLIMITED
+        if hard != resource.RLIM_INFINITY:
+            wanted = min(wanted, hard)
+        while wanted > soft:
+            try:
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+                return wanted
+            except (ValueError, OSError):  # macOS has a further limit below the hard one
+                wanted //= 2
+        return soft

@@ -41,16 +41,16 @@ def _bind(socket: zmq.Socket[bytes], text: str, port: int, setting: str, *, or_f
     try:
         socket.bind(str(Endpoint(str(address), port)))
     except zmq.ZMQError as error:
-        if or_free and port and error.errno == errno.EADDRINUSE:
+        if or_free and port and error.errno == zmq.EADDRINUSE:
             return _bind(socket, text, 0, setting, or_free=False)
         raise ConfigError(_explain(error, text, port, setting)) from error
     return bytes(socket.get(zmq.LAST_ENDPOINT)).decode("ascii")
 
 
 def _explain(error: zmq.ZMQError, address: str, port: int, setting: str) -> str:
-    if error.errno == errno.EADDRINUSE:
+    if error.errno == zmq.EADDRINUSE:
         return f"port {port} of {address} is taken; give {setting} another value, or 0 for a free port"
-    if error.errno in {errno.EADDRNOTAVAIL, errno.ENODEV, errno.EAFNOSUPPORT}:
+    if error.errno in {zmq.EADDRNOTAVAIL, errno.ENODEV, zmq.EAFNOSUPPORT}:
         return f"{address} is not an address of this machine; put one of its own into listen, such as 127.0.0.1"
     if error.errno == errno.EACCES:
         return f"port {port} of {address} needs privileges; give {setting} a value from 1,024 on, or 0 for a free port"

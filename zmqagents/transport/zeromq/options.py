@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import zmq
 
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX
@@ -22,6 +24,9 @@ _BACKLOG = 1_024  # a whole cluster reconnects to a node that restarts; the kern
 _KEEPALIVE_IDLE_S = 10
 _KEEPALIVE_INTERVAL_S = 5
 _KEEPALIVE_PROBES = 3
+
+# Wine rejects the option, and libzmq then drops the connection. Windows is left to its own retransmission limit.
+_SETS_MAXRT = sys.platform != "win32"
 
 _TTL_UNIT_MS = 100  # ZMTP 3.1 counts in tenths of a second; less than one would mean no TTL
 
@@ -116,7 +121,7 @@ def _heartbeats(kind: int, options: TransportOptions) -> list[tuple[int, int]]:
         (zmq.HEARTBEAT_IVL, 0 if bound else options.zmtp_heartbeat_ms),
         (zmq.HEARTBEAT_TIMEOUT, options.zmtp_timeout_ms),
         (zmq.HEARTBEAT_TTL, -(-silence_ms // _TTL_UNIT_MS) * _TTL_UNIT_MS),
-        (zmq.TCP_MAXRT, silence_ms if kind == zmq.ROUTER else 0),
+        (zmq.TCP_MAXRT, silence_ms if kind == zmq.ROUTER and _SETS_MAXRT else 0),
         (zmq.TCP_KEEPALIVE_IDLE, 1 if kind == zmq.ROUTER else _KEEPALIVE_IDLE_S),
         (zmq.TCP_KEEPALIVE_INTVL, 1 if kind == zmq.ROUTER else _KEEPALIVE_INTERVAL_S),
     ]

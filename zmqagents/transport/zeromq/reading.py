@@ -12,6 +12,7 @@ from typing import cast
 import zmq
 import zmq.backend
 
+from zmqagents._platform.readiness import SocketWatch
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.protocol.wire.ids import NODE_ID_BYTES
 from zmqagents.transport.base import MAX_PARTS
@@ -59,8 +60,7 @@ class Reader:
         self._low_latency = low_latency
         self._lone = low_latency
         """Set while the next message is likely to be the only one, as the last one was."""
-        self._fd = get_int(socket, zmq.FD)
-        loop.add_reader(self._fd, self._on_readable)
+        self._watch = SocketWatch(loop, get_int(socket, zmq.FD), self._on_readable)
         self.touch()
 
     def touch(self) -> None:
@@ -87,8 +87,7 @@ class Reader:
         if self._open:
             self._open = False
             self._events = int  # a closed socket can't be asked
-            if not self._loop.is_closed():
-                self._loop.remove_reader(self._fd)
+            self._watch.cancel()
 
     def _look(self) -> None:
         self._idle = True

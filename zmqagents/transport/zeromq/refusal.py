@@ -11,11 +11,15 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+import sys
 from collections.abc import Callable
 
+from zmqagents._platform.readiness import SocketWatch
 from zmqagents.endpoints import Endpoint
 
-_WAIT_S = 1.0  # a refusal takes one round trip; silence is no answer
+# A refusal takes one round trip, but Windows retries before it reports one. Silence is no answer.
+_WAIT_S = 3.0 if sys.platform == "win32" else 1.0
+_CONNECTING = errno.EWOULDBLOCK if sys.platform == "win32" else errno.EINPROGRESS
 
 
 class Probe:
@@ -26,6 +30,7 @@ class Probe:
         self._endpoint = endpoint
         self._refused = refused
         self._socket: socket.socket | None = None
+        self._watch: SocketWatch | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -36,13 +41,14 @@ class Probe:
             [(family, kind, protocol, _, address)] = socket.getaddrinfo(
                 self._endpoint.host, self._endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
             )
-            probe = socket.socket(family, kind | socket.SOCK_NONBLOCK, protocol)
+            probe = socket.socket(family, kind, protocol)
         except OSError:  # no descriptors, or no such address family: says nothing about the peer
             return
+        probe.setblocking(False)
         code = probe.connect_ex(address)
-        if code == errno.EINPROGRESS:
+        if code == _CONNECTING:
             self._socket = probe
-            self._loop.add_writer(probe, self._finish)
+            self._watch = SocketWatch(self._loop, probe.fileno(), self._finish, writable=True)
             self._timer = self._loop.call_later(_WAIT_S, self.cancel)
             return
         probe.close()
@@ -53,9 +59,10 @@ class Probe:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        if self._watch is not None:
+            self._watch.cancel()
+            self._watch = None
         if self._socket is not None:
-            if not self._loop.is_closed():
-                self._loop.remove_writer(self._socket)
             self._socket.close()
             self._socket = None
 

@@ -228,7 +228,7 @@ class RelaySocket:
             self._retry = self._loop.call_later(_RETRY_S, self._try_again, _RETRY_S)
 
     def _failed(self, node_id: NodeId, error: zmq.ZMQError) -> None:
-        if error.errno != errno.EHOSTUNREACH:
+        if error.errno != zmq.EHOSTUNREACH:
             raise error
         dropped = self.backlog.forget(node_id)
         if not self._reader.has_input():
@@ -299,9 +299,9 @@ def _bind(socket: zmq.Socket[bytes], endpoint: str) -> str:
 
 
 def _explain(error: zmq.ZMQError, endpoint: str) -> str:
-    if error.errno == errno.EADDRINUSE:
+    if error.errno == zmq.EADDRINUSE:
         return f"--bind {endpoint}: the port is taken; take another one, or 0 for a free port"
-    if error.errno in {errno.EADDRNOTAVAIL, errno.ENODEV, errno.EAFNOSUPPORT}:
+    if error.errno in {zmq.EADDRNOTAVAIL, errno.ENODEV, zmq.EAFNOSUPPORT}:
         return f"--bind {endpoint}: not an address of this machine; write one of its own, or tcp://0.0.0.0:PORT for all"
     if error.errno == errno.EACCES:
         return f"--bind {endpoint}: the port needs privileges; take one from 1,024 on"

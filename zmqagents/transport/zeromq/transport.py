@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import weakref
 from collections.abc import Callable, Sequence
 
@@ -28,7 +27,7 @@ from zmqagents.transport.zeromq.reading import Reader, RouterReader
 
 _NOBLOCK = int(zmq.NOBLOCK)
 _MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
-_TAKES_NONE = frozenset({errno.EAGAIN, errno.EHOSTUNREACH})  # full, or a routing id that isn't connected
+_TAKES_NONE = frozenset({zmq.EAGAIN, zmq.EHOSTUNREACH})  # full, or a routing id that isn't connected
 
 
 class _Sockets:

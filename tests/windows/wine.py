@@ -1,0 +1,90 @@
+"""A Windows CPython under Wine, installed once into the user's cache folder. It runs the package from the checkout."""
+
+from __future__ import annotations
+
+import configparser
+import contextlib
+import hashlib
+import os
+import platform
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from packaging.requirements import Requirement
+
+from tests.requirements import require, require_tool
+from tests.timeouts import DEADLINE_S
+from zmqagents._platform.locks import FileLock
+
+ROOT = Path(__file__).parents[2]
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "zmqagents"
+WINE = Path("/usr/lib/wine/wine64")  # Debian's wrapper script asks for 32-bit Wine
+VERSION = "3.12"
+EXTRAS = ("postgresql", "redis")
+INDIRECT = ("colorama", "tzdata")  # needed on Windows only; pip evaluates the markers of dependencies for Linux
+
+
+@contextlib.contextmanager
+def windows_python():
+    """The command that runs it. Wine's background processes end by themselves soon after the block."""
+    require(WINE.exists() and platform.machine() == "x86_64", "needs Debian's wine64 on x86-64")
+    requirements = _requirements()
+    digest = hashlib.sha256(" ".join([VERSION, *requirements]).encode()).hexdigest()[:12]
+    python = _cached(f"windows-python-{VERSION}", _install_python)
+    packages = _cached(f"windows-packages-{digest}", lambda folder: _install_packages(folder, requirements))
+    prefix = _cached("wine-prefix", lambda folder: _run_wine(folder, "winecfg", "-v", "win10"))
+    # The first program starts Wine's services, which would hold its pipes open. The shell keeps them running.
+    _run_wine(prefix, "cmd", "/c", "exit")
+    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+    with subprocess.Popen([*_wine(prefix), "cmd"], stdin=subprocess.PIPE, **quiet):
+        paths = f"WINEPATH=Z:{python}/Library/bin", f"PYTHONPATH=Z:{ROOT};Z:{packages}"
+        yield [*_wine(prefix, *paths, "PYTHONDONTWRITEBYTECODE="), str(python / "python.exe")]
+
+
+def _wine(prefix, *variables):
+    disabled = "WINEDLLOVERRIDES=mscoree,mshtml,winemenubuilder.exe,winedbg.exe="
+    return ["env", f"WINEPREFIX={prefix}", "WINEDEBUG=-all", disabled, *variables, str(WINE)]
+
+
+def _run_wine(prefix, *arguments):
+    quiet = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
+    subprocess.run([*_wine(prefix), *arguments], check=True, timeout=5 * DEADLINE_S, **quiet)
+
+
+def _cached(name, build):
+    folder = CACHE / name
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with contextlib.closing(FileLock(CACHE / f"{name}.lock")) as lock, lock:
+        if not (folder / ".complete").exists():
+            shutil.rmtree(folder, ignore_errors=True)  # left by an interrupted run
+            build(folder)
+            (folder / ".complete").touch()
+    return folder
+
+
+def _requirements():
+    """What setup.cfg requires on Windows."""
+    metadata = configparser.ConfigParser()
+    metadata.read(ROOT / "setup.cfg")
+    lists = [metadata["options"]["install_requires"], *(metadata["options.extras_require"][name] for name in EXTRAS)]
+    markers = {line: Requirement(line).marker for text in lists for line in text.strip().splitlines()}
+    windows = {"sys_platform": "win32", "python_version": VERSION}
+    wanted = [line.partition(";")[0] for line, marker in markers.items() if marker is None or marker.evaluate(windows)]
+    return [*wanted, *INDIRECT]
+
+
+def _install_python(folder):
+    micromamba, linker = require_tool("micromamba"), require_tool("x86_64-w64-mingw32-ld")
+    source = ["--platform=win-64", "--override-channels", "--channel=conda-forge"]
+    subprocess.run([micromamba, "create", "--yes", "--prefix", folder, *source, f"python={VERSION}"], check=True)
+    (folder / "DLLs/_wmi.pyd").unlink()  # Wine 8 aborts in it
+    # Extensions written in Rust need one function of a library that Wine 8 lacks.
+    (folder / "prng.def").write_text("EXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
+    subprocess.run([linker, "--shared", "-e", "0", "prng.def", "-o", "bcryptprimitives.dll"], cwd=folder, check=True)
+
+
+def _install_packages(folder, requirements):
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--only-binary=:all:", "--target", folder]
+    subprocess.run([*pip, "--platform=win_amd64", f"--python-version={VERSION}", *requirements], check=True)
