@@ -8,18 +8,20 @@ from typing import Any
 from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol.agents.traffic import Traffic
 from zmqagents.protocol.connections.dialling import Dialling
-from zmqagents.protocol.connections.greeting import REFUSALS, Greeter
+from zmqagents.protocol.connections.greeting import PROBE_TOKEN, REFUSALS, Greeter
 from zmqagents.protocol.connections.lost import LostConnections
 from zmqagents.protocol.effects import PeerRefused, Strayed
 from zmqagents.protocol.gossip.sync import Sync
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
-from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, Heartbeat, decode_envelope, decode_gossip
-from zmqagents.protocol.wire.ids import ANYONE, NodeId, PathId, short
+from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, Heartbeat, decode_envelope, decode_gossip, is_greeting
+from zmqagents.protocol.wire.ids import ANYONE, PathId, short
 
 _OfLink = Callable[[Peer, PathId, f.Envelope, Any, float], None]
 _OfMembers = Callable[[Peer, Any, float], None]
+
+_UNREADABLE = (WireCode.BAD_FIELD, WireCode.MALFORMED, WireCode.UNKNOWN_KIND)
 
 
 class Receiving:
@@ -69,7 +71,7 @@ class Receiving:
             if envelope is None and self._dialling.attachments.owns(path) and parts[:1] == [GOSSIP_PREFIX]:
                 self.gossip(parts, now_s, forwarded=True)  # checked only here, so that envelopes pay nothing
             else:
-                self._strayed(path, self._dialling.attachments.author(path, parts), error, now_s)
+                self._strayed(path, parts, error, now_s)
 
     def gossip(self, parts: Sequence[f.Part], now_s: float, *, forwarded: bool = False) -> None:
         """Handle gossip, from its author's PUB or a forwarder. An illegal message is reported as Strayed."""
@@ -179,13 +181,17 @@ class Receiving:
             return None
         raise RemoteProtocolError(WireCode.ILLEGAL_NOW, "a stranger starts with HELLO")
 
-    def _strayed(self, path: PathId, author: NodeId | None, error: RemoteProtocolError, now_s: float) -> None:
+    def _strayed(self, path: PathId, parts: Sequence[f.Part], error: RemoteProtocolError, now_s: float) -> None:
         self._state.counters.strays += 1
         peer = self._state.peers.get(path) if isinstance(path, bytes) else self._dialling.data.peer_on(path)
+        author = self._dialling.attachments.author(path, parts)
         if author is not None:
             peer = self._state.peers.get(author)
         stranger = path if isinstance(path, bytes) else None
         self._state.effects.append(Strayed(peer.node_id if peer is not None else stranger, error.code, str(error)))
+        sender = peer.node_id if peer is not None else author or stranger
+        if sender and error.code in _UNREADABLE and self._greeter.is_stranger(sender) and is_greeting(parts, sender):
+            self._greeter.refuse_incompatible(sender, path)
         if peer is None or error.code is WireCode.WRONG_NODE:
             return
         if peer.link.up:
@@ -227,6 +233,10 @@ class Receiving:
         self._state.say_on_link(path, peer, f.Pong(frame.token))
 
     def _pong(self, peer: Peer, path: PathId, envelope: f.Envelope, frame: f.Pong, now_s: float) -> None:
+        if not envelope.session and frame.token == PROBE_TOKEN and self._greeter.is_unanswered(peer, path):
+            self._greeter.refuse_incompatible(peer.node_id, path)
+            self._lost.refused(peer)
+            return
         if not envelope.session:
             self._dialling.candidates.answered(frame.token, peer.node_id, now_s)
         if envelope.ack_session == peer.link.session:

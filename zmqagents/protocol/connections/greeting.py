@@ -8,7 +8,7 @@ from zmqagents.protocol.link.link import Greeting
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
-from zmqagents.protocol.wire.ids import PathId
+from zmqagents.protocol.wire.ids import ANYONE, NodeId, PathId
 from zmqagents.protocol.wire.records import Record
 
 VERSIONS = f.VERSIONS
@@ -18,6 +18,11 @@ REFUSALS = (WireCode.VERSION_MISMATCH, WireCode.WRONG_CLUSTER)
 
 GREET_AGAIN_S = 0.5  # a HELLO can only be lost with its path, so this is for a peer that is slow to start reading
 GREET_AGAIN_MAX_S = 8.0  # the wait doubles: each HELLO to a busy peer costs a record now, and an answer when it wakes
+
+# A node that can't decode our HELLO may drop it silently, and then looks like a busy one. A PING sent behind the HELLO
+# tells them apart: a busy node answers neither, or both in order.
+PROBE_FROM_S = 4 * GREET_AGAIN_S  # the backoff after the third HELLO on one path
+PROBE_TOKEN = 2**32 - 1  # other PINGs to ANYONE carry the number of their path
 
 
 class Greeter:
@@ -92,8 +97,26 @@ class Greeter:
                 peer.greeting.due_s = None
             elif peer.greeting.due_s <= now_s:
                 self.greet(peer, peer.path, now_s)
+                if self.is_unanswered(peer, peer.path):
+                    self._state.say(peer.path, ANYONE, f.Ping(PROBE_TOKEN, 0))
             else:
                 self._state.wake_by(peer.greeting.due_s)
+
+    def is_unanswered(self, peer: Peer, path: PathId) -> bool:
+        """Whether a stranger has answered none of several HELLOs on the path that we dialled."""
+        repeated = path == peer.dialled and peer.greeting.wait_s >= PROBE_FROM_S
+        return repeated and not peer.link.up and self.is_stranger(peer.node_id)
+
+    def is_stranger(self, node_id: NodeId) -> bool:
+        """Whether there is neither a record nor a tombstone of the node."""
+        membership = self._state.membership
+        return membership.get(node_id) is None and not membership.has_tombstone(node_id)
+
+    def refuse_incompatible(self, node_id: NodeId, path: PathId) -> None:
+        """Report, here and to that node, that one side can't decode the other's greeting."""
+        text = "incompatible versions of zmqagents: one can't read the other's greeting; upgrade the older side"
+        self._state.say(path, node_id, f.Bye(WireCode.VERSION_MISMATCH, text))
+        self._state.effects.append(PeerRefused(node_id, WireCode.VERSION_MISMATCH, text))
 
     def check(self, peer: Peer, path: PathId, frame: f.Hello) -> None:
         """Refuse a HELLO from another cluster or without a common version. Raises RemoteProtocolError."""

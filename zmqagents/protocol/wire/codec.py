@@ -59,6 +59,22 @@ class Delta(NamedTuple):
 Gossip: TypeAlias = Heartbeat | Delta
 
 
+class _AnyFrame(msgspec.Struct, array_like=True):
+    kind: int
+
+
+class _Outline(f.Wired, frozen=True, tag=f.LAYOUT):
+    """An envelope with one frame, of which only the kind is decoded."""
+
+    source: f.Node
+    destination: f.Node
+    session: f.Uint
+    first: f.Uint
+    ack_session: f.Uint
+    ack: f.Uint
+    frames: tuple[_AnyFrame]
+
+
 def _exactly(value: object) -> object:
     """Convert an instance of a subclass of ``str``, ``bytes`` or ``int``, such as ``numpy.str_``, to the base type."""
     if isinstance(value, str):
@@ -72,6 +88,7 @@ def _exactly(value: object) -> object:
 
 _write = msgspec.msgpack.Encoder(enc_hook=_exactly).encode
 _envelopes = msgspec.msgpack.Decoder(f.Envelope)
+_outlines = msgspec.msgpack.Decoder(_Outline)
 _gossip: msgspec.msgpack.Decoder[Heartbeat | _Deaths] = msgspec.msgpack.Decoder(Heartbeat | _Deaths)
 _records = msgspec.msgpack.Decoder(Annotated[list[bytes], Meta(max_length=MAX_ARRAY_ITEMS)])
 
@@ -137,6 +154,15 @@ def decode_envelope(parts: Sequence[f.Part], *, max_payload_bytes: int = DEFAULT
     _check_head(envelope)
     _check_frames(envelope, parts, max_payload_bytes)
     return envelope
+
+
+def is_greeting(parts: Sequence[f.Part], source: NodeId) -> bool:
+    """Whether a message is a HELLO or WELCOME from ``source``, even if the fields of that frame can't be decoded."""
+    try:
+        outline = read(_outlines, parts[0] if parts else b"")
+    except RemoteProtocolError:
+        return False
+    return outline.source == source and outline.frames[0].kind in _GREETINGS
 
 
 def _check_head(envelope: f.Envelope) -> None:
@@ -295,6 +321,7 @@ _WITH_PAYLOAD = frozenset(kind for kind in f.KINDS if "payload" in kind.__struct
 _READ_FROM_VIEWS = frozenset(
     {f.Request, f.Reply, f.AnswerPart, f.Event, f.Piece}
 )  # may be large user messages; readers of other frames need bytes
+_GREETINGS = (f.Hello.__struct_config__.tag, f.Welcome.__struct_config__.tag)
 _TO_ANYONE = frozenset({f.Ping, f.Attach, f.Listen, f.Bye})
 
 _RULES: dict[type[Any], tuple[bool, bool, Callable[[Any], bool] | None]] = {

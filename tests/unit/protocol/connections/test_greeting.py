@@ -88,7 +88,7 @@ def test_hello_is_repeated_with_growing_waits_until_it_is_answered(side: Side) -
         now_s = side.peer.greeting.due_s
         side.greeter.greet_again(now_s)
     assert waits == [GREET_AGAIN_S, 1, 2, 4, GREET_AGAIN_MAX_S, GREET_AGAIN_MAX_S, GREET_AGAIN_MAX_S]
-    assert len(sent(side)) == 8
+    assert [type(envelope.frames[0]) for _, envelope in sent(side)] == 2 * [f.Hello] + 6 * [f.Hello, f.Ping]
     side.greeter.welcome(side.peer, PATH, 1, welcome(side.peer.link.session), now_s)
     side.greeter.greet_again(now_s + 60)
     assert sent(side) == []
