@@ -1,9 +1,11 @@
 """Cluster keys: a text that all processes of a cluster share, and nobody else knows (SPEC.md section 11).
 
 A key is made by ``make_key``: ``zak1-`` and 48 characters of base64url, which contain 256 random bits and their CRC-32,
-so that a typing mistake can be told from a different key. Other texts are not accepted: whoever records a handshake can
-try any number of keys against it, and would find one that a person has made up. Rejected: strengthening such texts with
-scrypt, which costs every start a tenth of a second and at least 16 MiB, and still doesn't save a weak one.
+so that a typing mistake can be told from a different key.
+
+A self-chosen key is accepted with a warning, because whoever records a handshake can try guesses against it offline.
+scrypt makes each guess expensive, and its output is written as a ``zak1-`` key, so that processes without scrypt (C#,
+release 0.1.0) can join with that.
 
 The secret half of a CURVE key pair is derived from the key by HKDF-SHA256 (RFC 5869). The cluster's name is included,
 so that clusters that share a key by mistake still can't connect. HKDF is only two calls of ``hmac``, which saves a
@@ -19,11 +21,13 @@ import binascii
 import hashlib
 import hmac
 import os
+import re
 import secrets
 import stat
 import sys
 import zlib
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from zmqagents._logging import get_logger
@@ -40,21 +44,38 @@ _CHECK_BYTES = 4  # makes the length a multiple of three, so that base64 needs n
 _SALT = b"zmqagents cluster key 1"
 _INFO = b"zmqagents CURVE key pair 1 "  # followed by the cluster's name
 
+_SELF_CHOSEN = re.compile(r"[!-~]{32,1024}")  # 32 hexadecimal digits hold 128 bits
+_SCRYPT_SALT = b"zmqagents self-chosen key 1 "  # followed by the cluster's name
+_SCRYPT_COST = {"n": 1 << 14, "r": 8, "p": 5, "maxmem": 32 << 20}  # takes 16 MiB, which a small container can spare
+
 
 def make_key() -> str:
     """A new key, with 256 bits from the operating system's random source."""
-    secret = secrets.token_bytes(_SECRET_BYTES)
-    return PREFIX + base64.urlsafe_b64encode(secret + _check(secret)).decode("ascii")
+    return _encode(secrets.token_bytes(_SECRET_BYTES))
+
+
+def is_self_chosen(key: str) -> bool:
+    """Whether the key lacks the prefix of generated keys."""
+    return not key.startswith(PREFIX)
+
+
+@cache
+def canonical_key(key: str, cluster: str) -> str:
+    """The ``zak1-`` key that is equivalent to a valid key in this cluster."""
+    if not is_self_chosen(key):
+        return key
+    salt = _SCRYPT_SALT + cluster.encode()
+    return _encode(hashlib.scrypt(key.encode(), salt=salt, dklen=_SECRET_BYTES, **_SCRYPT_COST))
 
 
 def check_key(key: object, setting: str) -> str:
     """Returns ``key`` if it is valid. Raises ConfigError, which names ``setting`` and doesn't contain the key."""
-    if not isinstance(key, str) or not key.startswith(PREFIX):
+    if not isinstance(key, str) or (is_self_chosen(key) and not _SELF_CHOSEN.fullmatch(key)):
         raise ConfigError(
-            f"{setting} is not a key made by `zmqagents keygen`, and no other text is taken, because it could be"
-            " guessed. Run `zmqagents keygen`, and give what it prints to all processes of the cluster"
+            f"{setting} is not a key made by `zmqagents keygen`, nor 32 to 1,024 printable ASCII characters without"
+            " spaces. Run `zmqagents keygen`, and give its output to all processes of the cluster"
         )
-    if not _is_whole(key):
+    if not is_self_chosen(key) and not _is_whole(key):
         raise ConfigError(
             f"{setting} begins like a key made by `zmqagents keygen`, but a character of it is wrong, missing or"
             " too many; copy it again, whole"
@@ -87,13 +108,27 @@ def warn_of_readers(path: str) -> None:
 
 def curve_secret(key: str, cluster: str) -> bytes:
     """The secret half of the key pair that all processes of the cluster share."""
-    return hkdf_sha256(key.encode(), salt=_SALT, info=_INFO + cluster.encode())
+    if is_self_chosen(key):
+        _warn_of_self_chosen_key()
+    return hkdf_sha256(canonical_key(key, cluster).encode(), salt=_SALT, info=_INFO + cluster.encode())
+
+
+@cache  # once per process
+def _warn_of_self_chosen_key() -> None:
+    logger.warning(
+        "A cluster key is self-chosen. Whoever records a connection can try to guess it offline: unless it is random,"
+        " replace it with one from `zmqagents keygen`"
+    )
 
 
 def hkdf_sha256(material: bytes, *, salt: bytes, info: bytes) -> bytes:
     """The first 32 bytes that RFC 5869 gives with SHA-256, as many as a CURVE key has."""
     pseudorandom = hmac.digest(salt, material, hashlib.sha256)
     return hmac.digest(pseudorandom, info + b"\x01", hashlib.sha256)
+
+
+def _encode(secret: bytes) -> str:
+    return PREFIX + base64.urlsafe_b64encode(secret + _check(secret)).decode("ascii")
 
 
 def _is_whole(key: str) -> bool:

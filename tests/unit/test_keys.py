@@ -8,10 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.integration.agents import Echo, agent
+from tests.integration.clusters import new_cluster, within
+from tests.integration.messages import Text
 from zmqagents.errors import ConfigError
-from zmqagents.keys import check_key, curve_secret, hkdf_sha256, make_key
+from zmqagents.keys import _warn_of_self_chosen_key, canonical_key, check_key, curve_secret, hkdf_sha256, make_key
 
 KEY = make_key()
+SELF_CHOSEN = "correct-horse-battery-staple-and-more"
 
 # RFC 5869, appendix A.1 to A.3: material, salt, info, output.
 VECTORS = [
@@ -83,9 +87,30 @@ def test_key_that_is_not_whole_is_refused(typed: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "value", [None, 5, b"x" * 40, "", "correct-horse-battery-staple-and-more", "0123456789abcdef" * 4, "é" * 40]
+    "value", [None, 5, b"x" * 40, "", "x" * 31, "x" * 1_025, "with space" * 4, "x" * 40 + "\n", "é" * 40]
 )
 def test_what_is_no_key_is_refused_says_what_to_do_and_is_not_shown(value: object) -> None:
     with pytest.raises(ConfigError, match=r"the_setting .*`zmqagents keygen`") as caught:
         check_key(value, "the_setting")
     assert not value or str(value) not in str(caught.value)
+
+
+@pytest.mark.parametrize("key", ["!" * 32, "~" * 1_024], ids=["shortest", "longest"])
+def test_self_chosen_key_is_accepted(key):
+    assert check_key(key, "cluster_key") == key
+
+
+def test_self_chosen_key_is_stretched_as_the_specification_says():
+    assert canonical_key(SELF_CHOSEN, "default") == "zak1-oo0j_u7YzvjaMOgL8E9AnUxqFGF0kd1uLODwrRMB3RwY56Jl"
+    assert canonical_key(SELF_CHOSEN, "other") != canonical_key(SELF_CHOSEN, "default")
+
+
+async def test_self_chosen_key_warns_once_and_admits_its_equivalent(caplog):
+    _warn_of_self_chosen_key.cache_clear()
+    async with new_cluster() as cluster:
+        await cluster.host(Echo, cluster_key=SELF_CHOSEN)
+        for key in (SELF_CHOSEN, canonical_key(SELF_CHOSEN, cluster.name)):
+            caller = await cluster.host(cluster_key=key)
+            assert await within(caller.send_message(Text("hi"), agent("echo"))) == Text("hi")
+    assert caplog.text.count("self-chosen") == 1
+    assert SELF_CHOSEN not in caplog.text

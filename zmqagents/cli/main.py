@@ -13,9 +13,10 @@ import typer
 
 from zmqagents._version import __version__
 from zmqagents.cli import state
-from zmqagents.cli.options import AsJson, MessageType, Verbose
+from zmqagents.cli.options import AsJson, Cluster, KeyFile, MessageType, Verbose
 from zmqagents.cli.session import run
 from zmqagents.cli.target import Target, takes_target
+from zmqagents.errors import ConfigError
 
 app = typer.Typer(
     name="zmqagents",
@@ -34,6 +35,7 @@ Examples:
   umask 077 && zmqagents keygen > cluster.key
   ZMQAGENTS_CLUSTER_KEY_FILE=cluster.key python worker.py
   kubectl create secret generic zmqagents --from-file=cluster.key
+  zmqagents keygen --convert --cluster shop --key-file self-chosen.key
 """
 _PEERS_EXAMPLES = """\b
 Examples:
@@ -117,16 +119,33 @@ def main(
 
 
 @app.command(epilog=_KEYGEN_EXAMPLES)
-def keygen() -> None:
+def keygen(
+    convert: Annotated[
+        bool, typer.Option("--convert", help="Print the equivalent of a self-chosen key, for C# and 0.1.0 processes.")
+    ] = False,
+    cluster: Cluster = None,
+    key_file: KeyFile = None,
+) -> None:
     """Print a new cluster key: 256 random bits as one line of text.
 
     Give the same key to every process of a cluster, in ZMQAGENTS_CLUSTER_KEY, in a file that ZMQAGENTS_CLUSTER_KEY_FILE
     names, or as cluster_key=. Then everything is encrypted and nobody without the key gets in. Whoever has it can call
     every agent, so keep it as you keep passwords: not in code, not as an argument of a command.
     """
-    from zmqagents.keys import make_key
+    from zmqagents.keys import canonical_key, make_key
 
-    typer.echo(make_key())
+    if not convert:
+        if cluster or key_file:
+            raise typer.BadParameter("--cluster and --key-file need --convert; a new key goes to standard output")
+        typer.echo(make_key())
+        return
+    try:
+        config = Target(cluster=cluster, key_file=key_file).config()
+    except ConfigError as error:
+        raise typer.BadParameter(str(error)) from None
+    if config.cluster_key is None:
+        raise typer.BadParameter("no key to convert: pass --key-file, or set ZMQAGENTS_CLUSTER_KEY")
+    typer.echo(canonical_key(config.cluster_key, config.cluster))
 
 
 @app.command(epilog=_PEERS_EXAMPLES)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typer.testing import CliRunner
 
 from zmqagents.cli.main import app
-from zmqagents.keys import check_key
+from zmqagents.keys import canonical_key, check_key
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -22,6 +22,18 @@ def test_keygen_prints_one_line_that_is_a_new_key() -> None:
     assert re.fullmatch(r"zak1-[A-Za-z0-9_-]{48}\n", first)
     assert check_key(first.strip(), "cluster_key") == first.strip()
     assert first != second
+
+
+def test_convert_prints_the_equivalent_of_a_self_chosen_key():
+    environment = {"ZMQAGENTS_CLUSTER_KEY": "x" * 32}
+    result = CliRunner().invoke(app, ["keygen", "--convert", "--cluster", "shop"], env=environment)
+    assert result.stdout == canonical_key("x" * 32, "shop") + "\n"
+
+
+def test_convert_without_a_key_and_a_key_without_convert_are_errors():
+    for arguments in (["--convert"], ["--key-file", "cluster.key"]):
+        result = CliRunner().invoke(app, ["keygen", *arguments])
+        assert (result.exit_code, result.stdout) == (2, "")
 
 
 def test_help_of_keygen_shows_what_to_do_with_the_key() -> None:

@@ -8,7 +8,7 @@ from zmqagents.cli.checks.findings import Finding, fail, ok, warn
 from zmqagents.cli.target import Target
 from zmqagents.config import RuntimeConfig
 from zmqagents.errors import ConfigError
-from zmqagents.keys import check_key, readers_of
+from zmqagents.keys import check_key, is_self_chosen, readers_of
 
 CHECK = "key"
 
@@ -32,6 +32,8 @@ def check_cluster_key(target: Target) -> Finding:
     seen = "one" if len(keys) == 1 else "two, as while keys are changed"
     if len(set(keys.values())) < len(keys):
         return warn(CHECK, "two, which are the same", "give the old and the new key, or remove the second")
+    if any(map(is_self_chosen, keys.values())):
+        return warn(CHECK, "self-chosen, so it may be guessable", "replace it with one from `zmqagents keygen`")
     return ok(CHECK, seen)
 
 

@@ -38,7 +38,8 @@ namespace ZmqAgents.Transport
             {
                 throw new ConfigException(
                     setting
-                    + " is not a key made by `zmqagents keygen`, and no other text is taken, because it could be guessed");
+                    + " is not a key made by `zmqagents keygen`. If the cluster has a self-chosen key, use the "
+                    + "equivalent one that `zmqagents keygen --convert` prints");
             }
             if (!IsWhole(key))
             {
