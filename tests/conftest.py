@@ -27,6 +27,9 @@ FIRST = ("tests/simulation/test_soak.py", "tests/simulation/test_soak_profiles.p
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")
 
+# Container images set this. Every process that a test starts would compile the package again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+
 # States that programs keep by default: of each run by itself, and gone with it.
 _states = tempfile.TemporaryDirectory(prefix="zmqagents-states-")
 os.environ["XDG_STATE_HOME"] = _states.name
