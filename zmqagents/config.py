@@ -184,6 +184,9 @@ class RuntimeConfig:
     drain_timeout_s: float = 10.0
     """How long ``stop`` waits for running handlers and for messages that have not arrived. The time starts again
     whenever another process has taken over an agent."""
+    idle_timeout_s: float = 600.0
+    """How long ``stop_when_idle`` waits, once this process is idle, for the work that it caused in other processes.
+    0 waits only for the handlers of its own messages."""
     cancel_grace_s: float = 0.5
     """A cancelled call cancels its handler's token at once, and the handler's task after this time."""
     max_message_bytes: int = 128 << 20
@@ -209,6 +212,7 @@ class RuntimeConfig:
             check_number(name, getattr(self, name), 0, 65_535, rule, whole=True)
         for name in ("discovery_timeout_s", "join_timeout_s", "send_timeout_s", "drain_timeout_s", "cancel_grace_s"):
             check_number(name, getattr(self, name), 0, math.inf, "write a number of seconds, 0 or more")
+        check_number("idle_timeout_s", self.idle_timeout_s, 0, math.inf, "write a number of seconds, 0 or more")
         if self.settle_s is not None:
             check_number("settle_s", self.settle_s, 0, math.inf, "write a number of seconds, 0 or more, or None")
         for name in ("call_timeout_s", "idle_s"):
@@ -328,6 +332,7 @@ class Settings(TypedDict, total=False):
     state: Any
     idle_s: float | None
     drain_timeout_s: float
+    idle_timeout_s: float
     cancel_grace_s: float
     max_message_bytes: int
     heartbeat_s: float

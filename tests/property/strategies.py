@@ -31,6 +31,8 @@ _timeouts = st.none() | uints
 _versions = st.lists(st.tuples(node_ids, uints, st.booleans()), max_size=4)
 _deaths = st.lists(st.tuples(node_ids, uints), max_size=4)
 _nodes = st.lists(node_ids, max_size=4)
+_stamps = st.builds(f.Stamp, node_ids, st.binary(max_size=4), uints, payloads)
+_causes = st.none() | st.builds(f.Cause, payloads, st.lists(_stamps, max_size=2).map(tuple))
 _pushed = st.lists(payloads, max_size=3).map(codec.pack_records)
 
 control_kinds: dict[type[Any], st.SearchStrategy[Any]] = {
@@ -51,7 +53,7 @@ control_kinds: dict[type[Any], st.SearchStrategy[Any]] = {
 }
 data_kinds: dict[type[Any], st.SearchStrategy[Any]] = {
     f.Request: st.builds(
-        f.Request, uints, agent_ids, texts, _senders, texts, texts, _timeouts, uints, contexts, payloads
+        f.Request, uints, agent_ids, texts, _senders, texts, texts, _timeouts, uints, contexts, payloads, cause=_causes
     ),
     f.Reply: st.builds(f.Reply, uints, texts, texts, payloads),
     f.Error: st.builds(f.Error, uints, uints, texts, texts, payloads),
@@ -70,6 +72,8 @@ data_kinds: dict[type[Any], st.SearchStrategy[Any]] = {
         uints,
         contexts,
         payloads,
+        cause=_causes,
+        stamp=st.none() | _stamps,
     ),
     f.EventDone: st.builds(f.EventDone, st.lists(uints, max_size=6)),
     f.Agent: st.builds(f.Agent, uints, uints, st.just("") | agent_ids, _timeouts, payloads),
@@ -79,6 +83,10 @@ data_kinds: dict[type[Any], st.SearchStrategy[Any]] = {
     f.Yield: st.builds(f.Yield, agent_ids),
     f.Disclaim: st.builds(f.Disclaim, agent_ids),
     f.Moved: st.builds(f.Moved, agent_ids, node_ids),
+    f.EventQuery: st.builds(f.EventQuery, agent_ids, _stamps),
+    f.EventSettled: st.builds(f.EventSettled, agent_ids, _stamps),
+    f.IdleQuery: st.builds(f.IdleQuery, uints),
+    f.IdleReport: st.builds(f.IdleReport, uints, uints, st.lists(agent_ids, max_size=3), _nodes, st.booleans()),
 }
 _large = st.one_of(*(data_kinds[kind] for kind in (f.Request, f.Reply, f.AnswerPart, f.Event, f.Agent)))
 data_kinds[f.Large] = st.builds(

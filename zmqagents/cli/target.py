@@ -57,6 +57,7 @@ class Target:
             **self.settings(),
             "port": 0,
             "gossip_port": 0,
+            "idle_timeout_s": 0,  # a command waits for the handlers of its own message only
             "advertise": (),
             "instance_id": f"zmqagents-{new_instance_id()}",
             "guest": True,

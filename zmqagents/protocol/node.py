@@ -40,6 +40,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from zmqagents.protocol.agents.traffic import Traffic
+from zmqagents.protocol.causality.idle import IdleWait
 from zmqagents.protocol.connections.dialling import Dialling
 from zmqagents.protocol.connections.greeting import Greeter
 from zmqagents.protocol.connections.lost import LostConnections
@@ -83,7 +84,7 @@ class Node:
     """The protocol core of one process. All times are seconds of one monotonic clock.
 
     Beside its methods, a shell may read ``record``, ``membership`` and ``directory``, the calls in ``pending`` and
-    ``served``, and use the methods of ``agents`` and ``parts``. Everything else is the core's own.
+    ``served``, and use the methods of ``agents``, ``parts``, ``order`` and ``activity``. The rest is the core's own.
     """
 
     def __init__(
@@ -114,6 +115,7 @@ class Node:
         self._farewells: list[Peer] = []
         """Who gets BYE behind the next transmission."""
         self.agents, self.parts = traffic.agency, traffic.parts
+        self.order, self.activity = traffic.order, traffic.activity
         # What follows is said in one call less, as each message asks for some of it.
         self.call, self.cancel, self.answer = traffic.call, traffic.cancel, traffic.answer
         self.can_send, self.can_publish = traffic.can_send, traffic.can_publish
@@ -279,6 +281,10 @@ class Node:
         """Whether a large message is arriving, behind which events may wait."""
         return any(peer.joiner for peer in self._state.peers.values())
 
+    def idle_wait(self) -> IdleWait:
+        """Begin to wait until everything that this node has caused is handled."""
+        return IdleWait(self._state, self.activity)
+
     def is_quiet(self) -> bool:
         """Whether everything sent, or about to be, has been acknowledged by those who can be reached."""
         return next(self.unconfirmed(), None) is None
@@ -326,6 +332,7 @@ class Node:
         node_id = change.record.node_id
         if gone:
             self.agents.member_gone(node_id)
+            self.activity.member_gone(node_id)
             self._sync.forget(node_id)
             if change.change is Change.LEFT:
                 self._departures.left(node_id, now_s)

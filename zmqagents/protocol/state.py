@@ -141,6 +141,13 @@ class NodeState:
             return ""
         return f"it has {len(payload):,} bytes, over that process's max_message_bytes={record.max_payload_bytes:,}"
 
+    def is_lost(self, node_id: NodeId) -> bool:
+        """Whether a node has left, has died, or is a member that can't be reached from here."""
+        if node_id not in self.membership:
+            return self.membership.tombstone_version(node_id) is not None
+        peer = self.peers.get(node_id)
+        return peer is not None and peer.unreachable
+
     def wake_by(self, at_s: float) -> None:
         """``tick`` is due at ``at_s``, if not before."""
         self.wake_s = min(self.wake_s, at_s)

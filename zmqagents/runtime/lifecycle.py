@@ -282,7 +282,7 @@ class Lifecycle:
             self.running.driver.changed()
 
     async def stop_when(self, idle: Callable[[], bool]) -> None:
-        """Stop once ``idle()`` is true, or an event handler has raised what is not to be ignored.
+        """Stop once ``idle()`` is true and all that this process caused is handled, or at an error not to be ignored.
 
         If a handler calls this, it returns at once, as ``stop`` does.
         """
@@ -296,7 +296,9 @@ class Lifecycle:
     async def _stop_when(self, idle: Callable[[], bool]) -> None:
         running = self.running
         if running is not None:
-            await running.driver.wait_until(lambda: idle() or self._background is not None, None)
+            await running.causality.wait_until_idle(
+                idle, lambda: self._background is not None, self.config.idle_timeout_s
+            )
         await self.stop()
 
     async def stop(self) -> None:

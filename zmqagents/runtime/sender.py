@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable, Coroutine
+from contextlib import ExitStack
 from contextvars import Context
 from typing import Any
 
@@ -67,12 +69,12 @@ class Sender:
         if logged:
             log.message(message, sender, recipient, MessageKind.DIRECT, DeliveryStage.SEND)
         running = self._direct()
-        work = running.client.call(call) if running is not None else self._call_queued(call)
+        work = _start_call(running, call) if running is not None else self._call_queued(call)
         if chain is not None and (handler := running_handler()) is not None:
             call.lineage = handler.lineage
             if handler.turn is not None:
                 work = await_call(handler.turn, work)
-        self._under_way += 1
+        sent = self._began()
         try:
             if telemetry.enabled:
                 is_here = self._is_here(call.key)
@@ -85,7 +87,7 @@ class Sender:
             else:
                 answer = await work
         finally:
-            self._ended()
+            self._ended(sent)
         if logged:
             log.message(answer, recipient, sender, MessageKind.RESPOND, DeliveryStage.DELIVER)
         if telemetry.acknowledges:
@@ -111,7 +113,7 @@ class Sender:
         running = self._direct()
         publish = running.pubsub.publish if running is not None else self._publish_queued
         work = publish(message, topic, sender, cancellation_token, message_id or self._message_ids.next())
-        self._under_way += 1
+        sent = self._began()
         try:
             if telemetry.enabled:
                 with telemetry.publishing(topic, message):
@@ -119,7 +121,7 @@ class Sender:
             else:
                 await work
         finally:
-            self._ended()
+            self._ended(sent)
 
     def _is_here(self, key: AgentKey) -> bool:
         """Whether an agent of this process will handle a call, as far as that is known before."""
@@ -141,7 +143,15 @@ class Sender:
         self._lifecycle.check_caller()
         return None if self._intervened or self._startup_queue.busy else self._lifecycle.joined
 
-    def _ended(self) -> None:
+    def _began(self) -> Callable[[], object] | None:
+        """Count a message as under way until ``_ended`` is called with the result."""
+        self._under_way += 1
+        handler, running = running_handler(), self._lifecycle.running
+        return None if handler is None or running is None else running.causality.begin_send(handler)
+
+    def _ended(self, sent: Callable[[], object] | None) -> None:
+        if sent is not None:
+            sent()
         self._under_way -= 1
         if not self._under_way:
             self._lifecycle.changed()
@@ -163,7 +173,7 @@ class Sender:
                     raise MessageDroppedException
                 call.message = changed
             running = self._lifecycle.require_running()
-            task = running.tasks.spawn(running.client.call(call), context)
+            task = running.tasks.spawn(_call_later(running, call), context)
             task.add_done_callback(lambda done: running.tasks.relay(done, answer))
             answer.add_done_callback(lambda done: task.cancel() if done.cancelled() else None)
 
@@ -194,6 +204,10 @@ class Sender:
     ) -> None:
         """Publish an event when its turn comes; its errors are logged, and passed to ``Lifecycle.unhandled``."""
         self._lifecycle.check_start_can_come(is_call=False)
+        handler, services = running_handler(), self._lifecycle.running
+        sent = ExitStack()  # the event outlives this call, and counts as its handler's work until it is published
+        if handler is not None and services is not None:
+            sent.callback(services.causality.begin_send(handler))
 
         async def admit(context: Context) -> None:
             outgoing = message
@@ -202,13 +216,23 @@ class Sender:
                 outgoing = await self._registry.interventions.on_publish(message, message_context)
                 if outgoing is DROPPED:
                     self._registry.log.dropped(message, sender, topic, MessageKind.PUBLISH)
+                    sent.close()
                     return
             running = self._lifecycle.require_running()
             work = running.pubsub.publish(outgoing, topic, sender, token, message_id)
             task = running.tasks.spawn(work, context)
             task.add_done_callback(lambda done: self._publishing_ended(running.tasks.error_of(done)))
+            task.add_done_callback(lambda _: sent.close())
 
-        await self._startup_queue.enter(admit, self._publish_refused)
+        def refuse(error: BaseException) -> None:
+            sent.close()
+            self._publish_refused(error)
+
+        try:
+            await self._startup_queue.enter(admit, refuse)
+        except asyncio.CancelledError:
+            sent.close()
+            raise
 
     def _publishing_ended(self, error: BaseException | None) -> None:
         if error is not None:
@@ -217,3 +241,13 @@ class Sender:
 
     def _publish_refused(self, error: BaseException) -> None:
         logger.error("an event could not be published: %s", printable(str(error)), exc_info=error)
+
+
+def _start_call(running: Services, call: Call) -> Coroutine[Any, Any, Any]:
+    call.cause = running.causality.cause()
+    return running.client.call(call)
+
+
+async def _call_later(running: Services, call: Call) -> Any:
+    """Take the cause only when the task starts, so that it includes the events queued before the call."""
+    return await _start_call(running, call)

@@ -15,6 +15,7 @@ from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import Tasks
 from zmqagents.runtime.agents.turns import Turns
 from zmqagents.runtime.cluster import Cluster
+from zmqagents.runtime.messaging.causality import Causality
 from zmqagents.runtime.messaging.deadlocks import DeadlockDetector
 from zmqagents.runtime.messaging.operations import Operations
 from zmqagents.runtime.messaging.pubsub import PubSub
@@ -38,6 +39,7 @@ class Services:
         self.driver = self.cluster.driver
         self.node = self.driver.node
         self.tasks = Tasks(self.driver.changed)
+        self.causality = Causality(self.driver)
         self.turns = Turns(self.node, registry.limits)
         self.client = RpcClient(
             config, self.driver, registry, self.tasks, self.refresh_record, self.cluster, turns=self.turns

@@ -52,6 +52,10 @@ FRAMES: list[Any] = [
     f.Piece(1, bytes(65_536)),
     f.AnswerPart(1, "str", "application/json", b'"word"'),
     f.Credit(1, 16_384),
+    f.EventQuery("worker/a", f.Stamp(OWN, b"", 1, b"")),
+    f.EventSettled("worker/a", f.Stamp(PEER, b"", 1, b"")),
+    f.IdleQuery(1),
+    f.IdleReport(1, 1, [], [], True),
 ]
 
 

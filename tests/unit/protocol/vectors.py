@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from msgspec import msgpack
 from msgspec.structs import asdict
 from zmq.utils import z85
 
@@ -36,7 +37,9 @@ from zmqagents.protocol.wire.records import (
 from zmqagents.transport.zeromq.curve import KeyPair
 
 FOLDER = Path(__file__).parents[2] / "vectors"
-VALID_FILES = ("control", "data", "gossip", "records")
+VALID_FILES = ("control", "data", "gossip", "records", "causality")
+FEATURE_FIELDS = ("cause", "stamp")
+"""Fields at the end of a frame that vectors leave out where they are nil, as nodes without the feature do."""
 
 
 @dataclass(frozen=True)
@@ -71,10 +74,25 @@ def read_part(part: str | list[tuple[str, int]]) -> bytes:
 def encode(form: str, value: Any) -> list[bytes]:
     """The parts that the value in a vector stands for."""
     if form == "envelope":
-        return [bytes(part) for part in codec.encode_envelope(_envelope(value))]
+        header, *payloads = map(bytes, codec.encode_envelope(_envelope(value)))
+        written = msgpack.decode(header)
+        assert msgpack.encode(written) == header
+        for frame, named in zip(written[-1], value["frames"], strict=True):
+            _trim(frame, named)
+        return [msgpack.encode(written), *payloads]
     if form == "gossip":
         return codec.encode_gossip(_gossip(value))
     return [encode_record(_record(value))]
+
+
+def _trim(frame: list[Any], named: dict[str, Any]) -> None:
+    """Remove the nils of FEATURE_FIELDS from the end of an encoded frame."""
+    if named["kind"] == "LARGE":
+        _trim(frame[-1], named["frame"])
+    for name in reversed(_KINDS[named["kind"]].__struct_fields__):
+        if name not in FEATURE_FIELDS or frame[-1] is not None:
+            return
+        frame.pop()
 
 
 def decode(form: str, parts: list[bytes]) -> Any:
@@ -133,6 +151,7 @@ _KINDS = {kind_name(kind): kind for kind in KINDS}
 
 def _from_frame(frame: Any) -> dict[str, Any]:
     fields = asdict(frame) if isinstance(frame, f.Wired) else frame._asdict()
+    fields = {name: item for name, item in fields.items() if item is not None or name not in FEATURE_FIELDS}
     return {"kind": kind_name(type(frame)), **_plain(fields)}
 
 
@@ -195,7 +214,7 @@ def _plain(value: Any) -> Any:
         return {"hex": value.hex()}
     if isinstance(value, (Phase, SubscriptionKind)):
         return value.name
-    if isinstance(value, (Record, HostedType, SubscriptionEntry)):
+    if isinstance(value, (Record, HostedType, SubscriptionEntry, f.Cause, f.Stamp)):
         return {name: _plain(item) for name, item in asdict(value).items()}
     if isinstance(value, f.Wired):
         return _from_frame(value)
@@ -212,6 +231,9 @@ def _bytes_in(value: Any) -> Any:
     """The value with its ``{"hex": text}`` made bytes."""
     if isinstance(value, dict) and value.get("kind") in _KINDS:
         return _to_frame(value)
+    for kind in (f.Cause, f.Stamp):
+        if isinstance(value, dict) and tuple(value) == kind.__struct_fields__:
+            return kind(*map(_bytes_in, value.values()))
     if isinstance(value, dict):
         return bytes.fromhex(value["hex"]) if value.keys() == {"hex"} else {k: _bytes_in(v) for k, v in value.items()}
     return [_bytes_in(item) for item in value] if isinstance(value, list) else value

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from msgspec.structs import replace
@@ -10,6 +10,8 @@ from msgspec.structs import replace
 from zmqagents.protocol.agents.agency import Agency
 from zmqagents.protocol.agents.locations import NOWHERE
 from zmqagents.protocol.agents.parts import Parts
+from zmqagents.protocol.causality.idle import Activity
+from zmqagents.protocol.causality.order import CausalOrder
 from zmqagents.protocol.effects import CallEnded, EventsAbandoned, Fate, Incoming
 from zmqagents.protocol.link.calls import SMALL, Adoption, Window, window_of
 from zmqagents.protocol.link.events import SMALL_BYTES, Origin, Receipt, Sent
@@ -45,6 +47,8 @@ class Traffic:
         """The time of the last input."""
         self.agency = Agency(state, self._tell, self._send_event, self._begin_adoption, self._finished, has_strangers)
         self.parts = Parts(state)
+        self.order = CausalOrder(state, self._tell, self._unfinished)
+        self.activity = Activity(state, self._tell, self._unfinished)
         self._on_frame: dict[type[Any], Callable[[Peer, int, Any], None]] = {
             f.Request: self._asked,
             f.Agent: self._asked,
@@ -58,6 +62,8 @@ class Traffic:
             f.Large: self._announced,
             f.Piece: self._piece_came,
             **dict.fromkeys(_OF_DIRECTORY, self._of_directory),
+            **dict.fromkeys((f.EventQuery, f.EventSettled), self._of_order),
+            **dict.fromkeys((f.IdleQuery, f.IdleReport), self._of_activity),
         }
 
     # -- calls -------------------------------------------------------------------------------------------------
@@ -85,6 +91,8 @@ class Traffic:
         self._state.pending.begin(frame.call_id, node_id, token, deadline_s, weight, window)
         if deadline_s is not None:
             self._state.wake_by(deadline_s)
+        if type(frame) is f.Request:
+            self.activity.sent(node_id, frame.cause)
         if in_parts:
             self.parts.ask(peer, frame.call_id)
         peer.link.send(frame, weight)
@@ -147,6 +155,7 @@ class Traffic:
                 payload, shared_weight = event.payload, weight_of_event(event) - own_weight
             weight = shared_weight + own_weight
             outbox.sent(link.send(event, weight), Sent(event, weight))
+            self.activity.sent(node_id, event.cause)
             dirty[node_id] = None
         return left
 
@@ -161,6 +170,7 @@ class Traffic:
         peer = self._reachable(node_id, self._now_s)
         if peer is None or self._state.too_large_for(node_id, event.payload):
             return False
+        self.activity.sent(node_id, event.cause)
         sent = Sent(event, weight_of_event(event), origin)
         small = sent.weight_bytes <= SMALL_BYTES and self._has_small_events(node_id)
         if peer.outbox.has_room(event.hops, small=small):
@@ -220,6 +230,14 @@ class Traffic:
     def unfinished_events(self) -> int:
         """Events that this node has sent, or is to send, and whose handlers have not all ended."""
         return self.agency.routes.waiting + sum(len(peer.outbox) for peer in self._state.peers.values())
+
+    def _unfinished(self) -> Iterator[f.Event]:
+        """The events that ``unfinished_events`` counts, and those held for agents here."""
+        for peer in self._state.peers.values():
+            yield from (sent.event for sent in peer.outbox)
+        for route in self.agency.routes.ways.values():
+            yield from (waiting.event for waiting in route.waiting or ())
+        yield from (event for _, event in self.agency.residents.held_events())
 
     # -- what comes --------------------------------------------------------------------------------------------
 
@@ -299,6 +317,12 @@ class Traffic:
     def _of_directory(self, peer: Peer, _number: int, frame: f.DataFrame) -> None:
         self.agency.take(peer.node_id, frame, self._now_s)
 
+    def _of_order(self, peer: Peer, _number: int, frame: f.EventQuery | f.EventSettled) -> None:
+        self.order.receive(peer.node_id, frame, self._now_s)
+
+    def _of_activity(self, peer: Peer, _number: int, frame: f.IdleQuery | f.IdleReport) -> None:
+        self.activity.receive(peer.node_id, frame)
+
     def _tell(self, node_id: NodeId, frame: f.DataFrame) -> bool:
         """Send to a member, or to whoever has a link with us: its record may be older news than what it asks."""
         peer = self._state.peers.get(node_id)
@@ -336,3 +360,4 @@ class Traffic:
         if deadline_s is not None:
             state.wake_by(deadline_s)
         self.agency.tick(now_s)
+        self.order.tick(now_s)

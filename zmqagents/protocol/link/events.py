@@ -11,7 +11,7 @@ small ones, if the receiver has the feature SMALL_EVENTS.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -128,6 +128,11 @@ class EventOutbox:
 
     def __len__(self) -> int:
         return len(self._events) + sum(map(len, self._later.values()))
+
+    def __iter__(self) -> Iterator[Sent]:
+        yield from self._events.values()
+        for waiting in self._later.values():
+            yield from waiting
 
     def has_room(self, hops: int = 0, *, small: bool = False) -> bool:
         """Whether one more event that has made so many hops may be sent; always, if there is none.

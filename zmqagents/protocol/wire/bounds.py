@@ -10,3 +10,7 @@ MAX_AGENTS = 4_096  # recipients of an EVENT, or agents of a CLAIM
 MAX_NODES = 4_096  # in each list of a ROSTER or LISTEN
 MAX_EVENT_HOPS = 8  # SPEC.md section 8.6: a rolling restart of several hosts may forward an event so often
 DIGEST_BYTES = 8
+ORIGIN_BYTES = 8  # of a node id, in a cause
+MAX_ORIGINS = 16
+MAX_PRECEDING = 12  # stamps in a cause
+MAX_AUDIENCE = 256  # recipients in a stamp, of 4 bytes each

@@ -315,6 +315,9 @@ _CHECKS: dict[type[Any], Callable[[Any], bool]] = {
     f.Disclaim: lambda frame: _is_agent(frame.agent),
     f.Moved: lambda frame: _is_agent(frame.agent) and _are_nodes([frame.node]),
     f.Large: _is_large,
+    f.EventQuery: lambda frame: _is_agent(frame.agent),
+    f.EventSettled: lambda frame: _is_agent(frame.agent),
+    f.IdleReport: lambda frame: all(map(_is_agent, frame.agents)) and _are_nodes(frame.trail),
 }
 
 _WITH_PAYLOAD = frozenset(kind for kind in f.KINDS if "payload" in kind.__struct_fields__)

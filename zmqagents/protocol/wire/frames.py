@@ -18,10 +18,14 @@ from zmqagents.protocol.wire.bounds import (
     DIGEST_BYTES,
     MAX_AGENTS,
     MAX_ARRAY_ITEMS,
+    MAX_AUDIENCE,
     MAX_CONTEXT_ITEMS,
     MAX_FRAMES,
     MAX_NODES,
+    MAX_ORIGINS,
+    MAX_PRECEDING,
     MAX_UINT,
+    ORIGIN_BYTES,
 )
 from zmqagents.protocol.wire.ids import NODE_ID_BYTES, AgentKey
 
@@ -112,6 +116,27 @@ class DataFrame(Wired, frozen=True):
 
 
 Frame: TypeAlias = ControlFrame | DataFrame
+
+
+class Stamp(Struct, frozen=True, array_like=True, gc=False):
+    """Identifies an event, so that later messages can wait for it (SPEC.md section 8.9)."""
+
+    node: Node
+    """Its publisher."""
+    sender: Annotated[bytes, Meta(max_length=4)]
+    """The fingerprint of the agent that published it; empty if none did."""
+    number: Uint
+    audience: Annotated[bytes, Meta(max_length=4 * MAX_AUDIENCE)]
+    """The fingerprints of its recipients on all nodes."""
+
+
+class Cause(Struct, frozen=True, array_like=True, gc=False):
+    """What led to a call or an event (SPEC.md section 8.9)."""
+
+    origins: Annotated[bytes, Meta(max_length=ORIGIN_BYTES * MAX_ORIGINS)]
+    """The nodes that may wait for it to be handled."""
+    after: Annotated[tuple[Stamp, ...], Meta(max_length=MAX_PRECEDING)]
+    """The events that it must not overtake."""
 
 
 class Hello(ControlFrame, frozen=True, tag=1):
@@ -225,6 +250,7 @@ class Request(DataFrame, frozen=True, tag=16):
     """The call chain of the handler that makes the call; None if it isn't made by one. Such calls are *nested*."""
     losses: Uint = 0
     """Number of nodes that were lost while they may have handled the call, which is sent again."""
+    cause: Cause | None = None
 
 
 class Reply(DataFrame, frozen=True, tag=17):
@@ -259,6 +285,8 @@ class Event(DataFrame, frozen=True, tag=20):
     payload: MessagePayload
     losses: Uint = 0
     """Number of links that were reset while the event was unfinished there."""
+    cause: Cause | None = None
+    stamp: Stamp | None = None
 
 
 class EventDone(DataFrame, frozen=True, tag=21):
@@ -332,6 +360,40 @@ class Credit(DataFrame, frozen=True, tag=32):
 
     call_id: Uint
     weight_bytes: Uint
+
+
+class EventQuery(DataFrame, frozen=True, tag=33):
+    """Asks whether the event is still on its way to the agent."""
+
+    agent: AgentKey
+    stamp: Stamp
+
+
+class EventSettled(DataFrame, frozen=True, tag=34):
+    """The agent has received the event, or never will."""
+
+    agent: AgentKey
+    stamp: Stamp
+
+
+class IdleQuery(DataFrame, frozen=True, tag=35):
+    """Asks whether the receiver has work that the sender caused."""
+
+    token: Uint
+
+
+class IdleReport(DataFrame, frozen=True, tag=36):
+    """The response to an IDLE_QUERY."""
+
+    token: Uint
+    period: Uint
+    """0 while there is such work; else a number that stays the same until there is some again."""
+    agents: Agents
+    """Some of the agents that have such work."""
+    trail: Nodes
+    """The members to which the sender has sent such work."""
+    complete: bool
+    """False if the trail lacks a node, such as one that is gone."""
 
 
 class Large(DataFrame, frozen=True, tag=29):

@@ -23,6 +23,9 @@ from autogen_core import MessageContext
 from msgspec import Struct
 
 from zmqagents.protocol.agents.call_chains import Chains
+from zmqagents.protocol.causality.ancestry import Ancestry
+from zmqagents.protocol.causality.idle import Activity
+from zmqagents.protocol.wire.frames import Cause, Stamp
 from zmqagents.protocol.wire.ids import AgentKey, ChainId
 from zmqagents.runtime.agents.pool import Lineage, Turn
 from zmqagents.runtime.telemetry.counters import Counts, Tally
@@ -60,6 +63,13 @@ class RunningHandler(Struct, eq=False):
     """The turns that wait for this handler, and its own; see ``pool.py``."""
     turn: Turn | None = None
     """Set, until it ends, if its agent type has concurrency limits."""
+    cause: Cause | None = None
+    stamp: Stamp | None = None
+    """Those of its message; see ``messaging/causality.py``."""
+    ancestry: Ancestry | None = None
+    """Set when it first sends a message."""
+    activity: Activity | None = None
+    """Where it counts for idle detection."""
 
     def begin(self, counts: Counts, agent_type: str, message: Any, context: MessageContext) -> None:
         """It is about to be called, and counts from now on."""
@@ -97,6 +107,8 @@ class RunningHandler(Struct, eq=False):
         """The handler has ended."""
         self.has_ended = True
         self.task = None  # whose context refers to this object
+        if self.activity is not None:
+            self.activity.end(self, None)
         self.lineage = ()
         if self.turn is not None:
             self.turn.pool.remove(self.turn)

@@ -27,6 +27,7 @@ from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import STOPPED, Tasks
 from zmqagents.runtime.agents.turns import Turns
 from zmqagents.runtime.identities import agent_id, agent_key, check_topic
+from zmqagents.runtime.messaging.causality import Causality, Stamped
 from zmqagents.runtime.messaging.flow_control import Kind, SendQueues
 from zmqagents.runtime.messaging.operations import Operations
 from zmqagents.runtime.messaging.recipients import Readers, RecipientFinder
@@ -37,7 +38,7 @@ BURST = 256  # events that leave together; then other tasks get their turn
 MAX_CACHED_TOPICS = 10_000
 MAX_RUNNING = 16_384  # handlers of this process's own events; beyond it, its publishers wait
 
-_Opened: TypeAlias = tuple[Any, MessageContext, f.Context]
+_Opened: TypeAlias = tuple[Any, MessageContext, f.Context, Stamped]
 """The message of an event, and what its handlers are told beside it."""
 
 
@@ -65,6 +66,7 @@ class PubSub:
         self.dead_letters = DeadLetters(registry.on_dead_letter, registry.counts)
         self._tasks = tasks
         self._turns = turns
+        self._causality = Causality(driver)
         self._counts = registry.counts
         self._refresh_record = refresh_record
         self._burst = 0
@@ -91,10 +93,12 @@ class PubSub:
         for key, reason in recipients.dead:
             self.dead_letters.add(key, str(topic), message_id, type(message).__name__, reason)
         here = recipients.here
-        events = self._events(message, topic, sender, message_id, self._recipients.readers(recipients, message))
+        stamped = self._causality.stamp(sender, recipients.audience)
+        readers = self._recipients.readers(recipients, message)
+        events = self._events(message, topic, sender, message_id, readers, stamped)
         if here:
             await self._publish_here(
-                here, message, MessageContext(sender, topic, False, token or CancellationToken(), message_id)
+                here, message, MessageContext(sender, topic, False, token or CancellationToken(), message_id), stamped
             )
         if not events:
             return
@@ -119,16 +123,18 @@ class PubSub:
             self._driver.send()
             await asyncio.sleep(0)
 
-    async def _publish_here(self, keys: list[AgentKey], message: Any, context: MessageContext) -> None:
+    async def _publish_here(
+        self, keys: list[AgentKey], message: Any, context: MessageContext, stamped: Stamped
+    ) -> None:
         """Returns when the handlers of these agents of this process are about to run."""
         carrier = self._telemetry.carrier_here() if self._telemetry.enabled else None
         if self._queues.must_wait(self._node.node_id, self._own_in_turn):
-            start = partial(copy_context().run, self._start_here, keys, message, context, carrier)
+            start = partial(copy_context().run, self._start_here, keys, (message, context, carrier, stamped))
             started = asyncio.get_running_loop().create_future()
             self._queues.wait(self._node.node_id, self._own_in_turn, start, started)
             await started
         else:
-            self._start_here(keys, message, context, carrier)
+            self._start_here(keys, (message, context, carrier, stamped))
 
     async def _deliver_in_turn(self, events: list[tuple[NodeId, f.Event]]) -> None:
         """Returns when the last event has been sent. If one fails, those that still wait are not sent either."""
@@ -136,7 +142,11 @@ class PubSub:
         unsent = [event for _, event in events]
         for node_id, event in events:
             self._queues.wait(node_id, self._events_in_turn, (event, unsent), last)
-        await last
+        self._node.order.unsent[last] = [event for _, event in events]
+        try:
+            await last
+        finally:
+            del self._node.order.unsent[last]
 
     def _take_turn(self, _node_id: NodeId, message: tuple[f.Event, list[f.Event]], last: asyncio.Future[None]) -> None:
         event, unsent = message
@@ -145,24 +155,25 @@ class PubSub:
         if not unsent:
             last.set_result(None)
 
-    def _start_here(self, keys: list[AgentKey], message: Any, context: MessageContext, carrier: f.Context) -> None:
+    def _start_here(self, keys: list[AgentKey], opened: _Opened) -> None:
         own = self._node.node_id
-        for key in self._still_here(keys, message, context):
+        for key in self._still_here(keys, opened):
             self._own_running += 1
             started = copy_context()
             started.run(set_deadline, None)  # not that of the publisher: nobody waits for an event
-            self._tasks.spawn(self._handle(own, None, key, (message, context, carrier)), started)
+            self._tasks.spawn(self._handle(own, None, key, opened), started)
 
-    def _still_here(self, keys: list[AgentKey], message: Any, context: MessageContext) -> Iterator[AgentKey]:
+    def _still_here(self, keys: list[AgentKey], opened: _Opened) -> Iterator[AgentKey]:
         """The agents that can take the event now; the node delivers it to those that are about to move."""
         for key in keys:
             if self._node.agents.enter_event(key, self._driver.now_s):
                 yield key
             else:
                 own = self._node.node_id
+                message, context, _, stamped = opened
                 topic: Any = context.topic_id
                 readers = self._recipients.grouped([(own, [key])], message)
-                [(_, event)] = self._events(message, topic, context.sender, context.message_id, readers)
+                [(_, event)] = self._events(message, topic, context.sender, context.message_id, readers, stamped)
                 self._node.deliver(event, self._driver.now_s)
                 self._driver.perform()
 
@@ -182,10 +193,12 @@ class PubSub:
                 return
         else:
             opened = event
-        message, context, carrier = opened
+        message, context, carrier, (cause, stamp) = opened
         handler = RunningHandler(self._node.agents.chains, key, None, self._tasks.current())
         cut_off = False
         try:
+            if not self._causality.enter(handler, cause, stamp):
+                await self._causality.wait_for_causes(handler)
             if self._turns.limits:
                 await self._turns.take(handler, message, context, refusable=False, movable=False)
             handler.begin(self._counts, agent_id(key).type, message, context)
@@ -205,7 +218,7 @@ class PubSub:
 
     def _failed(self, peer: NodeId, key: AgentKey, opened: _Opened, error: BaseException) -> bool:
         """A handler was cancelled, or its state could not be persisted. Returns whether ``stop`` has cut it off."""
-        message, context, _ = opened
+        message, context, _, _ = opened
         is_stopped = isinstance(error, STOPPED)
         cut_off = is_stopped and self._tasks.cut_off
         if cut_off and peer != self._node.node_id and self._node.membership.get(peer) is not None:
@@ -231,6 +244,7 @@ class PubSub:
         sender: AgentId | None,
         message_id: str,
         readers: list[Readers],
+        stamped: Stamped,
     ) -> list[tuple[NodeId, f.Event]]:
         """One event for each place. It is serialized once for all that read it alike."""
         if not readers:
@@ -239,12 +253,15 @@ class PubSub:
         carrier = self._telemetry.carrier() if self._telemetry.enabled else None
         events: list[tuple[NodeId, f.Event]] = []
         topic_type, source = topic.type, topic.source
+        cause, stamp = stamped
         for accepts, limit, places in readers:
             name, kind, payload = self._payloads.encode(message, accepts)
             if len(payload) > limit:
                 raise MessageTooLargeError(len(payload), limit)
             for node_id, keys in places:
-                event = f.Event(topic_type, source, message_id, sender_key, keys, name, kind, 0, carrier, payload)
+                event = f.Event(
+                    topic_type, source, message_id, sender_key, keys, name, kind, 0, carrier, payload, 0, cause, stamp
+                )
                 events.append((node_id, event))
         return events
 
@@ -273,7 +290,8 @@ class PubSub:
         topic = self._topics.get(name) or self._new_topic(*name)
         sender = agent_id(event.sender) if event.sender is not None else None
         message = self._payloads.decode(event.type_name, event.content_type, event.payload)
-        return message, MessageContext(sender, topic, False, CancellationToken(), event.message_id), event.context
+        context = MessageContext(sender, topic, False, CancellationToken(), event.message_id)
+        return message, context, event.context, (event.cause, event.stamp)
 
     def _new_topic(self, topic_type: str, source: str) -> TopicId:
         """A TopicId, kept because AutoGen's check of its type is slow. ValueError if AutoGen allows no such type."""

@@ -13,6 +13,7 @@ from zmqagents._text import check_text
 from zmqagents.config import RuntimeConfig
 from zmqagents.errors import DeliveryError
 from zmqagents.protocol.agents.locations import NOWHERE
+from zmqagents.protocol.causality.ancestry import audience_of
 from zmqagents.protocol.members.directory import PolicyConflict
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
@@ -56,6 +57,8 @@ class Recipients(NamedTuple):
     """Agents that can't be reached, and why."""
     readers: dict[type[Any], list[Readers]]
     """Those elsewhere, by the class of a message, as far as messages have been sent."""
+    audience: bytes
+    """All of them, for the event's stamp."""
 
 
 class RecipientFinder:
@@ -131,7 +134,7 @@ class RecipientFinder:
             for node_id, at in places.items()
             for start in range(0, len(at), RECIPIENTS_IN_EVENT)
         ]
-        return Recipients(self._versions(), frozenset(keys), here, elsewhere, dead, {})
+        return Recipients(self._versions(), frozenset(keys), here, elsewhere, dead, {}, audience_of(keys))
 
     def readers(self, recipients: Recipients, message: Any) -> list[Readers]:
         """Those elsewhere, by how their processes read the message."""

@@ -22,6 +22,7 @@ from zmqagents._text import check_text
 from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
 from zmqagents.errors import CallTimeoutError, RuntimeNotStartedError, SerializationError
+from zmqagents.protocol.causality.ancestry import DETACHED
 from zmqagents.protocol.effects import Fate
 from zmqagents.protocol.link.calls import NESTED, SMALL, Window, window_of
 from zmqagents.protocol.wire import frames as f
@@ -34,6 +35,7 @@ from zmqagents.runtime.agents.tasks import TELLS_WHO_CANCELS, Tasks, is_cancelle
 from zmqagents.runtime.agents.turns import PassedOnError, Turns
 from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.messaging.call_route import Clues, Route
+from zmqagents.runtime.messaging.causality import Causality
 from zmqagents.runtime.messaging.flow_control import Kind, SendQueues, check_size, least_bytes
 from zmqagents.runtime.messaging.lineage import add_lineage
 from zmqagents.runtime.messaging.streaming import Answer, Inbox, PartsHere
@@ -71,6 +73,8 @@ class Call(Struct, eq=False):
     """How many processes were lost that may have handled it."""
     lineage: Lineage = ()
     """The turns that wait for it."""
+    cause: f.Cause = DETACHED
+    """``Sender`` sets it. The runtime's own calls, such as reminders, stay out of idle detection."""
     is_here: bool = False
     """Whether an agent of this process handles it."""
     inbox: Inbox | None = None
@@ -126,6 +130,7 @@ class RpcClient:
         self._counts = registry.counts
         self._tasks = tasks
         self.turns = turns
+        self._causality = Causality(driver)
         self._refresh_record = refresh_record
         self._route = partial(Route, config, driver, clues, registry.counts.seeking)
         self.queues = SendQueues(driver, config.send_timeout_s)
@@ -265,6 +270,8 @@ class RpcClient:
         handler = RunningHandler(self._node.agents.chains, call.key, call.chain, self._tasks.current(), parts)
         handler.lineage = call.lineage
         try:
+            if not self._causality.enter(handler, call.cause):
+                await self._causality.wait_for_causes(handler)
             if self.turns.limits:
                 await self.turns.take(handler, call.message, context)
             handler.begin(self._counts, call.recipient.type, call.message, context)
@@ -303,6 +310,7 @@ class RpcClient:
             payload,
             call.chain,
             call.losses,
+            call.cause,
         )
 
     def _agent(self, call: OperationCall) -> f.Agent:

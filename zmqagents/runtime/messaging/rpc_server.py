@@ -28,6 +28,7 @@ from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import STOPPED, Tasks
 from zmqagents.runtime.agents.turns import PassedOnError, Turns
 from zmqagents.runtime.identities import agent_id
+from zmqagents.runtime.messaging.causality import Causality
 from zmqagents.runtime.messaging.flow_control import check_size, limit_bytes
 from zmqagents.runtime.messaging.lineage import take_lineage
 from zmqagents.runtime.messaging.operations import Operations
@@ -92,6 +93,7 @@ class RpcServer:
         self._exceptions = registry.exceptions
         self._tasks = tasks
         self._turns = turns
+        self._causality = Causality(driver)
         self._counts = registry.counts
         self._parts = parts
         self.handoff = Handoff(registry.catalog, driver, tasks, config.max_message_bytes)
@@ -222,6 +224,8 @@ class RpcServer:
             context = MessageContext(sender, None, True, served.token, request.message_id)
             if request.chain is not None:
                 handler.lineage = take_lineage(request, self._node.membership.get(peer))
+            if not self._causality.enter(handler, request.cause):
+                await self._causality.wait_for_causes(handler)
             if self._turns.limits:
                 await self._turns.take(handler, message, context)
             handler.begin(self._counts, agent_type_of(request.agent), message, context)

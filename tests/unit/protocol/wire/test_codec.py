@@ -127,7 +127,22 @@ def test_header_holds_the_fields_in_the_order_of_the_specification() -> None:
 
     [header] = codec.encode_envelope(data(request))
 
-    frame = [16, 9, "worker/a", "m", "boss/b", "Task", "application/json", 50, 1, {"traceparent": "00"}, b"{}", None, 0]
+    frame = [
+        16,
+        9,
+        "worker/a",
+        "m",
+        "boss/b",
+        "Task",
+        "application/json",
+        50,
+        1,
+        {"traceparent": "00"},
+        b"{}",
+        None,
+        0,
+        None,
+    ]
     assert msgpack.unpackb(header) == [1, SOURCE, DESTINATION, 3, 17, 2, 300, [frame]]
 
 

@@ -1,0 +1,263 @@
+"""Causal order: a message does not overtake the events that led to it (SPEC.md section 8.9).
+
+Each event has a stamp, and a message lists the stamps of the events before it. The events of one sender on one node
+reach an agent in order (a *stream*), so one number per stream, its *mark*, shows which of them have started here. A
+message that lists an event beyond the mark waits, just before its handler. It waits only for events that were sent
+earlier, so waits form no cycle.
+
+The event may never come: the agent handled it on another node and moved, or it was a dead letter. So the waiting node
+asks the publisher and the type's other hosts. Marks are therefore only a cache, and can be evicted.
+
+Rejected: holding a handler's messages until all recipients have the event, which lets one blocked subscriber stall the
+others; vector clocks, which grow with the cluster and make unrelated conversations wait for each other.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import insort
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable
+from dataclasses import dataclass, field
+from itertools import chain, islice
+from typing import TypeAlias
+
+from zmqagents.protocol.causality.ancestry import fingerprint
+from zmqagents.protocol.members.placement import Policy
+from zmqagents.protocol.state import NodeState
+from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import CAUSALITY
+
+FIRST_QUERY_S = 0.01  # most events that lost a race have arrived by then
+MAX_QUERY_INTERVAL_S = 1.0
+MAX_WAIT_S = 30.0  # as long as a publisher waits for a full window by default
+UNKNOWN_PUBLISHER_S = 2.0  # two heartbeats, within which gossip brings the record of a new member
+STALL_S = 1.0  # ticks are due every 0.25 s; after a longer gap, the event may be unread in a socket
+MAX_MARKS = 65_536  # beyond it the older half is evicted
+
+_Stream: TypeAlias = tuple[AgentKey, NodeId, bytes]
+"""Recipient, publisher and sender."""
+
+
+@dataclass(eq=False, slots=True)
+class Waiter:
+    """A message whose handler must not start before ``wake`` is called."""
+
+    key: AgentKey
+    after: tuple[f.Stamp, ...]
+    stamp: f.Stamp | None
+    since_s: float
+    wake: Callable[[], None]
+    woken: bool = False
+    overdue: f.Stamp | None = None
+    """The event that had still not come after MAX_WAIT_S."""
+
+    @property
+    def lane(self) -> Hashable:
+        """Events queue by stream. Calls queue only behind calls that wait for the same events."""
+        return (self.key, self.after) if self.stamp is None else _stream(self.key, self.stamp)
+
+
+@dataclass(eq=False, slots=True)
+class _Lane:
+    """Messages that start in order. It exists until the last has started, so that new ones can't overtake it."""
+
+    query_at_s: float
+    waiting: deque[Waiter] = field(default_factory=deque)
+    woken: int = 0
+    blocked_on: _Stream | None = None
+
+
+class CausalOrder:
+    """Decides when handlers may start.
+
+    Before each handler, the shell calls ``admit``. If that refuses, it calls ``hold``, and ``resume`` once the waiter
+    is woken or cancelled. ``unfinished`` lists the events that this node has yet to get handled.
+    """
+
+    def __init__(
+        self,
+        state: NodeState,
+        tell: Callable[[NodeId, f.DataFrame], bool],
+        unfinished: Callable[[], Iterable[f.Event]],
+    ) -> None:
+        self._state = state
+        self._tell = tell
+        self._unfinished = unfinished
+        self._last_number = 0
+        self._marks: dict[_Stream, int] = {}
+        self._lanes: dict[Hashable, _Lane] = {}
+        self._blocked: dict[_Stream, dict[_Lane, None]] = {}
+        self._ticked_s = math.inf
+        self._unsettled: set[tuple[int, AgentKey]] = set()
+        self._scanned_s = -math.inf
+        self._scanned_number = 0
+        self.unsent: dict[object, list[f.Event]] = {}
+        """Events that the shell holds back because a window is full; the shell adds and removes them, by any key."""
+
+    def __len__(self) -> int:
+        """The number of messages that wait."""
+        return sum(len(lane.waiting) + lane.woken for lane in self._lanes.values())
+
+    def stamp(self, sender: AgentKey | None, audience: bytes) -> f.Stamp:
+        """The stamp for the next event published here."""
+        self._last_number += 1
+        return f.Stamp(self._state.node_id, b"" if sender is None else fingerprint(sender), self._last_number, audience)
+
+    # -- starting handlers -------------------------------------------------------------------------------------
+
+    def admit(self, key: AgentKey, cause: f.Cause, stamp: f.Stamp | None) -> bool:
+        """Whether the handler may start now. If so, an event counts as started."""
+        after = cause.after
+        if after and self._missing(key, after):
+            return False
+        if stamp is None:
+            return not self._lanes or (key, after) not in self._lanes
+        stream = key, stamp.node, stamp.sender
+        if self._lanes and stream in self._lanes:
+            return False
+        self._advance(stream, stamp.number)
+        return True
+
+    def hold(self, waiter: Waiter) -> None:
+        """Queue a message that was not admitted. It is never woken from within this call."""
+        lane = self._lanes.setdefault(waiter.lane, _Lane(waiter.since_s + FIRST_QUERY_S))
+        # An event that is sent again after a lost link may arrive behind later ones that wait for it.
+        insort(lane.waiting, waiter, key=lambda one: 0 if one.stamp is None else one.stamp.number)
+        if lane.waiting[0] is waiter and (missing := self._missing(waiter.key, waiter.after)):
+            self._block(lane, _stream(waiter.key, missing[0]))
+        self._state.wake_by(lane.query_at_s)
+
+    def resume(self, waiter: Waiter, *, starts: bool) -> None:
+        """The wait is over: the handler ``starts`` now, or was cancelled."""
+        lane = self._lanes[waiter.lane]
+        if waiter.woken:
+            lane.woken -= 1
+        else:
+            lane.waiting.remove(waiter)
+        if starts and waiter.stamp is not None:
+            self._advance(_stream(waiter.key, waiter.stamp), waiter.stamp.number)
+        self._release(lane)
+        if not lane.waiting and not lane.woken:
+            del self._lanes[waiter.lane]
+
+    def _missing(self, key: AgentKey, after: tuple[f.Stamp, ...]) -> list[f.Stamp]:
+        own, marks = fingerprint(key), self._marks
+        missing = [one for one in after if own in one.audience and marks.get(_stream(key, one), 0) < one.number]
+        return [] if missing and self._is_keyless(key) else missing
+
+    def _is_keyless(self, key: AgentKey) -> bool:
+        """Whether each message may go to another instance, so that there is no order to keep."""
+        directory = self._state.directory
+        policy = directory.policy(agent_type_of(key))
+        return isinstance(policy, Policy) and not policy.keyed and directory.pinned_at(key) is None
+
+    def _advance(self, stream: _Stream, number: int) -> None:
+        if self._marks.get(stream, 0) < number:
+            self._marks[stream] = number
+        if self._blocked:
+            for lane in list(self._blocked.get(stream, ())):
+                self._release(lane)
+
+    def _release(self, lane: _Lane) -> None:
+        """Wake the lane's waiters, up to the first that still misses an event."""
+        while lane.waiting:
+            first = lane.waiting[0]
+            if missing := self._missing(first.key, first.after):
+                self._block(lane, _stream(first.key, missing[0]))
+                return
+            lane.waiting.popleft()
+            lane.woken += 1
+            first.woken = True
+            first.wake()
+        self._block(lane, None)
+
+    def _block(self, lane: _Lane, stream: _Stream | None) -> None:
+        if lane.blocked_on is not None:
+            lanes = self._blocked[lane.blocked_on]
+            del lanes[lane]
+            if not lanes:
+                del self._blocked[lane.blocked_on]
+        lane.blocked_on = stream
+        if stream is not None:
+            self._blocked.setdefault(stream, {})[lane] = None
+
+    # -- events that may never come ----------------------------------------------------------------------------
+
+    def tick(self, now_s: float) -> None:
+        """Query missing events, and stop waiting for those that are lost or overdue."""
+        stalled = now_s - self._ticked_s > STALL_S
+        self._ticked_s = now_s
+        if len(self._marks) > MAX_MARKS:
+            self._marks = dict(islice(self._marks.items(), len(self._marks) - MAX_MARKS // 2, None))
+        for lane in self._lanes.values():
+            if lane.query_at_s <= now_s and not stalled:
+                self._review(lane, now_s)
+            self._state.wake_by(max(lane.query_at_s, now_s + FIRST_QUERY_S))
+
+    def _review(self, lane: _Lane, now_s: float) -> None:
+        self._release(lane)
+        while lane.waiting:
+            first = lane.waiting[0]
+            self._chase(first, now_s)
+            if not first.woken:
+                if lane.waiting[-1] is not first:  # the response for the newest often releases the whole lane
+                    self._chase(lane.waiting[-1], now_s)
+                lane.query_at_s = now_s + min(now_s - first.since_s, MAX_QUERY_INTERVAL_S)
+                return
+
+    def _chase(self, waiter: Waiter, now_s: float) -> None:
+        key, waited_s = waiter.key, now_s - waiter.since_s
+        for stamp in self._missing(key, waiter.after):
+            if waited_s >= MAX_WAIT_S:
+                waiter.overdue = stamp
+            elif not self._is_lost(stamp.node, waited_s) and not self._is_settled(key, stamp, now_s):
+                hosts = self._state.directory.claimants(agent_type_of(key)) if waited_s >= 4 * FIRST_QUERY_S else ()
+                for node_id in dict.fromkeys([stamp.node, *hosts]):
+                    self._query(node_id, f.EventQuery(key, stamp))
+                continue
+            self._advance(_stream(key, stamp), stamp.number)
+
+    def _is_lost(self, publisher: NodeId, waited_s: float) -> bool:
+        state = self._state
+        return state.is_lost(publisher) or (publisher not in state.membership and waited_s >= UNKNOWN_PUBLISHER_S)
+
+    def _query(self, node_id: NodeId, query: f.EventQuery) -> None:
+        state = self._state
+        record, peer = state.membership.get(node_id), state.peers.get(node_id)
+        understands = record is not None and CAUSALITY in record.features and node_id != state.node_id
+        if understands and (peer is None or peer.link.has_room()):
+            self._tell(node_id, query)
+
+    def receive(self, peer: NodeId, frame: f.EventQuery | f.EventSettled, now_s: float) -> None:
+        """Respond to a query, or apply a response."""
+        if isinstance(frame, f.EventSettled):
+            self._advance(_stream(frame.agent, frame.stamp), frame.stamp.number)
+        elif self._state.peers[peer].link.has_room() and self._is_settled(frame.agent, frame.stamp, now_s):
+            self._tell(peer, f.EventSettled(frame.agent, frame.stamp))
+
+    def _is_settled(self, key: AgentKey, stamp: f.Stamp, now_s: float) -> bool:
+        """Whether this node knows that the event is no longer on its way to the agent."""
+        stream = _stream(key, stamp)
+        if self._marks.get(stream, 0) >= stamp.number:
+            return True
+        if stamp.node != self._state.node_id or self._waits_here(stream, stamp):
+            return False
+        if stamp.number > self._scanned_number or now_s >= self._scanned_s + FIRST_QUERY_S:  # one scan serves a burst
+            self._scanned_number, self._scanned_s = self._last_number, now_s
+            self._unsettled = {
+                (event.stamp.number, recipient)
+                for event in chain(self._unfinished(), *self.unsent.values())
+                if event.stamp is not None and event.stamp.node == stamp.node
+                for recipient in event.recipients
+            }
+        return (stamp.number, key) not in self._unsettled
+
+    def _waits_here(self, stream: _Stream, stamp: f.Stamp) -> bool:
+        lane = self._lanes.get(stream)
+        return lane is not None and (lane.woken > 0 or any(one.stamp == stamp for one in lane.waiting))
+
+
+def _stream(key: AgentKey, stamp: f.Stamp) -> _Stream:
+    return key, stamp.node, stamp.sender
