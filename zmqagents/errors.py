@@ -78,15 +78,31 @@ class ForkedProcessError(ZmqAgentsError, RuntimeError):
 
 
 class StoreError(ZmqAgentsError):
-    """The store of agents' states failed. What it was asked for may be done or not. The next use tries it again."""
+    """The state store failed. The next use reconnects.
+
+    ``committed`` is False if the request certainly changed nothing, and None if that is unknown.
+    """
+
+    committed: bool | None = None
+
+    def __init__(self, *args: object, committed: bool | None = None) -> None:
+        super().__init__(*args)
+        self.committed = committed
 
 
 class DeliveryError(ZmqAgentsError):
-    """A message did not do what was asked. ``peer`` is the label of the process concerned, where there is one."""
+    """A message did not do what was asked. ``peer`` is the label of the process concerned, where there is one.
 
-    def __init__(self, text: str, *, peer: str | None = None) -> None:
+    ``executed`` is True if the handler ran, False if it certainly did not, and None if that is unknown.
+    """
+
+    executed: bool | None = None
+
+    def __init__(self, text: str, *, peer: str | None = None, executed: bool | None = None) -> None:
         super().__init__(text)
         self.peer = peer
+        if executed is not None:
+            self.executed = executed
 
 
 class PeerLost(DeliveryError):  # noqa: N818 - the name of the outcome in SPEC.md
@@ -100,13 +116,26 @@ class CallTimeoutError(DeliveryError, TimeoutError):
 class BackpressureError(DeliveryError):
     """The peer's window stayed full for the send timeout: the message was certainly not sent."""
 
+    executed = False
+
 
 class DeadlockError(DeliveryError):
     """Handlers waited for each other's turns (``@concurrency``), so this message was not executed."""
 
 
 class StateError(DeliveryError):
-    """The state store failed, or refused an outdated agent. The text says whether the handler ran."""
+    """An agent's state could not be loaded or persisted.
+
+    ``committed`` is False if the store certainly does not have the handler's changes, and None if that is unknown.
+    """
+
+    committed: bool | None = None
+
+    def __init__(
+        self, text: str, *, peer: str | None = None, executed: bool | None = None, committed: bool | None = None
+    ) -> None:
+        super().__init__(text, peer=peer, executed=executed)
+        self.committed = False if executed is False else committed
 
 
 class PolicyConflictError(DeliveryError):
@@ -115,6 +144,8 @@ class PolicyConflictError(DeliveryError):
     The text names two of them, what each says, and what to do.
     """
 
+    executed = False
+
 
 class RemoteCallError(DeliveryError):
     """The handler raised an exception whose class this process doesn't know, or that would end or cancel its caller.
@@ -122,6 +153,8 @@ class RemoteCallError(DeliveryError):
     ``type_name`` is the qualified name of that class and ``message`` its text; the remote traceback is a note of this
     exception and stands in ``remote_traceback``.
     """
+
+    executed = True
 
     def __init__(
         self, type_name: str, message: str, *, remote_traceback: str | None = None, peer: str | None = None
