@@ -165,6 +165,9 @@ class RuntimeConfig:
     that host a type need the same policy."""
     concurrency: Mapping[str, Concurrency] = field(default_factory=dict)
     """``Concurrency``, or a dictionary of its fields, by agent type. It overrides the class's ``@concurrency``."""
+    intervene_incoming: bool | None = None
+    """Whether the intervention handlers also see calls, events and responses from other processes. If unset they
+    don't, and the first message that passes them is logged as a warning."""
     guest: bool = False
     """Whether this process only looks into the cluster, as the command line does; views of it leave such out."""
     metrics: str | None = None
@@ -201,9 +204,7 @@ class RuntimeConfig:
         _check_text("instance_id", self.instance_id, empty=True)
         if self.discovery not in ("mdns", "none"):
             raise ConfigError(f'discovery={self.discovery!r}: write "mdns", or "none" to use seeds alone')
-        for name in ("insecure_lan", "guest"):
-            if not isinstance(getattr(self, name), bool):
-                raise ConfigError(f"{name}={getattr(self, name)!r}: write True or False")
+        self._check_flags()
         self._check_keys()
         self._read_broker_url()
         self._settle_listen()
@@ -242,6 +243,13 @@ class RuntimeConfig:
             places = ["loopback" if _is_loopback(one) else one for one in self.listen]
             everywhere = any(one in ALL or _is_wildcard(one) for one in places)
             object.__setattr__(self, "interfaces", ALL if everywhere else tuple(dict.fromkeys(places)))
+
+    def _check_flags(self) -> None:
+        for name in ("insecure_lan", "guest"):
+            if not isinstance(getattr(self, name), bool):
+                raise ConfigError(f"{name}={getattr(self, name)!r}: write True or False")
+        if not isinstance(self.intervene_incoming, bool | None):
+            raise ConfigError(f"intervene_incoming={self.intervene_incoming!r}: write True or False")
 
     def _check_keys(self) -> None:
         if self.cluster_key is not None:
@@ -326,6 +334,7 @@ class Settings(TypedDict, total=False):
     weight: int
     placements: Mapping[str, str | Placement]
     concurrency: Mapping[str, Concurrency | Mapping[str, int]]
+    intervene_incoming: bool | None
     guest: bool
     metrics: str | None
     traces: str

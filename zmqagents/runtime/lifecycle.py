@@ -401,6 +401,7 @@ class Lifecycle:
     async def _drain(self, running: Services) -> None:
         stopped = RuntimeNotStartedError("the runtime was stopped before the message was sent")
         running.cluster.announce_leaving()
+        running.subscriptions.poll()
         running.reminding.close()
         node, agents, timeout_s = running.node, running.node.agents, self.config.drain_timeout_s
         drained = await running.wait_while_agents_move(
@@ -416,6 +417,7 @@ class Lifecycle:
         self.joined, self._has_left = None, True
         _abandon_calls(running)
         running.server.handoff.log_lost_states()
+        running.subscriptions.log_lost()
         await running.cluster.leave(max(timeout_s, self._delivery_s))
         _abandon_calls(running)  # calls that were made while this process left
 

@@ -38,7 +38,7 @@ from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime import validation
 from zmqagents.runtime.agents.concurrency import TypeLimits
-from zmqagents.runtime.agents.context import check_timeout
+from zmqagents.runtime.agents.context import check_timeout, running_handler
 from zmqagents.runtime.agents.dead_letters import DeadLetter
 from zmqagents.runtime.agents.placement import hosted_type
 from zmqagents.runtime.agents.registry import Registry
@@ -285,13 +285,25 @@ class ZmqAgentRuntime(AgentRuntime):
             self._registry.exceptions.add(cls)
 
     async def add_subscription(self, subscription: Subscription) -> None:
-        """Subscribe, for the whole cluster. Raises ValueError if an equal subscription was added here before."""
-        self._registry.subscriptions.add(subscription)
+        """Subscribe, for the whole cluster. Raises ValueError if an equal subscription was added here before.
+
+        A subscription ends with this process, unless a handler adds it: then it moves to another host at ``stop``.
+        """
+        running, handler = self._lifecycle.running, running_handler()
+        if running is not None and handler is not None and handler.chains is running.node.agents.chains:
+            self._registry.subscriptions.add(subscription, handler.key)
+            running.subscriptions.poll()
+        else:
+            self._registry.subscriptions.add(subscription)
         self._lifecycle.record_changed()
 
     async def remove_subscription(self, id: str) -> None:
-        """Remove a subscription that was added in this process. Raises ValueError if no such id was."""
-        self._registry.subscriptions.remove(id)
+        """Remove a subscription that this process, or a handler anywhere, has added; ValueError if there is none."""
+        validation.check("id", id, str, "the id of the subscription")
+        running, subscriptions = self._lifecycle.joined, self._registry.subscriptions
+        may_move = id in subscriptions.owned or id not in subscriptions.entries()
+        if running is None or not may_move or not await running.subscriptions.remove(id):
+            subscriptions.remove(id)
         self._lifecycle.record_changed()
 
     def add_message_serializer(self, serializer: MessageSerializer[Any] | Sequence[MessageSerializer[Any]]) -> None:

@@ -13,6 +13,7 @@ from autogen_core import AgentId, CancellationToken, MessageContext, TopicId
 from autogen_core.exceptions import MessageDroppedException
 from autogen_core.logging import DeliveryStage, MessageKind
 
+from zmqagents._tasks import catch_exit, result_or_exit
 from zmqagents._text import printable
 from zmqagents.errors import CallTimeoutError
 from zmqagents.protocol.members.placement import Policy
@@ -160,20 +161,22 @@ class Sender:
         """Send a call when its turn comes; returns the answer, or raises what the call ended with."""
         self._lifecycle.check_start_can_come(is_call=True)
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        is_sent = False
+
+        async def send(running: Services) -> Any:
+            nonlocal is_sent
+            if answer.done():  # the caller gave up while an intervention handler decided
+                return None
+            is_sent = True
+            return await catch_exit(self._call_admitted(running, call))
 
         async def admit(context: Context) -> None:
             if answer.done():
                 return
             if self._registry.interventions:
-                token = call.token or CancellationToken()
-                message_context = MessageContext(call.sender, None, True, token, call.message_id)
-                changed = await self._registry.interventions.on_send(call.message, message_context, call.recipient)
-                if changed is DROPPED:
-                    self._registry.log.dropped(call.message, call.sender, call.recipient, MessageKind.DIRECT)
-                    raise MessageDroppedException
-                call.message = changed
+                await self._intervene(call)
             running = self._lifecycle.require_running()
-            task = running.tasks.spawn(_call_later(running, call), context)
+            task = running.tasks.spawn(send(running), context)
             task.add_done_callback(lambda done: running.tasks.relay(done, answer))
             answer.add_done_callback(lambda done: task.cancel() if done.cancelled() else None)
 
@@ -181,18 +184,38 @@ class Sender:
             if not answer.done():
                 answer.set_exception(error)
 
+        def expire() -> None:
+            if is_sent:
+                refuse(CallTimeoutError(f"{call.key} did not answer before the call's deadline"))
+            else:
+                error = CallTimeoutError(f"the call to {call.key} had not left this process when its deadline passed")
+                error.executed = False
+                refuse(error)
+
         await self._startup_queue.enter(admit, refuse)
         if call.token is not None:
             call.token.link_future(answer)
-        if call.deadline_s is None:
-            return await answer
-        loop = asyncio.get_running_loop()
-        error = CallTimeoutError(f"the call to {call.key} had not left this process when its deadline passed")
-        timer = loop.call_at(call.deadline_s, refuse, error)
+        timer = None if call.deadline_s is None else asyncio.get_running_loop().call_at(call.deadline_s, expire)
         try:
-            return await answer
+            return result_or_exit(await answer)
         finally:
-            timer.cancel()
+            if timer is not None:
+                timer.cancel()
+
+    async def _intervene(self, call: Call) -> None:
+        token = call.token or CancellationToken()
+        message_context = MessageContext(call.sender, None, True, token, call.message_id)
+        changed = await self._registry.interventions.on_send(call.message, message_context, call.recipient)
+        if changed is DROPPED:
+            self._registry.log.dropped(call.message, call.sender, call.recipient, MessageKind.DIRECT)
+            raise MessageDroppedException
+        call.message = changed
+
+    async def _call_admitted(self, running: Services, call: Call) -> Any:
+        response = await _start_call(running, call)
+        if self._registry.incoming is None or call.is_here:
+            return response
+        return await self._registry.incoming.response(response, call.recipient, call.sender)
 
     async def _publish_queued(
         self,
@@ -246,8 +269,3 @@ class Sender:
 def _start_call(running: Services, call: Call) -> Coroutine[Any, Any, Any]:
     call.cause = running.causality.cause()
     return running.client.call(call)
-
-
-async def _call_later(running: Services, call: Call) -> Any:
-    """Take the cause only when the task starts, so that it includes the events queued before the call."""
-    return await _start_call(running, call)

@@ -24,6 +24,7 @@ from zmqagents.runtime.messaging.rpc_client import RpcClient
 from zmqagents.runtime.messaging.rpc_server import RpcServer
 from zmqagents.runtime.messaging.startup_queue import StartupQueue
 from zmqagents.runtime.messaging.streaming import PartsOut
+from zmqagents.runtime.messaging.subscription_handoff import SubscriptionHandoff
 from zmqagents.runtime.stats_collector import StatsCollector
 
 logger = logging.getLogger("zmqagents")
@@ -64,6 +65,9 @@ class Services:
         self.operations.serve(Operation.FIGURES, self.stats.serve)
         deadlocks = DeadlockDetector(self.node, self.turns, self.operations)
         self.tasks.sentry.add_done_callback(lambda _: deadlocks.close())
+        self.subscriptions = SubscriptionHandoff(
+            self.node, registry.subscriptions, self.operations, self.tasks, self.record_changed
+        )
         self._conflicts = ConflictLog(self.node)
         self._record_stale = True
         self.driver.before_flush = self._publish_changes
@@ -102,6 +106,7 @@ class Services:
         except (ValueError, LocalProtocolError):  # a name that a record can't hold, or too many of them
             logger.exception("the others don't learn what was registered here last: it can't be published")
         self._conflicts.look()
+        self.subscriptions.poll()
         self.turns.hosts_changed()
         self.reminding.look()
 

@@ -98,6 +98,8 @@ class Operation(IntEnum):
     FIGURES = 11
     MESSAGES = 12
     WAITS = 32
+    SUBSCRIBE = 40
+    UNSUBSCRIBE = 41
 
 
 class Wired(Struct, frozen=True, array_like=True, gc=False):

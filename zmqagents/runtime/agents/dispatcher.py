@@ -21,6 +21,7 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.agents.catalog import Catalog
 from zmqagents.runtime.agents.context import running_handler
 from zmqagents.runtime.agents.deduplication import Deduplicator
+from zmqagents.runtime.agents.execution import mark_executed
 from zmqagents.runtime.agents.interventions import DROPPED, Interventions
 from zmqagents.runtime.agents.tasks import STOPPED
 from zmqagents.runtime.autogen_compat import enter_handler
@@ -161,6 +162,9 @@ class Dispatcher:
                 with self._telemetry.handling(agent, identity, message, context, carrier, self._log.text_of):
                     return await agent.on_message(message, ctx=context)
             return await agent.on_message(message, ctx=context)
+        except Exception as error:
+            mark_executed(error)
+            raise
         finally:
             if state_manager is not None and activation is not None:
                 state_manager.end_turn(activation)

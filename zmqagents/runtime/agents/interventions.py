@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Sequence
 from typing import Any
 
-from autogen_core import AgentId, DropMessage, InterventionHandler, MessageContext
+from autogen_core import AgentId, DefaultInterventionHandler, DropMessage, InterventionHandler, MessageContext
 
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
@@ -23,6 +23,11 @@ class Interventions:
 
     def __bool__(self) -> bool:
         return bool(self._handlers)
+
+    def implementing(self, method: str) -> InterventionHandler | None:
+        """The first handler that overrides the method of AutoGen's default handler, which passes everything."""
+        default = getattr(DefaultInterventionHandler, method)
+        return next((one for one in self._handlers if getattr(type(one), method, default) is not default), None)
 
     async def on_send(self, message: Any, context: MessageContext, recipient: AgentId) -> Any:
         """The message to send, or DROPPED; raises what a handler raises."""

@@ -13,6 +13,7 @@ from zmqagents.runtime.agents.concurrency import TypeLimits
 from zmqagents.runtime.agents.dead_letters import DeadLetter
 from zmqagents.runtime.agents.deduplication import Deduplicator
 from zmqagents.runtime.agents.dispatcher import Dispatcher
+from zmqagents.runtime.agents.incoming import IncomingInterventions
 from zmqagents.runtime.agents.interventions import Interventions
 from zmqagents.runtime.agents.subscriptions import Subscriptions
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
@@ -42,6 +43,10 @@ class Registry:
         self.log = EventLog(self.payloads)
         self.telemetry = Telemetry(tracer_provider, config.traces)
         self.interventions = Interventions(intervention_handlers, self.telemetry)
+        self.incoming: IncomingInterventions | None = None
+        """Sees the messages from other processes, if there are intervention handlers that may want them."""
+        if self.interventions and config.intervene_incoming is not False:
+            self.incoming = IncomingInterventions(self.interventions, self.log, enabled=bool(config.intervene_incoming))
         self.store = None if config.state is None else open_store(config.state)
         self.catalog = Catalog(runtime, self.log, self.store, config.max_message_bytes)
         self.subscriptions = Subscriptions()

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 
 from autogen_core import DefaultSubscription, Subscription, TopicId, TypePrefixSubscription, TypeSubscription
 
+from zmqagents._tasks import raise_if_interrupted
 from zmqagents._text import check_text
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.record_pages import changed
@@ -28,25 +29,45 @@ class Subscriptions:
         self._entries: dict[str, SubscriptionEntry] = {}
         self._told: Mapping[str, SubscriptionEntry] = {}
         """The same, as published in the record."""
-        self._known: dict[SubscriptionEntry, str] = {}
+        self._known: dict[SubscriptionEntry, set[str]] = {}
         self._opaque: dict[str, Subscription] = {}
+        self.owned: dict[str, AgentKey] = {}
+        """The subscriptions that a handler has added, by id, with its agent."""
+        self.adopted: set[str] = set()
+        """Those of them that have come from another process."""
 
-    def add(self, subscription: Subscription) -> None:
-        """Raises ValueError, as AutoGen does, if an equal one exists."""
+    def add(self, subscription: Subscription, owner: AgentKey | None = None) -> None:
+        """Raises ValueError, as AutoGen does, if an equal one was added here. ``owner`` is the agent that adds it.
+
+        An agent that subscribes again after a move replaces the subscription that has followed it.
+        """
         check_subscription(subscription)
         identity = check_text("the subscription id", subscription.id)
         entry = _entry(subscription)
         opaque = entry.kind is SubscriptionKind.OPAQUE
-        if identity in self._entries or (
-            any(known == subscription for known in self._opaque.values()) if opaque else entry in self._known
-        ):
+        equal = self._known.get(entry, set()) | (self._entries.keys() & {identity})
+        if equal - self.adopted or (opaque and any(known == subscription for known in self._opaque.values())):
             raise ValueError("Subscription already exists")
-        self._entries[identity] = entry
-        self._told = changed(self._told, identity, entry)
+        for other in equal:
+            if other == identity or owner in (None, self.owned[other]):
+                self.remove(other)
+        self._put(identity, entry, owner)
         if opaque:
             self._opaque[identity] = subscription
-        else:
-            self._known[entry] = identity
+
+    def adopt(self, identity: str, entry: SubscriptionEntry, owner: AgentKey) -> None:
+        """Take over a subscription from another process, unless its agent has added it here already."""
+        if identity not in self._entries and owner not in map(self.owned.get, self._known.get(entry, ())):
+            self._put(identity, entry, owner)
+            self.adopted.add(identity)
+
+    def _put(self, identity: str, entry: SubscriptionEntry, owner: AgentKey | None) -> None:
+        self._entries[identity] = entry
+        self._told = changed(self._told, identity, entry)
+        if entry.kind is not SubscriptionKind.OPAQUE:
+            self._known.setdefault(entry, set()).add(identity)
+        if owner is not None:
+            self.owned[identity] = owner
 
     def remove(self, identity: str) -> None:
         """Raises ValueError, as AutoGen does, if there is none with that id."""
@@ -55,8 +76,12 @@ class Subscriptions:
         if entry is None:
             raise ValueError("Subscription does not exist")
         self._told = changed(self._told, identity, None)
+        self.owned.pop(identity, None)
+        self.adopted.discard(identity)
         if self._opaque.pop(identity, None) is None:
-            del self._known[entry]
+            self._known[entry].remove(identity)
+            if not self._known[entry]:
+                del self._known[entry]
 
     def entries(self) -> Mapping[str, SubscriptionEntry]:
         """Their form in the record, by id. The mapping returned before is not changed."""
@@ -73,7 +98,8 @@ class Subscriptions:
             try:
                 if subscription.is_match(topic):
                     found[agent_key(subscription.map_to_agent(topic))] = None
-            except Exception:
+            except BaseException as error:
+                raise_if_interrupted(error)
                 logger.exception("subscription %s could not be evaluated for topic %s", identity, topic)
         return list(found)
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeAlias
 
+from zmqagents._tasks import raise_if_interrupted
 from zmqagents.driver import Driver
 from zmqagents.errors import MessageTooLargeError, RuntimeNotStartedError
 from zmqagents.protocol.wire.frames import MessagePayload
@@ -123,7 +124,8 @@ class SendQueues:
                     taken = True
                     try:
                         kind.send(node_id, message, sender)
-                    except Exception as error:  # noqa: BLE001 - the sender's own error, such as SerializationError
+                    except BaseException as error:  # noqa: BLE001 - the sender's own error, such as SerializationError
+                        raise_if_interrupted(error)
                         sender.set_exception(error)
             waiting.popleft()
         if taken:

@@ -23,11 +23,13 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime.agents.context import RunningHandler, set_deadline
 from zmqagents.runtime.agents.dead_letters import DeadLetters
+from zmqagents.runtime.agents.interventions import DROPPED
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import STOPPED, Tasks
 from zmqagents.runtime.agents.turns import Turns
 from zmqagents.runtime.identities import agent_id, agent_key, check_topic
 from zmqagents.runtime.messaging.causality import Causality, Stamped
+from zmqagents.runtime.messaging.event_queues import EventQueues
 from zmqagents.runtime.messaging.flow_control import Kind, SendQueues
 from zmqagents.runtime.messaging.operations import Operations
 from zmqagents.runtime.messaging.recipients import Readers, RecipientFinder
@@ -61,6 +63,7 @@ class PubSub:
         self._node = driver.node
         self._recipients = RecipientFinder(config, driver.node, registry, operations)
         self._dispatcher = registry.dispatcher
+        self._incoming = registry.incoming
         self._payloads = registry.payloads
         self._telemetry = registry.telemetry
         self.dead_letters = DeadLetters(registry.on_dead_letter, registry.counts)
@@ -72,7 +75,7 @@ class PubSub:
         self._burst = 0
         self._own_running = 0
         self._queues = queues
-        self._events_in_turn = Kind(driver.node.can_publish, self._take_turn)
+        self._event_queues = EventQueues(driver.node, queues, self._deliver)
         self._own_in_turn = Kind(lambda _: self._own_running < MAX_RUNNING, _start_in_turn)
         self._topics: dict[tuple[str, str], TopicId] = {}
 
@@ -107,7 +110,7 @@ class PubSub:
         if self._queues.is_empty:
             events = self._node.publish(events)
         for node_id, event in events:
-            if self._queues.must_wait(node_id, self._events_in_turn):
+            if self._event_queues.must_wait(node_id, event):
                 late.append((node_id, event))
             else:
                 self._node.deliver(event, self._driver.now_s)
@@ -116,7 +119,7 @@ class PubSub:
         if not self._driver.flush_scheduled:
             self._driver.schedule_flush()
         if late:
-            await self._deliver_in_turn(late)
+            await self._event_queues.send_in_turn(late)
         self._burst += 1
         if self._burst >= BURST:
             self._burst = 0
@@ -135,25 +138,6 @@ class PubSub:
             await started
         else:
             self._start_here(keys, (message, context, carrier, stamped))
-
-    async def _deliver_in_turn(self, events: list[tuple[NodeId, f.Event]]) -> None:
-        """Returns when the last event has been sent. If one fails, those that still wait are not sent either."""
-        last: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        unsent = [event for _, event in events]
-        for node_id, event in events:
-            self._queues.wait(node_id, self._events_in_turn, (event, unsent), last)
-        self._node.order.unsent[last] = [event for _, event in events]
-        try:
-            await last
-        finally:
-            del self._node.order.unsent[last]
-
-    def _take_turn(self, _node_id: NodeId, message: tuple[f.Event, list[f.Event]], last: asyncio.Future[None]) -> None:
-        event, unsent = message
-        self._deliver(event)
-        unsent.pop()
-        if not unsent:
-            last.set_result(None)
 
     def _start_here(self, keys: list[AgentKey], opened: _Opened) -> None:
         own = self._node.node_id
@@ -199,6 +183,11 @@ class PubSub:
         try:
             if not self._causality.enter(handler, cause, stamp):
                 await self._causality.wait_for_causes(handler)
+            if self._incoming is not None and peer != self._node.node_id:
+                payload = event.payload if isinstance(event, f.Event) else None
+                message = await self._incoming.event(key, message, context, payload)
+                if message is DROPPED:
+                    return
             if self._turns.limits:
                 await self._turns.take(handler, message, context, refusable=False, movable=False)
             handler.begin(self._counts, agent_id(key).type, message, context)
@@ -277,7 +266,8 @@ class PubSub:
     def deliver(self, peer: NodeId, receipt: Receipt | None, event: f.Event) -> None:
         """Start the handlers of an event for agents in this process."""
         opened: f.Event | _Opened = event
-        if len(event.recipients) > 1:  # they share the message
+        is_intervened = self._incoming is not None and self._incoming.enabled  # that needs the frame
+        if len(event.recipients) > 1 and not is_intervened:  # they share the message
             with suppress(ValueError):  # ``_handle`` finds that out for each of them
                 opened = self._open(event)
         for key in event.recipients:

@@ -13,11 +13,12 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar, NamedTuple, TypeAlias
+from typing import Any, ClassVar, TypeAlias
 
 from autogen_core import AgentId, CancellationToken, MessageContext, UnknownPayload
 from msgspec import Struct
 
+from zmqagents._tasks import Exit, result_or_exit
 from zmqagents._text import check_text
 from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
@@ -29,6 +30,7 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, CallId, ChainId, NodeId, agent_type_of, short
 from zmqagents.protocol.wire.records import ANSWERS_IN_PARTS, Record
 from zmqagents.runtime.agents.context import RunningHandler, current_chain, set_deadline
+from zmqagents.runtime.agents.execution import after_lost_attempt, denies_execution
 from zmqagents.runtime.agents.pool import Lineage
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import TELLS_WHO_CANCELS, Tasks, is_cancelled
@@ -71,6 +73,8 @@ class Call(Struct, eq=False):
     """The flow-control window that it counts against."""
     losses: int = 0
     """How many processes were lost that may have handled it."""
+    lost: BaseException | None = None
+    """The error of the last attempt that may have run, if the call was sent again."""
     lineage: Lineage = ()
     """The turns that wait for it."""
     cause: f.Cause = DETACHED
@@ -97,12 +101,6 @@ class OperationCall:
 
 
 Outcome: TypeAlias = f.Reply | f.Error | Fate
-
-
-class _Ending(NamedTuple):
-    """KeyboardInterrupt or SystemExit from a handler. Raised in its task, it would end the event loop."""
-
-    error: BaseException
 
 
 class RpcClient:
@@ -174,6 +172,8 @@ class RpcClient:
         except BaseException as error:
             if not call.is_here:
                 tally = tally.failed(error)
+            if call.lost is not None and denies_execution(error):
+                raise after_lost_attempt(call.lost, error, call.key) from error
             raise
         finally:
             if call.is_here:  # it is counted there
@@ -193,6 +193,7 @@ class RpcClient:
                     return self._read_reply(outcome, record, call.message)
                 if _is_unknown(outcome) and call.losses < MAX_LOST and self._may_run_twice(record, call):
                     call.losses += 1
+                    call.lost = self.failure(outcome, call.key, record)
                 elif not route.goes_on(record.node_id, outcome):
                     raise self.failure(outcome, call.key, record)
             tried = None
@@ -259,9 +260,7 @@ class RpcClient:
                 raise self._tasks.error_for(error) from error
         else:
             answer = await self._tasks.follow(task, call.token, call.deadline_s, call.recipient)
-        if type(answer) is _Ending:
-            raise answer.error
-        return answer
+        return result_or_exit(answer)
 
     async def _handle_here(self, call: Call, context: MessageContext) -> Any:
         starting = None if call.deadline_s is None else partial(self._check_deadline, call)
@@ -280,7 +279,7 @@ class RpcClient:
         except BaseException as error:
             handler.error = error
             if isinstance(error, (KeyboardInterrupt, SystemExit)):
-                return _Ending(error)
+                return Exit(error)
             raise
         finally:
             handler.end()

@@ -13,6 +13,7 @@ from autogen_core import AgentId, CancellationToken, MessageContext, UnknownPayl
 from autogen_core.exceptions import MessageDroppedException
 from msgspec.structs import replace
 
+from zmqagents._tasks import raise_if_interrupted
 from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
 from zmqagents.errors import SerializationError
@@ -89,6 +90,7 @@ class RpcServer:
         self._pubsub = pubsub
         self._operations = operations
         self._dispatcher = registry.dispatcher
+        self._incoming = registry.incoming
         self._payloads = registry.payloads
         self._exceptions = registry.exceptions
         self._tasks = tasks
@@ -226,6 +228,8 @@ class RpcServer:
                 handler.lineage = take_lineage(request, self._node.membership.get(peer))
             if not self._causality.enter(handler, request.cause):
                 await self._causality.wait_for_causes(handler)
+            if self._incoming is not None:
+                message = await self._incoming.call(request.agent, message, context)
             if self._turns.limits:
                 await self._turns.take(handler, message, context)
             handler.begin(self._counts, agent_type_of(request.agent), message, context)
@@ -248,7 +252,8 @@ class RpcServer:
         try:
             type_name, content_type, payload = self._payloads.encode(response, record.readable if record else {})
             check_size(payload, self._config.max_message_bytes, record)
-        except Exception as error:  # noqa: BLE001 - whatever is wrong with the answer, the call has to end
+        except BaseException as error:  # noqa: BLE001 - whatever is wrong with the answer, the call has to end
+            raise_if_interrupted(error)
             text = f"the handler of {request.agent} answered with what can't be sent: {error}"
             return f.Error(request.call_id, f.ErrorCode.UNSERIALIZABLE, "", wire_text(text), b"")
         return f.Reply(request.call_id, type_name, content_type, payload)
@@ -295,7 +300,11 @@ class RpcServer:
             task.add_done_callback(lambda _: timer.cancel())
         if served.parts is not None:
             served.parts.leave()
-        served.token.cancel()  # calls the user's callbacks, which may raise
+        try:
+            served.token.cancel()
+        except BaseException as error:
+            raise_if_interrupted(error)
+            logger.exception("a callback of a cancellation token raised")
 
     # -- agent operations --------------------------------------------------------------------------------------
 
@@ -323,7 +332,8 @@ class RpcServer:
         try:
             payload = result if isinstance(result, bytes) else b"" if result is None else json.dumps(result).encode()
             check_size(payload, self._config.max_message_bytes, self._node.membership.get(peer))
-        except Exception as error:  # noqa: BLE001 - whatever an agent gives, it ends the call
+        except BaseException as error:  # noqa: BLE001 - whatever an agent gives, it ends the call
+            raise_if_interrupted(error)
             text = wire_text(f"what {frame.agent} gave can't be sent: {error}")
             self._answer(peer, f.Error(frame.call_id, f.ErrorCode.UNSERIALIZABLE, "", text, b""))
             return

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 from typing import Any
 
@@ -41,7 +40,7 @@ class Raising(RoutedAgent):
 
 
 class Making:
-    """A factory that takes until it may go on, or is cancelled, and makes the agent in either case."""
+    """A factory that takes until it may go on."""
 
     def __init__(self) -> None:
         self.begun = asyncio.Event()
@@ -49,8 +48,7 @@ class Making:
 
     async def __call__(self) -> Patient:
         self.begun.set()
-        with contextlib.suppress(asyncio.CancelledError):
-            await self.go_on.wait()
+        await self.go_on.wait()
         return Patient()
 
 
@@ -146,6 +144,8 @@ async def test_call_that_is_cancelled_while_its_agent_is_made_is_not_handled(hos
     host.feed(f.Cancel(7))
     await eventually(lambda: host.answers and not host.running.tasks)
     assert [getattr(answer, "code", None) for answer in host.answers] == [f.ErrorCode.CANCELLED]
+    making.go_on.set()
+    await within(host.runtime.get("made", "k", lazy=False))
     assert not instance_of(host.runtime, "made/k").begun.is_set()
 
 
