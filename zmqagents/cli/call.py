@@ -8,6 +8,7 @@ from typing import Any
 
 import typer
 
+from zmqagents._tasks import raise_if_interrupted
 from zmqagents.admin.raw import describe_answer, parse_agent
 from zmqagents.cli.messages import read_id, read_message, unreading_hosts
 from zmqagents.cli.output import print_json, print_note
@@ -37,7 +38,8 @@ def call_agent(
         async with ZmqAgentRuntime(**settings) as runtime:
             try:
                 answer = await runtime.send_message(sent, recipient, timeout_s=timeout_s)
-            except Exception as error:
+            except BaseException as error:
+                raise_if_interrupted(error)
                 hint = _hint(runtime.peers(), recipient.type, message_type)
                 if not hint:
                     raise

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import typer
 
+from zmqagents._tasks import raise_if_interrupted
 from zmqagents._version import __version__
 from zmqagents.admin.raw import DEFAULT, describe_answer, json_message, parse_agent
 from zmqagents.cli.output import print_note
@@ -151,7 +152,8 @@ class Tools:
         try:
             schemas = await asyncio.wait_for(self._runtime.message_schemas(agent), DESCRIBED_S)
             described = await asyncio.wait_for(self._runtime.agent_metadata(parse_agent(agent)), DESCRIBED_S)
-        except Exception as error:  # noqa: BLE001 - creating the agent may raise anything
+        except BaseException as error:  # noqa: BLE001 - creating the agent may raise anything
+            raise_if_interrupted(error)
             print_note(f"{agent} is left out, as its host doesn't describe it: {type(error).__name__}: {error}")
             return []
         return [Tool.of(agent, name, described["description"], schema) for name, schema in sorted(schemas.items())]
@@ -170,7 +172,8 @@ class Tools:
         try:
             sent = json_message(tool.type_name, json.dumps(message))
             answer = await self._runtime.send_message(sent, parse_agent(agent), timeout_s=self._timeout_s)
-        except Exception as error:  # noqa: BLE001 - a handler may raise anything, and the model has to know
+        except BaseException as error:  # noqa: BLE001 - a handler may raise anything, and the model has to know
+            raise_if_interrupted(error)
             return result(f"{type(error).__name__}: {error}", is_error=True)
         shown = describe_answer(answer)
         if "reply" not in shown:

@@ -16,7 +16,7 @@ from autogen_ext.runtimes.grpc.protos.agent_worker_pb2 import Message, RpcReques
 from google.protobuf.message import DecodeError
 
 from zmqagents._logging import get_logger
-from zmqagents._tasks import create_task
+from zmqagents._tasks import create_task, raise_if_interrupted
 from zmqagents.errors import (
     BackpressureError,
     CallTimeoutError,
@@ -205,7 +205,8 @@ class Worker:
             if not self._is_gone:
                 self._refuse(request, PeerLost(CUT_OFF))
             raise
-        except Exception as error:  # noqa: BLE001 - a remote handler may raise anything
+        except BaseException as error:  # noqa: BLE001 - a remote handler may raise anything
+            raise_if_interrupted(error)
             is_cut_off = self._is_leaving and isinstance(error, RuntimeNotStartedError)
             self._refuse(request, PeerLost(CUT_OFF) if is_cut_off else error)
         else:
@@ -232,7 +233,8 @@ class Worker:
         try:
             message, topic, sender = payloads.read_event(event)
             await self.runtime.publish_message(message, topic, sender=sender, message_id=event.id or None)
-        except Exception as error:  # noqa: BLE001 - the worker can't be told
+        except BaseException as error:  # noqa: BLE001 - the worker can't be told
+            raise_if_interrupted(error)
             logger.warning(
                 "an event of %s on topic %s/%s was not published: %s: %s",
                 self.name,

@@ -212,6 +212,7 @@ class Sender:
         call.message = changed
 
     async def _call_admitted(self, running: Services, call: Call) -> Any:
+        """Takes the cause only when its task starts, so that it includes the events queued before the call."""
         response = await _start_call(running, call)
         if self._registry.incoming is None or call.is_here:
             return response

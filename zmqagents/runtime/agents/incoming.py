@@ -30,7 +30,7 @@ SHARED_S = 1.0  # how long a decision about an event serves further recipients: 
 _UNDECIDED = object()
 
 
-@dataclass(slots=True)
+@dataclass
 class _Decision:
     """What the handlers made of one event, for all its recipients in this process."""
 
