@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 import re
+import socket
 from pathlib import Path
 from typing import Any
 
@@ -22,12 +23,22 @@ pytestmark = pytest.mark.integration
 pytest_plugins = ["zmqagents.testing"]
 
 ROOT = Path(__file__).parents[2]
-SNIPPET = re.compile(r"^```python\n(.*?)^```", flags=re.DOTALL | re.MULTILINE)
+# A block introduced by "`name.py`:" is a program of its own; see test_quickstart.py.
+SNIPPET = re.compile(r"(?<!\.py`:\n\n)^```python\n(.*?)^```", flags=re.DOTALL | re.MULTILINE)
 GUIDES = {
     str(page.relative_to(ROOT)): "".join(SNIPPET.findall(page.read_text()))
-    for folder in ("docs", "examples")
-    for page in sorted((ROOT / folder).rglob("*.md"))
+    for pattern in ("README.md", "docs/*.md", "examples/**/*.md")
+    for page in sorted(ROOT.glob(pattern))
 }
+
+
+@pytest.fixture(autouse=True)
+def _own_collector_port(monkeypatch):
+    """Keeps the guides' exporters away from a collector that may be running on this machine."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{reserved.getsockname()[1]}")
+        yield
 
 
 async def host_agents_of_the_examples(runtime: ZmqAgentRuntime) -> None:
@@ -66,5 +77,5 @@ async def test_snippets_of_a_guide_run_as_printed(
         if "provider" in names:
             names["provider"].shutdown(timeout_millis=100)
     printed = capsys.readouterr().out
-    for promised in re.findall(r"^print\(.*\)  # (.*)$", GUIDES[guide], flags=re.MULTILINE):
+    for promised in re.findall(r"^ *print\(.*\)  # (.*)$", GUIDES[guide], flags=re.MULTILINE):
         assert promised in printed
