@@ -1,0 +1,40 @@
+"""Generates a reference page for each module that docs/api.md lists."""
+
+from __future__ import annotations
+
+import re
+
+import zmqagents
+
+_MODULE_ROW = re.compile(r"^\| `(zmqagents[\w.]*)` \|(.*)", re.MULTILINE)
+
+_STATS_FIELDS = """
+Types used in Stats
+-------------------
+
+.. automodule:: zmqagents.runtime.telemetry.stats
+   :members:
+   :exclude-members: Stats, Figures, Asked
+"""
+
+
+def _module_page(name: str, contents: str) -> str:
+    """Describes the names in the module's row; everything if there are none, and for the package itself."""
+    members = [] if name == "zmqagents" else re.findall(r"`(\w+)`", contents)
+    return f"{name}\n{'=' * len(name)}\n\n.. automodule:: {name}\n   :members: {', '.join(members)}\n"
+
+
+def api_pages(overview: str) -> dict[str, str]:
+    """The overview with links to the modules' pages, and those pages, by file name."""
+    modules = dict(_MODULE_ROW.findall(overview))
+    pages = {f"api/{name}.rst": _module_page(name, contents) for name, contents in modules.items()}
+    # Sphinx allows one description per object, so re-exported names link to the page of their module.
+    homes = {name: getattr(getattr(zmqagents, name), "__module__", None) for name in zmqagents.__all__}
+    elsewhere = [name for name, home in homes.items() if home in modules]
+    links = ", ".join(f":obj:`~{homes[name]}.{name}`" for name in elsewhere)
+    pages["api/zmqagents.rst"] += (
+        f"   :exclude-members: {', '.join(elsewhere)}\n\n   Also exported here: {links}.\n{_STATS_FIELDS}"
+    )
+    entries = "\n".join(pages)
+    linked = _MODULE_ROW.sub(r"| [`\1`](api/\1.rst) |\2", overview)
+    return {**pages, "api.md": f"{linked}\n```{{toctree}}\n:hidden:\n\n{entries}\n```\n"}

@@ -1,0 +1,27 @@
+"""Sphinx configuration."""
+
+from importlib.util import find_spec
+
+from zmqagents import __version__
+
+project = "zmqagents"
+release = __version__
+extensions = ["myst_parser", "sphinx.ext.autodoc"]
+
+myst_heading_anchors = 4  # the anchors that GitHub generates
+highlight_language = "text"
+smartquotes = False  # they would turn --option into a dash
+toc_object_entries_show_parents = "hide"
+
+add_module_names = False
+autoclass_content = "both"
+autodoc_default_options = {"undoc-members": True, "show-inheritance": True}
+autodoc_inherit_docstrings = False
+autodoc_member_order = "bysource"
+autodoc_mock_imports = [] if find_spec("agent_framework") else ["agent_framework"]  # it needs Python 3.11
+maximum_signature_line_length = 90
+
+html_theme = "furo"
+html_title = f"{project} {release}"
+html_copy_source = False
+html_show_copyright = False

@@ -1,0 +1,46 @@
+"""The command line of tools/docs."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+# Sphinx would load these later. Importing them here lets tools/docs set up its environment if they are missing.
+import autogen_agentchat  # noqa: F401
+import furo  # noqa: F401
+import myst_parser  # noqa: F401
+from sphinx.cmd.build import build_main
+
+from .sources import BrokenLinkError, SourceTree
+
+HERE = Path(__file__).resolve().parent
+
+
+def build(root: Path) -> int:
+    """Build the manual of the repository at ``root`` in its build/docs, and return the exit status."""
+    site = root / "build" / "docs"
+    with TemporaryDirectory() as sources:
+        try:
+            SourceTree(root).write(Path(sources))
+        except BrokenLinkError as error:
+            print(error, file=sys.stderr)
+            return 1
+        shutil.rmtree(site, ignore_errors=True)
+        options = ["--quiet", "--fail-on-warning", "--conf-dir", str(HERE), "--doctree-dir", f"{sources}/.doctrees"]
+        if build_main([*options, sources, str(site)]):
+            return 1
+    print(f"Open {(site / 'index.html').as_uri()}")
+    return 0
+
+
+def main() -> int:
+    """The exit status."""
+    argparse.ArgumentParser(
+        prog="tools/docs",
+        description="Builds the manual and the API reference as a searchable site in build/docs.",
+        epilog="Exits with 1 on a broken link, a malformed docstring, or a page that docs/index.md does not list.",
+    ).parse_args()
+    return build(HERE.parents[1])
