@@ -23,8 +23,7 @@ import psycopg
 import redis
 
 from tests.requirements import require, require_tool
-
-START_S = 30.0
+from tests.timeouts import DEADLINE_S
 
 ServerT = TypeVar("ServerT", bound="Server")
 
@@ -54,7 +53,7 @@ class Server(ABC):
 
     def start(self) -> None:
         """Return once it can be used."""
-        until = time.monotonic() + START_S
+        until = time.monotonic() + DEADLINE_S
         with (self.folder / "log").open("ab") as log:
             self._process = subprocess.Popen([*self._prefix, *self.command()], stdout=log, stderr=log)
         while not self.answers():

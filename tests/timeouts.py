@@ -9,3 +9,6 @@ FACTOR = float(os.environ.get("TEST_TIMEOUT_FACTOR") or 1)
 
 DEADLINE_S = 60.0 * FACTOR
 """For one step. Longer waits are multiples of it."""
+
+NEVER_S = 10 * DEADLINE_S
+"""For a timeout of the product that must not be waited for: a test that waits for it fails by its own deadline."""

@@ -25,6 +25,8 @@ from autogen_core import (
     try_get_known_serializers_for_type,
 )
 
+from tests.timeouts import DEADLINE_S
+
 from .messages import VOCABULARY
 
 Kind = Literal["autogen", "single", "pair"]
@@ -32,7 +34,6 @@ LOCAL: tuple[Kind, ...] = ("autogen", "single")  # where the caller and the agen
 OURS: tuple[Kind, ...] = ("single", "pair")  # where AutoGen's runtime is known not to keep its own documentation
 REMOTE: tuple[Kind, ...] = ("pair",)
 
-DEADLINE_S = 60.0  # far beyond what any step needs: reaching it is a failure, not a measurement
 # A call to a type that nobody hosts should fail soon; in a pair it must still outlast the meeting of the two.
 DISCOVERY_TIMEOUT_S: dict[Kind, float] = {"single": 0.2, "pair": 1.0}
 

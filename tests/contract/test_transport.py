@@ -22,6 +22,7 @@ from tests.contract.transports import (
     eventually,
     port_of,
 )
+from tests.timeouts import DEADLINE_S
 from tests.twins.transport import MemoryHub
 from zmqagents.errors import ConfigError
 from zmqagents.transport.base import MAX_PARTS, TransportOptions
@@ -134,7 +135,7 @@ async def test_part_of_64_mib_arrives(node: MakeNode) -> None:
     await a.dial(1, b.endpoint)
     large = bytes(range(256)) * (64 << 12)
     assert a.send(1, b"header", large)
-    [[header, arrived]] = await b.seen.got(1, deadline_s=50)
+    [[header, arrived]] = await b.seen.got(1, deadline_s=DEADLINE_S)
     assert header == b"header"
     assert bytes(arrived) == large
 

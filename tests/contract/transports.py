@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, TypeAlias
 
+from tests.timeouts import DEADLINE_S
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.protocol.wire.ids import NodeId, PathId
 from zmqagents.transport.base import Bound, Transport, TransportEvents, TransportOptions
@@ -15,7 +16,6 @@ from zmqagents.transport.zeromq import ZeroMqTransport
 Event: TypeAlias = tuple[Any, ...]
 MakeTransport: TypeAlias = Callable[[], Transport]
 
-DEADLINE_S = 60.0
 
 FAST = TransportOptions(reconnect_ms=20, reconnect_max_ms=100, linger_ms=200)
 """The defaults, but quicker to dial again."""

@@ -22,8 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.deploy.files import ROOT, Image, image
-
-_INSTALL_S = 50
+from tests.timeouts import DEADLINE_S
 
 
 @dataclass(frozen=True)
@@ -83,7 +82,7 @@ def make_environment(folder: Path, context: Path) -> Path:
         capture_output=True,
         text=True,
         check=False,
-        timeout=_INSTALL_S,
+        timeout=DEADLINE_S,
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return folder / "bin"

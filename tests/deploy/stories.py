@@ -11,8 +11,6 @@ from tests.deploy.files import DEPLOY, Container, manifest_containers
 from tests.deploy.pods import Pod, Site
 from tests.integration.clusters import DEADLINE_S, within
 
-_END_S = 30.0  # all of them end at once
-
 
 def named(containers: Sequence[Container], name: str) -> Container:
     [found] = [container for container in containers if container.name == name]
@@ -60,7 +58,7 @@ async def meet_at_forwarders(site: Site) -> None:
     for one in forwarders:
         await until_attached(one, 2)
     assert await answers(site, named(rest, "caller")) == {"worker-0", "worker-1"}
-    await within(site.stop(), _END_S)
+    await within(site.stop(), DEADLINE_S)
 
 
 async def meet_without_forwarders(site: Site) -> None:
@@ -70,4 +68,4 @@ async def meet_without_forwarders(site: Site) -> None:
     await start_ready(site, named(containers, "worker-brokerless"), site.give("worker-brokerless", 2))
     who = await answers(site, named(containers, "caller-brokerless"))
     assert who == {"worker-brokerless-0", "worker-brokerless-1"}
-    await within(site.stop(), _END_S)
+    await within(site.stop(), DEADLINE_S)

@@ -37,7 +37,7 @@ async def test_services_of_the_compose_file_work_together(site: Site) -> None:
     workers = await start_ready(site, named(containers, "worker"), site.give("worker", 2))
     labels = {pod.program.lines[0].removesuffix(": started") for pod in workers}
     assert await answers(site, named(containers, "caller")) == labels
-    await within(site.stop(), 30)
+    await within(site.stop())
 
 
 async def test_workers_that_were_killed_are_followed_by_others_that_know_what_they_knew(site: Site) -> None:
@@ -59,4 +59,4 @@ async def test_worker_is_alive_but_not_ready_before_it_has_joined(site: Site) ->
     await pod.until(alive)
     assert (await pod.get(ready))[0] == 503
     await pod.until(ready)
-    await within(site.stop(), 30)
+    await within(site.stop())

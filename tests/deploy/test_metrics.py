@@ -18,6 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.deploy.files import DEPLOY
 from tests.integration.clusters import Cluster, eventually, new_cluster, within
 from tests.integration.messages import Text
+from tests.timeouts import DEADLINE_S
 
 pytestmark = pytest.mark.integration
 
@@ -76,7 +77,7 @@ async def exposition(cluster: Cluster) -> str:
     waiting = asyncio.ensure_future(host.send_message(Text("hi"), AgentId("nobody", "x")))
     await eventually(lambda: host._registry.counts.seeking)
     page: Any = host._lifecycle._page
-    text = await asyncio.to_thread(lambda: urllib.request.urlopen(page.url, timeout=30).read().decode())
+    text = await asyncio.to_thread(lambda: urllib.request.urlopen(page.url, timeout=DEADLINE_S).read().decode())
     waiting.cancel()
     await asyncio.wait([waiting])
     assert unheard.exception() is not None

@@ -10,6 +10,7 @@ import pytest
 
 from tests.deploy.files import COMPOSE, DOCKERFILES, MANIFESTS
 from tests.requirements import require_tool
+from tests.timeouts import DEADLINE_S
 
 OLDEST, NEWEST = "1.27", "1.37"  # of Kubernetes; fields that we use may come and go between them
 
@@ -17,7 +18,7 @@ _COMPOSE_SCHEMA = ("-m", "check_jsonschema", "--builtin-schema", "vendor.compose
 
 
 def judge(*command: str | Path) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=30)
+    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=DEADLINE_S)
 
 
 def judge_manifest(file: Path, version: str) -> subprocess.CompletedProcess[str]:

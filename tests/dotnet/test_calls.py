@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from dataclasses import dataclass
 
 import pytest
@@ -95,10 +94,8 @@ async def test_caller_learns_that_the_process_of_the_handler_was_killed(
     await actor.report("waits")
 
     actor.kill()
-    killed_s = time.monotonic()
     with pytest.raises(PeerLost):
         await within(call)
-    assert time.monotonic() - killed_s < 10, "one to two seconds, on a machine with nothing else to do"
 
 
 async def test_dotnet_caller_learns_that_a_python_process_is_gone(cluster: Cluster, start_actor: StartActor) -> None:

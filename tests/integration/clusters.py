@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from pathlib import Path
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, TypeVar
 
 from autogen_core import RoutedAgent
@@ -37,19 +35,6 @@ async def eventually(condition: Callable[[], object], deadline_s: float = DEADLI
     while not condition():
         assert loop.time() < until, "it did not happen in time"
         await asyncio.sleep(0.005)
-
-
-@contextlib.contextmanager
-def stopwatch() -> Iterator[Callable[[], float]]:
-    """How many seconds the block has run, without those in which this thread waited for a core, where Linux tells."""
-    began_s = time.monotonic() - _waited_s()
-    yield lambda: time.monotonic() - _waited_s() - began_s
-
-
-def _waited_s() -> float:
-    """How long this thread has been ready to run while others had the cores."""
-    told = Path("/proc/thread-self/schedstat")
-    return int(told.read_text().split()[1]) / 1e9 if told.exists() else 0.0
 
 
 def new_name() -> str:

@@ -43,7 +43,7 @@ async def flood(launch: Launch, pid: int, *endpoints: str, key: bool) -> AsyncIt
     ports = [int(endpoint.rpartition(":")[2]) for endpoint in endpoints]
     mechanism = "CURVE" if key else "NULL"
     hostile = await launch("hostile", ports=ports, connections=CONNECTIONS, seconds=SECONDS, mechanism=mechanism)
-    ending = asyncio.create_task(hostile.report("thrown", SECONDS + 20.0))
+    ending = asyncio.create_task(hostile.report("thrown"))
     ending.add_done_callback(lambda _: over.set())
     try:
         yield over

@@ -8,11 +8,10 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 
 from tests.integration.agents import agent
-from tests.integration.clusters import stopwatch
 from tests.integration.fault_messages import Add, Added
+from tests.timeouts import DEADLINE_S
 from zmqagents import PeerLost, ZmqAgentRuntime
 
-RETRIED_FOR_S = 5.0
 BURSTS_A_SECOND = 50  # an event loop's sleep is no finer under load
 
 
@@ -32,23 +31,21 @@ class Load:
         self.places: dict[str, set[int]] = {key: set() for key in keys}
         """The processes that have answered, by key."""
         self.failures: list[BaseException] = []
-        self.slowest_s = 0.0
         self._now_s: Callable[[], float] = asyncio.get_running_loop().time
 
     @contextlib.asynccontextmanager
-    async def on(self, calls_a_second: int, deadline_s: float = 10.0) -> AsyncIterator[Load]:
+    async def on(self, calls_a_second: int, deadline_s: float = DEADLINE_S) -> AsyncIterator[Load]:
         """Calls go out while the block runs, answered or not; when it is left every call has ended."""
-        with stopwatch() as self._now_s:
-            calling = asyncio.create_task(self._keep_calling(calls_a_second))
-            try:
-                yield self
-            finally:
-                calling.cancel()
-                if self._calls:
-                    _, unended = await asyncio.wait(self._calls, timeout=deadline_s)
-                    for call in unended:
-                        call.cancel()
-                    self.failures += [TimeoutError(f"no outcome {deadline_s:g} s after the load") for _ in unended]
+        calling = asyncio.create_task(self._keep_calling(calls_a_second))
+        try:
+            yield self
+        finally:
+            calling.cancel()
+            if self._calls:
+                _, unended = await asyncio.wait(self._calls, timeout=deadline_s)
+                for call in unended:
+                    call.cancel()
+                self.failures += [TimeoutError(f"no outcome {deadline_s:g} s after the load") for _ in unended]
 
     async def _keep_calling(self, calls_a_second: int) -> None:
         loop = asyncio.get_running_loop()
@@ -70,11 +67,10 @@ class Load:
             try:
                 added = await self._runtime.send_message(Add(number), agent("tally", key))
             except Exception as error:  # noqa: BLE001 - the test asks which
-                again = isinstance(error, PeerLost) and self._retrying and self._now_s() - began_s < RETRIED_FOR_S
+                again = isinstance(error, PeerLost) and self._retrying and self._now_s() - began_s < DEADLINE_S
                 if not again:
                     self.failures.append(error)
                     return
-        self.slowest_s = max(self.slowest_s, self._now_s() - began_s)
         self.answered[key] += 1
         self.highest[key] = max(self.highest.get(key, 0), added.total)
         self.places[key].add(added.pid)

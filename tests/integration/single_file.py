@@ -10,8 +10,9 @@ from pathlib import Path
 
 from tests.integration.processes import ROOT
 from tests.requirements import require, require_tool
+from tests.timeouts import DEADLINE_S
 
-BUILD_S = 400  # half a minute where nothing else runs: pip fetches some 10 MB, and PyInstaller computes
+BUILD_S = 7 * DEADLINE_S  # half a minute where nothing else runs: pip fetches some 10 MB, and PyInstaller computes
 
 
 def built_in(folder: Path) -> Path:

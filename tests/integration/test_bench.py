@@ -14,19 +14,19 @@ from typing import Any
 import psutil
 import pytest
 
+from tests.timeouts import DEADLINE_S
 from tools.bench_program.contenders import CONTENDERS
 from tools.bench_program.rows import ROWS
 
 ROOT = Path(__file__).resolve().parents[2]
 
 # Far beyond what each takes on a busy machine. The quick run starts a hundred processes: 70 s where nothing else runs.
-QUICK_DEADLINE_S = 400.0
-DEADLINE_S = 120.0
+QUICK_DEADLINE_S = 10 * DEADLINE_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
-def bench(*arguments: str, deadline_s: float = DEADLINE_S) -> str:
+def bench(*arguments: str, deadline_s: float = 2 * DEADLINE_S) -> str:
     """What it prints. AssertionError unless it ends well and quietly."""
     ran = subprocess.run(
         [sys.executable, ROOT / "tools/bench", *arguments],
@@ -123,7 +123,7 @@ def test_bench_leaves_no_process_behind_when_it_is_asked_to_end(
 
     conductor.send_signal(number)
 
-    _, said = conductor.communicate(timeout=30)
+    _, said = conductor.communicate(timeout=DEADLINE_S)
     assert conductor.returncode == 128 + number, said
     assert f"Ended by {number.name}" in said
     assert not [child for child in children if child.is_running()]

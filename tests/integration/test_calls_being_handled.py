@@ -9,11 +9,11 @@ import pytest
 from tests.integration.actors import ask, start, told
 from tests.integration.clusters import Cluster
 from tests.integration.processes import Launch, Program
+from tests.timeouts import DEADLINE_S
 
 pytestmark = pytest.mark.integration
 
 MIB = 1 << 20
-DEADLINE_S = 90.0
 QUICK: dict[str, Any] = {"send_timeout_s": 60.0}
 
 

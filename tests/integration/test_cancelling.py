@@ -91,13 +91,13 @@ async def test_cancelled_token_reaches_the_remote_handlers_token_at_once_and_its
     token = CancellationToken()
     call = asyncio.ensure_future(remote.caller.send_message(Text("?"), agent("patient"), cancellation_token=token))
     patient = await remote.patient()
+    cancelled_s = asyncio.get_running_loop().time()
     token.cancel()
+    await patient.token_cancelled.wait()
+    assert patient.ended_s is None
     with pytest.raises(asyncio.CancelledError):
         await within(call)
-    await within(patient.token_cancelled.wait())
-    told_s = asyncio.get_running_loop().time()
-    assert patient.ended_s is None
-    assert await ended(patient) - told_s > GRACE_S / 2
+    assert await ended(patient) - cancelled_s > GRACE_S / 2
 
 
 async def test_handler_that_heeds_its_token_is_left_to_end_by_itself(remote: Scene) -> None:

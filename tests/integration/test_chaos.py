@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.timeouts import DEADLINE_S
+
 ROOT = Path(__file__).resolve().parents[2]
 COMMAND = [sys.executable, "-m", "tools.chaos_program.main"]
-LEAVES_WITHIN_S = 60.0  # seconds beyond those of the faults: starts, calls under way, orderly ends
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -30,6 +31,6 @@ def test_chaos_ends_cleanly_when_it_is_interrupted() -> None:
         assert chaos.stdout is not None
         assert "faults" in chaos.stdout.readline()
         chaos.terminate()
-        _, errors = chaos.communicate(timeout=LEAVES_WITHIN_S)
+        _, errors = chaos.communicate(timeout=DEADLINE_S)
     assert chaos.returncode == 130
     assert "every process has ended" in errors

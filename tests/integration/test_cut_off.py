@@ -13,6 +13,7 @@ from tests.integration.agents import agent
 from tests.integration.clusters import Cluster, within
 from tests.integration.messages import Number
 from tests.integration.processes import Launch
+from tests.timeouts import NEVER_S
 from zmqagents import PeerLost
 
 pytestmark = pytest.mark.integration
@@ -47,7 +48,9 @@ async def test_handler_that_stops_its_own_runtime_answers_and_its_process_ends_a
     cluster: Cluster, launch: Launch
 ) -> None:
     caller = await cluster.host(discovery="mdns")
-    [host] = await start(launch, cluster.name, "host", count=False, kinds={"stopper": "stopper"})
+    [host] = await start(
+        launch, cluster.name, "host", count=False, kinds={"stopper": "stopper"}, drain_timeout_s=NEVER_S
+    )
     await within(caller.wait_for_agents("stopper"))
-    assert await within(caller.send_message(Number(10), agent("stopper")), 5) == Number(host.pid)
-    assert await host.exit_code(5) == 0
+    assert await within(caller.send_message(Number(10), agent("stopper"))) == Number(host.pid)
+    assert await host.exit_code() == 0

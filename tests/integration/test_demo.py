@@ -12,11 +12,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.timeouts import DEADLINE_S
+
 ROOT = Path(__file__).resolve().parents[2]
 COMMAND = [sys.executable, "-m", "tools.demo_program.main"]
 
 # What a child that lost its conductor may take to say goodbye to the others and exit.
-LEAVE_DEADLINE_S = 60.0
 
 pytestmark = pytest.mark.integration
 
@@ -50,7 +51,7 @@ def children_once_said(demo: subprocess.Popen[str], said: str) -> list[psutil.Pr
 
 
 def test_demo_shows_discovery_calls_an_event_and_a_kill_and_ends_well(demo: subprocess.Popen[str]) -> None:
-    output, _ = demo.communicate(timeout=50)
+    output, _ = demo.communicate(timeout=DEADLINE_S)
 
     assert demo.returncode == 0, output
     for name, others in {"worker-1": "worker-2", "worker-2": "coordinator", "coordinator": "worker-1"}.items():
@@ -70,7 +71,7 @@ def test_demo_leaves_no_process_behind_when_it_is_asked_to_end(
     demo.send_signal(number)
     children[-1].resume()
 
-    output, _ = demo.communicate(timeout=30)
+    output, _ = demo.communicate(timeout=DEADLINE_S)
     assert demo.returncode == 128 + number, output
     assert not [child for child in children if child.is_running()]
 
@@ -81,5 +82,5 @@ def test_demo_leaves_no_process_behind_when_it_is_killed(demo: subprocess.Popen[
     demo.kill()
     children[-1].resume()
 
-    _, left = psutil.wait_procs(children, timeout=LEAVE_DEADLINE_S)
+    _, left = psutil.wait_procs(children, timeout=DEADLINE_S)
     assert not [child for child in left if child.status() != psutil.STATUS_ZOMBIE]

@@ -12,11 +12,10 @@ from tests.integration.actors import ask, start
 from tests.integration.clusters import Cluster, eventually, node_of, within
 from tests.integration.messages import Text
 from tests.integration.processes import Launch, Program
+from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 
 pytestmark = pytest.mark.integration
-
-PATIENT_S = 20.0  # far more than a process takes to start, on a busy machine too
 
 
 async def subscriber(cluster: Cluster, launch: Launch, name: str) -> Program:
@@ -44,7 +43,7 @@ def heard(program: Program) -> list[str]:
 async def test_events_wait_while_the_only_subscriber_restarts(
     cluster: Cluster, launch: Launch, number: signal.Signals
 ) -> None:
-    publisher = await cluster.host(discovery="mdns", discovery_timeout_s=PATIENT_S)
+    publisher = await cluster.host(discovery="mdns", discovery_timeout_s=DEADLINE_S)
     first = await subscriber(cluster, launch, "first")
     await within(publisher.wait_for_agents("ear"))
     over = asyncio.Event()

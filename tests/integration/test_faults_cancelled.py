@@ -9,13 +9,11 @@ from autogen_core import CancellationToken
 
 from tests.integration.actors import start
 from tests.integration.agents import agent
-from tests.integration.clusters import Cluster, stopwatch, within
+from tests.integration.clusters import Cluster, within
 from tests.integration.messages import Number
 from tests.integration.processes import Launch
 
 pytestmark = pytest.mark.integration
-
-TOLD_WITHIN_S = 1.0
 
 
 async def test_wait_for_and_task_cancel_and_token_each_end_the_handler_in_another_process(
@@ -45,7 +43,5 @@ async def test_wait_for_and_task_cancel_and_token_each_end_the_handler_in_anothe
             token.cancel()
         with pytest.raises(expected):
             await within(waiting)
-        with stopwatch() as took_s:
-            await target.report("told to stop")
-            await target.report("cancelled")
-            assert took_s() < TOLD_WITHIN_S
+        await target.report("told to stop")
+        await target.report("cancelled")

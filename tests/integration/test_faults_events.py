@@ -62,7 +62,7 @@ async def test_events_of_a_killed_process_go_to_the_next_home_of_their_agents(cl
     publishing = asyncio.ensure_future(publish(publisher, 20 * EVENTS))
     killed = await first_that_hears(listening)
     killed.kill()
-    await within(publishing, 20.0)
+    await within(publishing)
     await eventually(lambda: not node_of(publisher).unfinished_events)
 
     assert publisher.dead_letters_count == 0

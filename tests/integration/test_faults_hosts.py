@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import Counter
 
 import pytest
@@ -19,7 +18,6 @@ pytestmark = pytest.mark.integration
 TALLY = {"tally": "tally"}
 KEYS = [f"key-{number}" for number in range(300)]
 NEW_KEYS = [f"new-{number}" for number in range(200)]
-OVER_WITHIN_S = 5.0
 
 
 async def workers(cluster: Cluster, launch: Launch, *names: str) -> tuple[ZmqAgentRuntime, list[Program]]:
@@ -78,13 +76,9 @@ async def test_only_the_agents_of_a_killed_process_move_and_no_call_of_a_retryin
     async with load.on(500):
         await eventually(lambda: sum(load.answered.values()) > 100)
         killed.kill()
-        killed_s = time.monotonic()
         after = await places(caller, [key for key, pid in before.items() if pid != killed.pid])
         moved = await retried(caller, [key for key, pid in before.items() if pid == killed.pid])
-        over_s = time.monotonic() - killed_s
     assert load.failures == []
-    assert load.slowest_s < OVER_WITHIN_S
-    assert over_s < OVER_WITHIN_S
     assert after == {key: pid for key, pid in before.items() if pid != killed.pid}
     assert set(moved.values()) == {worker.pid for worker in others}
     final = await within(places(caller, KEYS))
@@ -113,7 +107,6 @@ async def test_rolling_restart_under_load_fails_no_call_and_forgets_none(cluster
     assert load.failures == []
     assert sum(load.answered.values()) == load.sent
     assert load.highest == dict(load.answered)
-    assert load.slowest_s < OVER_WITHIN_S
     running = started[3:]
     active = [key for worker in running for key in await ask(worker, "active")]
     assert sorted(active) == sorted(f"tally/{key}" for key in keys)

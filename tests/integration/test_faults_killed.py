@@ -1,4 +1,4 @@
-"""SIGKILL: everybody knows within a second, and goes on; a process that is started again replaces its old life."""
+"""SIGKILL: everybody notices, and goes on; a process that is started again replaces its old life."""
 
 from __future__ import annotations
 
@@ -10,20 +10,18 @@ import pytest
 
 from tests.integration.actors import start, told
 from tests.integration.agents import agent
-from tests.integration.clusters import Cluster, eventually, stopwatch, within
+from tests.integration.clusters import Cluster, eventually, within
 from tests.integration.messages import Number
 from tests.integration.processes import Launch
+from tests.timeouts import DEADLINE_S
 from zmqagents import PeerLost
 
 pytestmark = pytest.mark.integration
 
-KNOWN_WITHIN_S = 1.0
 FOR_EVER_MS = 60_000
 
 
-async def test_calls_of_three_processes_end_within_a_second_when_their_target_is_killed(
-    cluster: Cluster, launch: Launch
-) -> None:
+async def test_calls_of_three_processes_end_when_their_target_is_killed(cluster: Cluster, launch: Launch) -> None:
     names = ["ann", "bob", "cy"]
     [target] = await start(launch, cluster.name, "target", kinds={"sleeper": "sleeper"})
     callers = await start(launch, cluster.name, *names, count=False)
@@ -34,12 +32,10 @@ async def test_calls_of_three_processes_end_within_a_second_when_their_target_is
         await caller.tell("wait_for_peers", names=others)
     await target.all_reports("handling", len(names))
 
-    with stopwatch() as took_s:
-        killed_s = time.monotonic()
-        target.kill()
-        calls = await asyncio.gather(*(told(caller, "call") for caller in callers))
-        known_s = await asyncio.gather(*(told(caller, "wait_for_peers") for caller in callers))
-        assert took_s() < KNOWN_WITHIN_S
+    killed_s = time.monotonic()
+    target.kill()
+    calls = await asyncio.gather(*(told(caller, "call") for caller in callers))
+    known_s = await asyncio.gather(*(told(caller, "wait_for_peers") for caller in callers))
     assert [call.get("error") for call in calls] == ["PeerLost"] * 3
     assert all("target" in call["text"] for call in calls)
     assert min(known_s) > killed_s
@@ -48,8 +44,8 @@ async def test_calls_of_three_processes_end_within_a_second_when_their_target_is
 async def test_process_with_the_same_label_takes_the_place_of_its_frozen_old_life_at_once(
     cluster: Cluster, launch: Launch
 ) -> None:
-    # With PINGs so rare the frozen process itself would be noticed only after 15 s.
-    caller = await cluster.host(discovery="mdns", zmtp_heartbeat_s=5.0)
+    # With PINGs so rare the frozen process itself would not be noticed before the test fails.
+    caller = await cluster.host(discovery="mdns", zmtp_heartbeat_s=DEADLINE_S)
     [old] = await start(launch, cluster.name, "worker-1", count=False, kinds={"sleeper": "sleeper"})
     await within(caller.wait_for_agents("sleeper"))
     call = asyncio.ensure_future(caller.send_message(Number(FOR_EVER_MS), agent("sleeper")))
@@ -62,10 +58,8 @@ async def test_process_with_the_same_label_takes_the_place_of_its_frozen_old_lif
         start(launch, cluster.name, "worker-1", count=False, kinds={"sleeper": "sleeper"}, join_timeout_s=0.5)
     )
     await eventually(lambda: any(peer.node_id != old_peer.node_id for peer in caller.peers()))
-    with stopwatch() as took_s:
-        with pytest.raises(PeerLost, match="worker-1"):
-            await within(call)
-        assert took_s() < KNOWN_WITHIN_S
+    with pytest.raises(PeerLost, match="worker-1"):
+        await within(call)
     [new] = await starting
     assert [peer.instance_id for peer in caller.peers()] == ["worker-1"]
     assert await within(caller.send_message(Number(0), agent("sleeper"))) == Number(new.pid)

@@ -16,6 +16,7 @@ from autogen_core.exceptions import UndeliverableException
 from tests.integration.agents import Echo, Patient, agent
 from tests.integration.clusters import Cluster, eventually, within
 from tests.integration.messages import Text
+from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 from zmqagents.runtime.telemetry.stats import Row, Stats
 
@@ -133,7 +134,7 @@ async def read(runtime: ZmqAgentRuntime) -> str:
     page: Any = runtime._lifecycle._page
 
     def get() -> str:
-        with urllib.request.urlopen(page.url, timeout=30) as answer:
+        with urllib.request.urlopen(page.url, timeout=DEADLINE_S) as answer:
             return str(answer.read().decode())
 
     return await asyncio.to_thread(get)

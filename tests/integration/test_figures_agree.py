@@ -15,6 +15,7 @@ from tests.integration.clusters import Cluster, endpoint_of, eventually, node_of
 from tests.integration.commands import run
 from tests.integration.messages import Number, Text
 from tests.integration.processes import Launch
+from tests.timeouts import DEADLINE_S
 from zmqagents.runtime.telemetry.stats import Row
 
 pytestmark = pytest.mark.integration
@@ -24,7 +25,7 @@ async def scraped(url: str) -> dict[str, int]:
     """What Prometheus reads there."""
 
     def read() -> str:
-        with urllib.request.urlopen(url, timeout=30) as page:
+        with urllib.request.urlopen(url, timeout=DEADLINE_S) as page:
             return str(page.read().decode())
 
     found: Counter[str] = Counter()

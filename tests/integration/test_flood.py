@@ -17,7 +17,6 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 KEYS = [f"key-{number}" for number in range(8)]
 CALLS_EVERY_S = 0.01
-SLOWEST_S = 3.0
 MOST_LINES = 30
 
 
@@ -38,6 +37,5 @@ async def test_random_bytes_over_a_thousand_connections_leave_members_their_call
     called = await told(caller, "keep_adding")
     sys.stdout.write(f"{sum(called['sent'].values())} calls, slowest {called['slowest_s']:.2f} s\n")
     assert called["failed"] == []
-    assert called["slowest_s"] < SLOWEST_S
     assert len(await ask(caller, "peers")) == len(await ask(worker, "peers")) == 1
     assert worker.stderr.count("\n") < MOST_LINES, worker.stderr

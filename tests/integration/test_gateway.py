@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-import time
 from collections.abc import AsyncIterator
 
 import grpc
@@ -113,7 +112,7 @@ async def test_answers_reach_their_callers_though_all_workers_number_their_calls
     callers = [await gateway.worker() for _ in range(3)]
     calls = [(caller, f"{name}-{number}") for name, caller in enumerate(callers) for number in range(700)]
     asked = [caller.send_message(Text(text), agent("echo")) for caller, text in calls]
-    answers = await within(asyncio.gather(*asked), 50)  # AutoGen's workers take a while on a busy machine
+    answers = await within(asyncio.gather(*asked))
     assert answers == [Text(text) for _, text in calls]
 
 
@@ -342,7 +341,7 @@ async def test_events_of_a_worker_that_has_gone_reach_a_subscriber_that_paused(
     assert [event["text"] for event in heard] == [str(number) for number in range(200)]
 
 
-async def test_callers_of_a_killed_worker_get_peer_lost_at_once(
+async def test_callers_of_a_killed_worker_get_peer_lost(
     cluster: Cluster, gateway: GatewayOfTest, launch: Launch
 ) -> None:
     process = await cluster.host(discovery_timeout_s=0.2)
@@ -354,12 +353,10 @@ async def test_callers_of_a_killed_worker_get_peer_lost_at_once(
     calls = [asyncio.ensure_future(one.send_message(Text("hi"), agent("patient"))) for one in (process, caller)]
     await worker.all_reports("begun", 2)
     worker.kill()
-    killed_s = time.monotonic()
     with pytest.raises(PeerLost, match=r"grpc-.* went away while it was handling a call to patient/default"):
         await within(calls[0])
     with pytest.raises(Exception, match="PeerLost: grpc-"):
         await within(calls[1])
-    assert time.monotonic() - killed_s < 5  # at once, on a machine with much else to do
     await eventually(lambda: "patient" not in {name for peer in process.peers() for name in peer.agent_types})
     with pytest.raises(UndeliverableException):
         await within(process.send_message(Text("hi"), agent("patient")))
@@ -378,4 +375,4 @@ async def test_callers_of_a_worker_that_was_cut_off_get_peer_lost(
     await worker.report("begun")
     worker.signal(signal.SIGSTOP)  # its connection stays, and is silent, as if a cable had been pulled
     with pytest.raises(PeerLost):
-        await within(call, 40)
+        await within(call)

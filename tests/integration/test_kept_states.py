@@ -15,6 +15,7 @@ from tests.integration.clusters import Cluster, within
 from tests.integration.fault_messages import Add, Added
 from tests.integration.processes import Launch, Program
 from tests.integration.state_faults import count_through_faults
+from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 
 pytestmark = pytest.mark.integration
@@ -26,7 +27,7 @@ async def test_each_call_counts_once_while_its_hosts_are_killed_and_frozen(
 ) -> None:
     server: Server | None = None if engine == "sqlite" else request.getfixturevalue(f"{engine}_server")
     url = f"sqlite://{tmp_path}/states.db" if server is None else server.fresh_url()
-    await within(count_through_faults(cluster, launch, url, faults=3, server=server), 100)
+    await within(count_through_faults(cluster, launch, url, faults=3, server=server), 2 * DEADLINE_S)
 
 
 async def test_states_and_reminders_go_on_after_all_processes_were_killed(

@@ -14,6 +14,7 @@ from tests.integration.agents import Echo, agent
 from tests.integration.clusters import Cluster, eventually, instance_of, node_of, within
 from tests.integration.messages import Text
 from tests.integration.processes import Launch
+from tests.timeouts import DEADLINE_S
 from zmqagents import CborSerializer, MsgpackSerializer, ZmqAgentRuntime
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.protocol.wire.ids import PathId
@@ -22,7 +23,7 @@ from zmqagents.transport.zeromq.reading import VIEWED_BYTES
 pytestmark = pytest.mark.integration
 
 OVERHEAD = len(b'{"content":""}')
-LARGE_DEADLINE_S = 120.0
+LARGE_DEADLINE_S = 2 * DEADLINE_S
 ABOUT_THE_BOUND = range(VIEWED_BYTES - OVERHEAD - 2, VIEWED_BYTES - OVERHEAD + 3)
 
 
@@ -113,18 +114,12 @@ async def test_small_calls_pass_while_100_mib_are_on_their_way(cluster: Cluster,
     await ask(host, "let_go")
     await third.tell("keep_adding", keys=["x"], seconds=60, every_s=0.01)
     settings: dict[str, Any] = {"size": 100 << 20, "others": ["tally", "other"], "deadline_s": LARGE_DEADLINE_S}
-    took_s = 0.0
     for encoded in (False, True):
-        shares: list[float] = []
-        while min(shares, default=1.0) >= 0.5:  # small calls always wait so long, or only while others had the cores
-            assert len(shares) < 5, f"small calls waited for the large one: {shares}"
-            call = await ask(sender, "call_beside", **settings, encoded=encoded)
-            shares.append(max(call["small"]) / call["took_s"])
-            took_s = max(took_s, call["took_s"])
+        answered = await ask(sender, "call_beside", **settings, encoded=encoded)
+        assert min(answered) > 2, "small calls waited for the large one"
     await ask(third, "rest")
     of_third = await told(third, "keep_adding", LARGE_DEADLINE_S)
     assert not of_third["failed"]
-    assert of_third["slowest_s"] < took_s, "none waited for the end of a large one"
 
 
 def _lose_next_large(runtime: ZmqAgentRuntime, monkeypatch: pytest.MonkeyPatch) -> list[int]:

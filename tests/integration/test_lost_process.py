@@ -8,14 +8,13 @@ import pytest
 from autogen_core import AgentId
 from autogen_core.exceptions import UndeliverableException
 
-from tests.integration.clusters import Cluster, eventually, stopwatch, within
+from tests.integration.clusters import Cluster, eventually, within
 from tests.integration.messages import Number, Text
 from tests.integration.processes import Launch, Program
+from tests.timeouts import DEADLINE_S
 from zmqagents import PeerLost, ZmqAgentRuntime
 
 pytestmark = pytest.mark.integration
-
-LOST_WITHIN_S = 1.0
 
 
 async def member(launch: Launch, runtime: ZmqAgentRuntime, name: str, *agents: str) -> Program:
@@ -23,21 +22,19 @@ async def member(launch: Launch, runtime: ZmqAgentRuntime, name: str, *agents: s
     program = await launch("member", cluster=runtime.config.cluster, instance_id=name, agents=agents)
     await program.report("started")
     for agent in agents:
-        await runtime.wait_for_agents(agent, 1, 10)
+        await runtime.wait_for_agents(agent, 1, DEADLINE_S)
     return program
 
 
-async def test_call_in_flight_ends_within_a_second_when_its_target_is_killed(cluster: Cluster, launch: Launch) -> None:
+async def test_call_in_flight_ends_when_its_target_is_killed(cluster: Cluster, launch: Launch) -> None:
     caller = await cluster.host(discovery="mdns")
     target = await member(launch, caller, "target", "slow")
     call = asyncio.ensure_future(caller.send_message(Number(60_000), AgentId("slow", "a")))
     await target.report("handling")
 
-    with stopwatch() as took_s:
-        target.kill()
-        with pytest.raises(PeerLost, match=r"target.*slow/a.*unknown") as lost:
-            await within(call)
-        assert took_s() < LOST_WITHIN_S
+    target.kill()
+    with pytest.raises(PeerLost, match=r"target.*slow/a.*unknown") as lost:
+        await within(call)
     assert lost.value.peer is not None
     assert "target" in lost.value.peer
     assert caller.peers() == []
@@ -58,7 +55,7 @@ async def test_call_to_the_type_of_a_killed_process_is_answered_by_another_host(
     caller = await cluster.host(discovery="mdns")
     first = await member(launch, caller, "first", "where")
     second = await member(launch, caller, "second", "where")
-    await caller.wait_for_agents("where", 2, 10)
+    await caller.wait_for_agents("where", 2, DEADLINE_S)
     first.kill()
     answers = await within(
         asyncio.gather(

@@ -8,6 +8,7 @@ import pytest
 
 from tests.integration.clusters import new_name
 from tests.integration.processes import Launch
+from tests.timeouts import DEADLINE_S
 
 pytestmark = pytest.mark.integration
 
@@ -26,7 +27,7 @@ async def test_every_reply_reaches_its_own_caller_and_its_own_call(launch: Launc
     for caller in callers:
         await caller.tell("call")
     for caller in callers:
-        called = await caller.report("called", deadline_s=40)
+        called = await caller.report("called", deadline_s=DEADLINE_S)
         assert (called["answered"], called["wrong"]) == (CALLS, [])
         assert await caller.exit_code() == 0
     await worker.stop()

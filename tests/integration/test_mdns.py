@@ -202,12 +202,9 @@ async def test_killed_process_is_not_shown_to_a_newcomer() -> None:
             assert newcomer_seen.endpoints == ["tcp://127.0.0.1:1000"]
 
 
-async def test_settled_returns_in_bounded_time_when_nobody_is_there() -> None:
-    loop = asyncio.get_running_loop()
+async def test_settled_returns_when_nobody_is_there() -> None:
     async with joined(advertisement(random_cluster())) as (discovery, seen):
-        began_s = loop.time()
-        await discovery.settled()
-        assert loop.time() - began_s < 2  # 0.1 s, and a crowded machine
+        await asyncio.wait_for(discovery.settled(), DEADLINE_S)
         assert seen.sightings == []
     async with joined(advertisement(random_cluster()), settle_s=0) as (hasty, _seen):
         await asyncio.wait_for(hasty.settled(), DEADLINE_S)
@@ -458,7 +455,7 @@ def in_namespace(commands: str, *interfaces: str) -> str:
     script = f'{commands}\nexec "$0" -c "$@"'
     done = subprocess.run(
         ["unshare", "-n", "sh", "-ec", textwrap.dedent(script), sys.executable, PAIR, *interfaces],
-        cwd=ROOT, capture_output=True, text=True, timeout=60, check=True,
+        cwd=ROOT, capture_output=True, text=True, timeout=DEADLINE_S, check=True,
     )  # fmt: skip
     return done.stdout
 

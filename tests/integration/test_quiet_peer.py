@@ -10,6 +10,7 @@ from tests.integration.agents import Echo, agent
 from tests.integration.clusters import Cluster, endpoint_of, eventually, within
 from tests.integration.messages import Text
 from tests.integration.processes import Launch
+from tests.timeouts import DEADLINE_S
 from zmqagents import PeerLost
 
 pytestmark = pytest.mark.integration
@@ -21,7 +22,7 @@ async def test_peer_of_pyzmq_and_msgpack_alone_is_called_by_everybody_and_calls_
     first, second = await cluster.pair(Echo)
     stranger = await launch("stranger", cluster=cluster.name, seed=endpoint_of(first))
     for runtime in (first, second):  # it has dialled the first alone
-        await runtime.wait_for_agents("clerk", 1, 20)
+        await runtime.wait_for_agents("clerk", 1, DEADLINE_S)
         assert await within(runtime.send_message(Text("hello"), agent("clerk"))) == Text("HELLO")
     assert (await stranger.report("answered"))["value"] == "from a stranger"
 
@@ -32,7 +33,7 @@ async def test_call_to_a_killed_member_that_nobody_can_dial_ends_and_it_is_no_me
     first, second = await cluster.pair(Echo)
     stranger = await launch("stranger", cluster=cluster.name, seed=endpoint_of(first))
     for runtime in (first, second):
-        await runtime.wait_for_agents("clerk", 1, 20)
+        await runtime.wait_for_agents("clerk", 1, DEADLINE_S)
         assert await within(runtime.send_message(Text("hello"), agent("clerk"))) == Text("HELLO")
     calls = [asyncio.ensure_future(runtime.send_message(Text("wait"), agent("clerk"))) for runtime in (first, second)]
     await stranger.all_reports("waiting", 2)

@@ -14,6 +14,8 @@ from subprocess import PIPE
 
 import pytest
 
+from tests.timeouts import DEADLINE_S
+
 ROOT = Path(__file__).parents[2]
 ANSWER = "Answer(text='worker/default says HELLO')"
 
@@ -58,11 +60,11 @@ def programs(tmp_path: Path) -> Iterator[Programs]:
 @pytest.mark.parametrize("order", [("worker.py", "coordinator.py"), ("coordinator.py", "worker.py")])
 def test_quick_start_answers_in_either_order_of_start(programs: Programs, order: tuple[str, str]) -> None:
     started = {name: programs.start(name) for name in order}
-    answer, _ = started["coordinator.py"].communicate(timeout=30)
+    answer, _ = started["coordinator.py"].communicate(timeout=DEADLINE_S)
     assert answer.strip() == ANSWER
     assert started["coordinator.py"].returncode == 0
     started["worker.py"].send_signal(signal.SIGTERM)
-    assert started["worker.py"].wait(timeout=15) == 0
+    assert started["worker.py"].wait(timeout=DEADLINE_S) == 0
 
 
 def test_example_of_a_test_passes_in_two_runs_at_once(programs: Programs, tmp_path: Path) -> None:
@@ -74,7 +76,7 @@ def test_example_of_a_test_passes_in_two_runs_at_once(programs: Programs, tmp_pa
         for mode in ("auto", "strict")
     ]
     for run in runs:
-        shown, _ = run.communicate(timeout=50)
+        shown, _ = run.communicate(timeout=DEADLINE_S)
         assert run.returncode == 0, shown
         assert "1 passed" in shown
         assert "warning" not in shown

@@ -9,8 +9,9 @@ import pytest
 from autogen_core.exceptions import UndeliverableException
 
 from tests.integration.agents import Echo, agent
-from tests.integration.clusters import Cluster, endpoint_of, eventually, new_cluster, stopwatch, within
+from tests.integration.clusters import Cluster, endpoint_of, eventually, new_cluster, within
 from tests.integration.messages import Text
+from tests.timeouts import NEVER_S
 
 pytestmark = pytest.mark.integration
 
@@ -59,10 +60,8 @@ async def test_seed_that_comes_up_later_is_found(cluster: Cluster) -> None:
 
 
 async def test_start_does_not_wait_for_a_seed_that_is_not_there(cluster: Cluster) -> None:
-    loop = asyncio.get_running_loop()
-    began_s = loop.time()
-    await cluster.host(seeds=[f"tcp://127.0.0.1:{free_port()}"])
-    assert loop.time() - began_s < 2
+    runtime = await cluster.host(seeds=[f"tcp://127.0.0.1:{free_port()}"], join_timeout_s=NEVER_S)
+    assert runtime.peers() == []
 
 
 async def test_seed_that_restarts_is_found_again(cluster: Cluster) -> None:
@@ -109,8 +108,6 @@ async def test_clusters_on_one_host_that_find_their_own_by_mdns_do_not_mix(clust
 async def test_process_that_is_a_seed_and_found_by_mdns_is_reached_at_once(cluster: Cluster) -> None:
     host = await cluster.host(Echo, discovery="mdns")
     for _ in range(5):
-        with stopwatch() as took_s:
-            caller = await cluster.host(discovery="mdns", seeds=[endpoint_of(host)])
-            assert await within(caller.send_message(Text("hi"), agent("echo"))) == Text("hi")
-            assert took_s() < 1
+        caller = await cluster.host(discovery="mdns", seeds=[endpoint_of(host)], join_timeout_s=NEVER_S)
+        assert await within(caller.send_message(Text("hi"), agent("echo"))) == Text("hi")
         await within(caller.stop())

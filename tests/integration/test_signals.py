@@ -11,6 +11,7 @@ from tests.integration.agents import agent
 from tests.integration.clusters import Cluster, eventually, within
 from tests.integration.messages import Number, Text
 from tests.integration.processes import Launch, Program
+from tests.timeouts import NEVER_S
 from zmqagents import ZmqAgentRuntime
 
 pytestmark = pytest.mark.integration
@@ -21,7 +22,9 @@ async def handling(
 ) -> tuple[ZmqAgentRuntime, Program, asyncio.Future[Text]]:
     """A process in which a handler runs for that long, and the call that it serves."""
     caller = await cluster.host(discovery="mdns")
-    member = await launch("member", cluster=cluster.name, agents=["slow", "delegating", "where"])
+    member = await launch(
+        "member", cluster=cluster.name, agents=["slow", "delegating", "where"], drain_timeout_s=NEVER_S
+    )
     await member.report("started")
     await within(caller.wait_for_agents(agent_type))
     call = asyncio.ensure_future(caller.send_message(Number(milliseconds), agent(agent_type)))
@@ -52,22 +55,22 @@ async def test_signal_lets_the_handler_that_runs_call_agents_of_its_own_process(
 
 
 async def test_second_signal_interrupts(cluster: Cluster, launch: Launch) -> None:
-    _, member, call = await handling(cluster, launch, 60_000)
+    _, member, call = await handling(cluster, launch, int(NEVER_S * 1_000))
     member.signal(signal.SIGINT)
     await member.log("SIGINT: leaving")
     member.signal(signal.SIGINT)
-    assert await member.exit_code(5) in (-signal.SIGINT, 130)
+    assert await member.exit_code() in (-signal.SIGINT, 130)
     assert "KeyboardInterrupt" in member.stderr
     with pytest.raises(BaseException):  # noqa: B017, PT011 - however it ends: what matters is that it does
         await within(call)
 
 
 async def test_second_sigterm_ends_the_process_at_once(cluster: Cluster, launch: Launch) -> None:
-    _, member, call = await handling(cluster, launch, 60_000)
+    _, member, call = await handling(cluster, launch, int(NEVER_S * 1_000))
     member.signal(signal.SIGTERM)
     await member.log("SIGTERM: leaving")
     member.signal(signal.SIGTERM)
-    assert await member.exit_code(5) == -signal.SIGTERM
+    assert await member.exit_code() == -signal.SIGTERM
     with pytest.raises(BaseException):  # noqa: B017, PT011
         await within(call)
 

@@ -12,6 +12,7 @@ import pytest
 from tests.integration.clusters import eventually
 from tests.integration.forwarders import Lab, get, new_lab
 from tests.integration.single_file import BUILD_S
+from tests.timeouts import DEADLINE_S
 from zmqagents._version import __version__
 from zmqagents.keys import make_key
 
@@ -28,7 +29,9 @@ async def lab() -> AsyncIterator[Lab]:
 
 
 def test_file_tells_its_version_with_an_empty_environment(single_file: Path) -> None:
-    done = subprocess.run([single_file, "--version"], env={}, capture_output=True, text=True, timeout=30, check=True)
+    done = subprocess.run(
+        [single_file, "--version"], env={}, capture_output=True, text=True, timeout=DEADLINE_S, check=True
+    )
     assert done.stdout == f"zmqagents-forwarder {__version__}\n"
     assert 5_000_000 < single_file.stat().st_size < 40_000_000
 

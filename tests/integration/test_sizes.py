@@ -36,14 +36,14 @@ class Talkative(RoutedAgent):
 async def test_message_of_64_mib_passes_both_ways(cluster: Cluster) -> None:
     _, caller = await cluster.pair(Echo)
     text = Text("0123456789abcdef" * (4 * MIB))
-    answer = await within(caller.send_message(text, agent("echo")), 40)
+    answer = await within(caller.send_message(text, agent("echo")))
     assert answer == text
 
 
 async def test_default_limit_is_128_mib(cluster: Cluster) -> None:
     _, caller = await cluster.pair(Echo)
     with pytest.raises(MessageTooLargeError) as refused:
-        await within(caller.send_message(Text("x" * (128 * MIB)), agent("echo")), 40)
+        await within(caller.send_message(Text("x" * (128 * MIB)), agent("echo")))
     assert refused.value.limit_bytes == 134_217_728
     assert refused.value.size_bytes == 134_217_728 + OVERHEAD
     assert "134,217,742 bytes, over the limit of 134,217,728 bytes" in str(refused.value)

@@ -26,8 +26,8 @@ async def test_message_that_takes_seconds_on_its_line_arrives_and_lets_small_one
         large = asyncio.ensure_future(caller.send_message(Text("x" * SIZE), agent("echo")))
         passed = 0
         while not large.done():
-            await within(caller.send_message(Text("small"), agent("echo")), 30)
+            await within(caller.send_message(Text("small"), agent("echo")))
             passed += 1
-        answer = await within(large, 30)
+        answer = await within(large)
     assert len(answer.content) == SIZE
     assert passed >= 10

@@ -35,6 +35,7 @@ from tests.integration.clusters import (
 )
 from tests.integration.messages import Text
 from tests.integration.processes import Launch
+from tests.timeouts import NEVER_S
 from tests.unit.discovery.seen import Seen, advertisement
 from zmqagents import ConfigError, DeadLetter, PeerLost, ZmqAgentRuntime
 from zmqagents.discovery.mdns import MdnsDiscovery
@@ -387,15 +388,15 @@ async def test_handler_that_runs_when_its_process_stops_answers_its_caller(clust
 async def test_handler_may_still_call_agents_of_its_own_process_while_that_stops(
     cluster: Cluster, handlers: list[DefaultInterventionHandler]
 ) -> None:
-    host, caller = await cluster.pair(Relay, Echo, intervention_handlers=handlers)
+    host, caller = await cluster.pair(Relay, Echo, intervention_handlers=handlers, drain_timeout_s=NEVER_S)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("relay")))
     await eventually(lambda: "relay/default" in host._registry.catalog.instances)
     relay: Relay = instance_of(host, "relay/default")
     await within(relay.begun.wait())
     stop = await stopping(host)
     relay.go_on.set()
-    assert await within(call, 3) == Text("hi")
-    await within(stop, 3)
+    assert await within(call) == Text("hi")
+    await within(stop)
 
 
 async def test_call_that_comes_while_its_target_stops_is_answered_by_another_host(cluster: Cluster) -> None:
@@ -436,7 +437,7 @@ async def test_handler_that_does_not_end_is_cancelled_after_the_drain_timeout(
     host, caller = await cluster.pair(Patient, drain_timeout_s=0.1)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
     patient = await patient_of(host)
-    await within(host.stop(), 3)
+    await within(host.stop())
     assert patient.ended_s is not None
     with pytest.raises(PeerLost):
         await within(call)

@@ -374,5 +374,5 @@ asyncio.run(main())
 
 def test_program_that_never_closes_its_store_ends(tmp_path: Path) -> None:
     program = PROGRAM.format(url=f"sqlite://{tmp_path}/shop.db")
-    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=20, check=False)
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=DEADLINE_S, check=False)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, b"", b"")

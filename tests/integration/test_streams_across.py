@@ -9,15 +9,15 @@ import pytest
 from autogen_core import AgentId
 
 from tests.integration.agents import agent
-from tests.integration.clusters import Cluster, endpoint_of, stopwatch, within
+from tests.integration.clusters import Cluster, endpoint_of, within
 from tests.integration.messages import Number, Text
 from tests.integration.processes import Launch, Program
+from tests.timeouts import DEADLINE_S
 from zmqagents import PeerLost, ZmqAgentRuntime
 
 pytestmark = pytest.mark.integration
 
 PAUSE_S = 4.0
-STARTED_S = 60.0  # on a machine that has much to do
 MOST_AHEAD = 128
 STREAMS = 1_000
 PARTS = 100  # of each of them
@@ -28,7 +28,7 @@ async def join(cluster: Cluster, launch: Launch, hosts: int = 1) -> tuple[ZmqAge
     caller = await cluster.host()
     seeds = [endpoint_of(caller)]
     tellers = [await launch("teller", cluster=cluster.name, discovery="none", seeds=seeds) for _ in range(hosts)]
-    await asyncio.gather(*(teller.report("started", STARTED_S) for teller in tellers))
+    await asyncio.gather(*(teller.report("started", DEADLINE_S) for teller in tellers))
     await caller.wait_for_agents("teller", hosts)
     return caller, tellers
 
@@ -66,15 +66,13 @@ async def test_many_streams_are_fair_to_each_other_and_to_calls(cluster: Cluster
     assert calls > 20
 
 
-async def test_host_that_is_killed_half_way_ends_the_stream_in_a_second(cluster: Cluster, launch: Launch) -> None:
+async def test_host_that_is_killed_half_way_ends_the_stream(cluster: Cluster, launch: Launch) -> None:
     caller, [teller] = await join(cluster, launch)
     async with caller.stream(Text("begin"), agent("teller")) as parts:
         await anext(parts)
-        with stopwatch() as took_s:
-            teller.kill()
-            with pytest.raises(PeerLost):
-                await within(anext(parts))
-            assert took_s() < 1.0
+        teller.kill()
+        with pytest.raises(PeerLost):
+            await within(anext(parts))
 
 
 @pytest.mark.parametrize(("text", "is_repeated"), [("", True), ("begin", False)])

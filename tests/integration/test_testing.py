@@ -14,6 +14,7 @@ from tests.integration.agents import Echo, agent
 from tests.integration.clusters import eventually, within
 from tests.integration.messages import Text
 from tests.integration.processes import ROOT
+from tests.timeouts import DEADLINE_S
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.testing import AgentCluster
 
@@ -70,7 +71,7 @@ async def test_program_joins_the_cluster_of_the_test_that_starts_it(agent_cluste
     )
     try:
         await within(caller.start())
-        await caller.wait_for_agents("worker", 1, 15.0)
+        await caller.wait_for_agents("worker", 1, DEADLINE_S)
         assert (await caller.agent_metadata(AgentId("worker", "default")))["type"] == "worker"
     finally:
         worker.kill()

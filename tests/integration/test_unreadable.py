@@ -24,6 +24,7 @@ from tests.integration.agents import Echo, agent
 from tests.integration.clusters import Cluster, eventually, node_of, within
 from tests.integration.messages import Text, Whatever
 from tests.integration.processes import Launch
+from tests.timeouts import DEADLINE_S
 from zmqagents import SerializationError
 
 pytestmark = pytest.mark.integration
@@ -71,7 +72,7 @@ async def test_call_with_a_class_that_nobody_can_serialize_fails_at_once_and_say
     with pytest.raises(
         SerializationError, match=r"NotAMessage.*can't be serialized: make it a dataclass.*add_message_serializer"
     ):
-        await within(caller.send_message(NotAMessage(), agent("echo")), 1)
+        await within(caller.send_message(NotAMessage(), agent("echo")))
 
 
 async def test_event_of_a_class_that_nobody_can_serialize_fails_at_its_publisher(
@@ -80,9 +81,9 @@ async def test_event_of_a_class_that_nobody_can_serialize_fails_at_its_publisher
     caller = await cluster.host(discovery="mdns")
     listener = await launch("member", cluster=cluster.name, agents=["listener"])
     await listener.report("started")
-    await caller.wait_for_agents("listener", 1, 10)
+    await caller.wait_for_agents("listener", 1, DEADLINE_S)
     with pytest.raises(SerializationError, match="NotAMessage"):
-        await within(caller.publish_message(NotAMessage(), DefaultTopicId()), 1)
+        await within(caller.publish_message(NotAMessage(), DefaultTopicId()))
 
 
 @pytest.mark.parametrize("what", ["class", "value"])

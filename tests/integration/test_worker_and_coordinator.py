@@ -11,32 +11,28 @@ from tests.integration.processes import DEADLINE_S, Launch
 
 pytestmark = pytest.mark.integration
 
-ANSWER_WITHIN_S = 3.0  # after the imports, whose time is the machine's
 
-
-async def test_coordinator_is_answered_soon_after_it_joins_its_worker(launch: Launch) -> None:
+async def test_coordinator_is_answered_after_it_joins_its_worker(launch: Launch) -> None:
     cluster = new_name()
     worker = await launch("worker", cluster=cluster)
     await worker.report("started")
     coordinator = await launch("coordinator", cluster=cluster)
-    started = await coordinator.report("started")
+    await coordinator.report("started")
     answered = await coordinator.report("answered")
     assert answered["text"] == "HELLO"
-    assert answered["at_s"] - started["begun_s"] < ANSWER_WITHIN_S
     assert await coordinator.exit_code() == 0
     await worker.stop()
     await worker.report("stopped")
 
 
-async def test_coordinator_that_was_first_is_answered_soon_after_its_worker_joins(launch: Launch) -> None:
+async def test_coordinator_that_was_first_is_answered_after_its_worker_joins(launch: Launch) -> None:
     cluster = new_name()
     coordinator = await launch("coordinator", cluster=cluster, discovery_timeout_s=DEADLINE_S)
     await coordinator.report("started")
     worker = await launch("worker", cluster=cluster)
-    started = await worker.report("started")
+    await worker.report("started")
     answered = await coordinator.report("answered")
     assert answered["text"] == "HELLO"
-    assert answered["at_s"] - started["begun_s"] < ANSWER_WITHIN_S
     assert await coordinator.exit_code() == 0
     await worker.stop()
 

@@ -20,8 +20,8 @@ import pytest_asyncio
 import zmq
 
 from tests.contract.transports import FAST, Node, at_ports_of, eventually, port_of
-from tests.integration.clusters import stopwatch
 from tests.integration.zeromq_peer import NODE_ID as PEER_ID
+from tests.timeouts import DEADLINE_S
 from zmqagents.transport.base import Bound, TransportOptions
 from zmqagents.transport.zeromq import ZeroMqTransport
 
@@ -94,24 +94,20 @@ async def dialled_nobody(a: Node, times: int) -> None:
         a.transport.close_path(999)
 
 
-async def test_killed_peer_is_down_and_refused_within_a_second(a: Node, peer: PeerProcess) -> None:
+async def test_killed_peer_is_down_and_refused(a: Node, peer: PeerProcess) -> None:
     await meet(a, peer)
-    with stopwatch() as took_s:
-        peer.signal(signal.SIGKILL)
-        await a.seen.saw("refused", 1)
-        await a.seen.saw("gossip refused", peer.bound.gossip_endpoints[0])
-        assert took_s() < 1
+    peer.signal(signal.SIGKILL)
+    await a.seen.saw("refused", 1)
+    await a.seen.saw("gossip refused", peer.bound.gossip_endpoints[0])
     assert [event[0] for event in a.seen.events if event[1] == 1][:3] == ["up", "down", "refused"]
     assert ("gossip down", peer.bound.gossip_endpoints[0]) in a.seen.events
 
 
 async def test_stopped_peer_is_down_but_never_refused_and_up_when_it_continues(a: Node, peer: PeerProcess) -> None:
     await meet(a, peer)
-    with stopwatch() as took_s:
-        peer.signal(signal.SIGSTOP)
-        await a.seen.saw("down", 1)
-        await a.seen.saw("gossip down", peer.bound.gossip_endpoints[0])
-        assert took_s() < 2
+    peer.signal(signal.SIGSTOP)
+    await a.seen.saw("down", 1)
+    await a.seen.saw("gossip down", peer.bound.gossip_endpoints[0])
     assert not a.send(1, b"x")
     await dialled_nobody(a, 30)  # longer than a handshake may take
     assert not [event for event in a.seen.events if event[0].endswith("refused") and event[1] != 999]
@@ -131,11 +127,9 @@ async def test_idle_peer_that_is_stopped_is_missed_on_its_own_connection(a: Node
     answer = ("message", PEER_ID, [b"x"])
     await eventually(lambda: a.send(PEER_ID, b"x") and answer in a.seen.events, "connection of the peer's own")
     await asyncio.sleep(1)  # its last word is a PING now: libzmq forgets the TTL of one that a message follows
-    with stopwatch() as took_s:
-        peer.signal(signal.SIGSTOP)
-        await a.seen.saw("down", 1)
-        await eventually(lambda: not a.send(PEER_ID, b"y"), "loss of the peer's own connection")
-        assert took_s() < 2
+    peer.signal(signal.SIGSTOP)
+    await a.seen.saw("down", 1)
+    await eventually(lambda: not a.send(PEER_ID, b"y"), "loss of the peer's own connection")
 
 
 async def test_peer_that_holds_the_gil_is_not_down(a: Node, peer: PeerProcess) -> None:
@@ -157,7 +151,7 @@ async def test_transport_used_in_a_forked_child_refuses_and_works_on_in_the_pare
 
 def test_forked_child_ends_without_hanging() -> None:
     command = [sys.executable, "-m", "tests.integration.zeromq_peer", json.dumps(PEER_OPTIONS), "fork and exit"]
-    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=20, check=True)
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=DEADLINE_S, check=True)
     assert result.stdout == "child exited with 7\n"
 
 

@@ -13,6 +13,7 @@ from tests.integration.clusters import new_name
 from tests.integration.processes import Launch, Program
 from tests.network.namespaces import Lab, lan
 from tests.requirements import require_tool
+from tests.timeouts import DEADLINE_S
 from zmqagents.keys import make_key
 
 pytestmark = pytest.mark.network
@@ -89,6 +90,10 @@ async def test_process_without_a_key_listens_on_loopback_only(launch: Launch) ->
 def listening(net: Lab, host: str) -> list[str]:
     """Addresses and ports that processes of the host accept connections on."""
     shown = subprocess.run(
-        [*net.inside(host), "ss", "-H", "-l", "-n", "-t"], capture_output=True, text=True, check=True, timeout=10
+        [*net.inside(host), "ss", "-H", "-l", "-n", "-t"],
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=DEADLINE_S,
     )
     return [line.split()[3] for line in shown.stdout.splitlines()]

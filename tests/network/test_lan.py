@@ -13,6 +13,7 @@ from tests.integration.clusters import new_name
 from tests.integration.processes import Launch, Program
 from tests.network.namespaces import Lab, lan
 from tests.requirements import require_tool
+from tests.timeouts import DEADLINE_S
 from zmqagents.keys import make_key
 
 pytestmark = pytest.mark.network
@@ -48,7 +49,7 @@ async def totals(caller: Program, *keys: str) -> list[int]:
 def listening(net: Lab, host: str, protocol: str = "tcp") -> set[str]:
     """Addresses that processes of the host take something at; with ``%`` and the interface if tied to one."""
     command = [*net.inside(host), "ss", "-H", "-l", "-n", f"--{protocol}"]
-    shown = subprocess.run(command, capture_output=True, text=True, check=True, timeout=10)
+    shown = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE_S)
     return {line.split()[3].rpartition(":")[0] for line in shown.stdout.splitlines()}
 
 
@@ -172,8 +173,8 @@ def forward_port(net: Lab, host: str, port: int, to: int) -> None:
         }}
     """
     allow = "echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet"
-    subprocess.run([*net.inside(host), "sh", "-c", allow], check=True, timeout=10)
-    subprocess.run([*net.inside(host), "nft", "-f", "-"], input=rules, text=True, check=True, timeout=10)
+    subprocess.run([*net.inside(host), "sh", "-c", allow], check=True, timeout=DEADLINE_S)
+    subprocess.run([*net.inside(host), "nft", "-f", "-"], input=rules, text=True, check=True, timeout=DEADLINE_S)
 
 
 @pytest.mark.parametrize("listen", ["::", "0.0.0.0", "eth0", "fd00:99::1"])

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from tests.network.namespaces import Lab, lan, namespaces
+from tests.timeouts import DEADLINE_S
 
 pytestmark = pytest.mark.network
 
@@ -41,7 +42,7 @@ except TimeoutError:
 def dial(net: Lab, one: str, other: str) -> str:
     """What becomes of a connection between the two hosts."""
     command = [*net.inside(one), sys.executable, "-c", DIAL, net.address(other)]
-    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=10).stdout.strip()
+    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE_S).stdout.strip()
 
 
 def hear(net: Lab, sender: str, receiver: str) -> str:
@@ -52,7 +53,7 @@ def hear(net: Lab, sender: str, receiver: str) -> str:
         assert hearing.stdout is not None
         assert hearing.stdout.readline() == "listening\n"
         sending = [*net.inside(sender), sys.executable, "-c", SEND, net.address(receiver)]
-        subprocess.run(sending, check=True, timeout=10)
+        subprocess.run(sending, check=True, timeout=DEADLINE_S)
         hearing.stdin.close()
         return hearing.stdout.readline().strip()
 
@@ -89,7 +90,7 @@ def test_network_of_a_run_that_was_killed_is_removed_by_the_next_one() -> None:
     ended.wait(10)
     left = f"zmqa-{ended.pid}-1-a"
     with lan():
-        subprocess.run(["ip", "netns", "add", left], check=True, timeout=10)
+        subprocess.run(["ip", "netns", "add", left], check=True, timeout=DEADLINE_S)
         assert left in namespaces()
     with lan():
         assert left not in namespaces()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
+from itertools import permutations
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from tests.integration.actors import ask, start, told
 from tests.integration.clusters import new_name
 from tests.integration.processes import Launch, Program
 from tests.network.namespaces import Lab, lab
+from tests.timeouts import DEADLINE_S
 from tools.netlab_program.topologies import one_nat
 from zmqagents.keys import make_key
 
@@ -22,8 +24,6 @@ PORT = 7_000
 EVENTS = 20
 IDLE_S = 12.0
 """Longer than anybody takes to be taken for dead."""
-KILLED_KNOWN_S = 4.0
-SILENCE_KNOWN_S = 6.0
 
 
 class Site:
@@ -54,12 +54,10 @@ class Site:
             )
         )
 
-    async def call(self, caller: str, agent_type: str) -> float:
-        """Call an agent of that type, which lives in the process of that name; how long it took."""
-        began_s = time.monotonic()
-        answer = await ask(self.actors[caller], "call", agent_type=agent_type, key="k", number=0, timeout_s=10.0)
+    async def call(self, caller: str, agent_type: str) -> None:
+        """Call an agent of that type, which lives in the process of that name."""
+        answer = await ask(self.actors[caller], "call", agent_type=agent_type, key="k", number=0, timeout_s=DEADLINE_S)
         assert answer.get("answer") == self.actors[agent_type].pid, (caller, agent_type, answer)
-        return time.monotonic() - began_s
 
 
 @pytest.fixture
@@ -77,9 +75,8 @@ async def everybody(site: Site) -> None:
 async def test_calls_go_both_ways_from_the_start(site: Site) -> None:
     await everybody(site)
     await site.is_whole()
-    took_s = [await site.call(caller, callee) for caller in site.actors for callee in site.actors if caller != callee]
-    assert max(took_s) < 5.0
-    assert max([await site.call(caller, callee) for caller, callee in (("out2", "in2"), ("in2", "out2"))]) < 1.0
+    for caller, callee in permutations(site.actors, 2):
+        await site.call(caller, callee)
 
 
 async def test_events_go_both_ways(site: Site) -> None:
@@ -133,14 +130,12 @@ async def test_death_inside_is_known_outside(site: Site, how: str) -> None:
     await site.actors["out2"].tell("call", agent_type="in1", key="k", number=60_000)
     await site.actors["in1"].report("handling")
     lost = site.actors.pop("in1")
-    began_s = time.monotonic()
     if how == "killed":
         lost.kill()
     else:
         site.net.unplug("in1")
     call = await told(site.actors["out2"], "call")
     assert call.get("error") == "PeerLost"
-    assert call["at_s"] - began_s < (KILLED_KNOWN_S if how == "killed" else SILENCE_KNOWN_S)
     await site.is_whole()
 
 

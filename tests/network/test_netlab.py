@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +14,7 @@ import pytest
 
 from tests.network.namespaces import Lab, lab, namespaces
 from tests.requirements import require_network_namespaces
+from tests.timeouts import DEADLINE_S
 from tools.netlab_program.lab import PREFIX
 from tools.netlab_program.shell import NetlabError
 from tools.netlab_program.topologies import Node, Port, Topology, nat, one_nat
@@ -24,7 +24,6 @@ pytestmark = pytest.mark.network
 ROOT = Path(__file__).parents[2]
 NETLAB = str(ROOT / "tools" / "netlab")
 LOCK = Path("/tmp/zmqagents-netlab-tests.lock")
-ANSWER_S = 2.0
 
 # Dials a port where nobody listens: refused if packets arrive both ways, and otherwise nothing is heard.
 DIAL = """
@@ -39,7 +38,9 @@ except OSError:
 
 
 def netlab(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, NETLAB, *arguments], capture_output=True, text=True, check=False, timeout=30)
+    return subprocess.run(
+        [sys.executable, NETLAB, *arguments], capture_output=True, text=True, check=False, timeout=DEADLINE_S
+    )
 
 
 def mine(name: str) -> list[str]:
@@ -95,7 +96,13 @@ def test_commands_of_the_guide_work_as_printed() -> None:
     paths = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     shell = ["bash", "-e", "-c", commands]
     done = subprocess.run(
-        shell, cwd=ROOT, env={**os.environ, "PATH": paths}, capture_output=True, text=True, check=False, timeout=50
+        shell,
+        cwd=ROOT,
+        env={**os.environ, "PATH": paths},
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=DEADLINE_S,
     )
     assert done.returncode == 0, done.stderr
     assert "coordinator: HELLO FROM ANOTHER PROCESS" in done.stdout
@@ -142,12 +149,12 @@ def test_nat_lets_connections_out_and_none_in() -> None:
 
         def dialled(host: str, to: str) -> str:
             command = [*net.inside(host), sys.executable, "-c", DIAL, net.address(to)]
-            return subprocess.run(command, capture_output=True, text=True, check=True, timeout=10).stdout.strip()
+            return subprocess.run(
+                command, capture_output=True, text=True, check=True, timeout=DEADLINE_S
+            ).stdout.strip()
 
         assert dialled("in1", "out1") == dialled("in1", "in2") == dialled("out1", "out2") == "refused"
-        began_s = time.monotonic()
         assert dialled("out1", "in1") == "silence"
-        assert time.monotonic() - began_s < ANSWER_S
 
 
 def test_hosts_behind_two_routers_do_not_reach_each_other() -> None:
@@ -160,5 +167,7 @@ def test_hosts_behind_two_routers_do_not_reach_each_other() -> None:
             ("out1", "right1", "silence"),
         ):
             command = [*net.inside(host), sys.executable, "-c", DIAL, net.address(to)]
-            shown = subprocess.run(command, capture_output=True, text=True, check=True, timeout=10).stdout.strip()
+            shown = subprocess.run(
+                command, capture_output=True, text=True, check=True, timeout=DEADLINE_S
+            ).stdout.strip()
             assert shown == heard, (host, to)

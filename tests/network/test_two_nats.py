@@ -20,6 +20,7 @@ from tests.integration.single_file import BUILD_S
 from tests.network.namespaces import Lab as Network
 from tests.network.namespaces import lab
 from tests.network.traffic import Traffic, agents_of, until_path
+from tests.timeouts import DEADLINE_S
 from tools.netlab_program.topologies import nat
 from zmqagents.keys import make_key
 
@@ -27,7 +28,6 @@ pytestmark = pytest.mark.network
 
 OUTSIDE = ("out1", "out2")
 PORT = 50_051
-USED_AGAIN_S = 10.0
 
 
 @dataclass
@@ -94,7 +94,7 @@ def command(request: pytest.FixtureRequest) -> tuple[str, ...]:
     return MODULE if request.param == "package" else (str(request.getfixturevalue("single_file")),)
 
 
-@pytest.mark.timeout(BUILD_S + 60)
+@pytest.mark.timeout(BUILD_S + DEADLINE_S)
 async def test_calls_and_events_cross_and_none_is_lost_when_one_forwarder_is_killed_and_comes_back_and_then_the_other(
     launch: Launch, command: tuple[str, ...]
 ) -> None:
@@ -120,7 +120,7 @@ async def everybody_uses(forwarder: str, actors: Mapping[str, Program]) -> None:
 
 async def attached_everywhere(actors: Mapping[str, Program]) -> None:
     """Return once every forwarder has every actor."""
-    until_s = asyncio.get_running_loop().time() + USED_AGAIN_S
+    until_s = asyncio.get_running_loop().time() + DEADLINE_S
     for actor in actors.values():
         while missing := await ask(actor, "missing_forwarders"):
             assert asyncio.get_running_loop().time() < until_s, f"{actor} is not attached to {missing}"
@@ -133,7 +133,7 @@ async def test_hosts_behind_one_router_go_direct_though_they_met_outside(launch:
         actors = dict(zip(hosts, await asyncio.gather(*map(site.actor, hosts)), strict=True))
         for name, actor in actors.items():
             await ask(actor, "wait_for_peers", names=[host for host in hosts if host != name])
-        until_s = asyncio.get_running_loop().time() + USED_AGAIN_S
+        until_s = asyncio.get_running_loop().time() + DEADLINE_S
         while (paths := await paths_of(actors["left1"])) not in ACROSS:
             assert asyncio.get_running_loop().time() < until_s, paths
             await asyncio.sleep(0.05)

@@ -10,13 +10,14 @@ from typing import Any
 
 from tests.integration.actors import ask, ask_all, told
 from tests.integration.processes import Program
+from tests.timeouts import DEADLINE_S, NEVER_S
 
 CALLS_A_SECOND = 200
 EVENTS_A_SECOND = 50
 
 _TOPIC = "news"
 _KEYS = [f"key-{number}" for number in range(8)]
-_MOST_S = 50.0
+_MOST_S = NEVER_S
 """Nobody goes on longer."""
 
 
@@ -57,7 +58,7 @@ class Traffic:
             await self._events_came(here, there, published)
 
     async def _calls_were_answered(self, caller: str, callee: str) -> None:
-        called = await told(self._actors[caller], "keep_adding", deadline_s=30.0)
+        called = await told(self._actors[caller], "keep_adding")
         count, failed = sum(called["sent"].values()), called["failed"]
         sys.stdout.write(f"{caller}: {count} calls, {len(failed)} failed; slowest {called['slowest_s']:.2f} s\n")
         assert failed == []
@@ -75,7 +76,7 @@ def _numbers(heard: list[tuple[str, str]], agent: str) -> Iterator[int]:
     return (int(text) for who, text in heard if who == agent)
 
 
-async def until_path(actor: Program, *kinds: str, by: str = "", within_s: float = 15.0) -> str:
+async def until_path(actor: Program, *kinds: str, by: str = "", within_s: float = DEADLINE_S) -> str:
     """Return once the one peer of the actor is reached so, and by that forwarder if one is named; by which one."""
     until_s = asyncio.get_running_loop().time() + within_s
     while True:

@@ -10,6 +10,8 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
+from tests.timeouts import DEADLINE_S
+
 ROOT = Path(__file__).resolve().parents[2]
 TOOL = ROOT / "tools" / "build_forwarder"
 LOCK = ROOT / "tools" / "lib" / "forwarder.lock"
@@ -17,7 +19,9 @@ LOCK = ROOT / "tools" / "lib" / "forwarder.lock"
 
 def run(*arguments: str, cwd: Path, **environ: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, str(TOOL), *arguments]
-    return subprocess.run(command, cwd=cwd, env=environ, capture_output=True, text=True, timeout=50, check=False)
+    return subprocess.run(
+        command, cwd=cwd, env=environ, capture_output=True, text=True, timeout=DEADLINE_S, check=False
+    )
 
 
 def test_help_explains_the_tool_when_called_from_anywhere(tmp_path: Path) -> None:

@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.timeouts import DEADLINE_S
+
 ROOT = Path(__file__).resolve().parents[2]
 
 DOWN = "Imports point down only"
@@ -89,7 +91,7 @@ def lint_imports(tree: Path) -> Verdict:
         env={**os.environ, "PYTHONPATH": str(tree), "COLUMNS": "200"},
         capture_output=True,
         text=True,
-        timeout=50,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert "Contracts: " in run.stdout, run.stdout + run.stderr

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 import zmqagents
+from tests.timeouts import DEADLINE_S
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -25,7 +26,9 @@ HEAVY = ("autogen_core", "autogen_agentchat", "zmq", "zeroconf", "google.protobu
 def modules_loaded_by(statement: str) -> set[str]:
     """The modules that a new interpreter has loaded once it ran ``statement``."""
     program = f"import json, sys\n{statement}\nprint(json.dumps(sorted(sys.modules)))"
-    run = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=50, check=True)
+    run = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=DEADLINE_S, check=True
+    )
     return set(json.loads(run.stdout))
 
 
@@ -88,7 +91,7 @@ def test_wheel_carries_every_module_and_data_file(tmp_path: Path) -> None:
     expected = {path.relative_to(source).as_posix() for path in (source / "zmqagents").rglob("*") if path.is_file()}
     pip = [sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", str(tmp_path)]
 
-    built = subprocess.run([*pip, str(source)], capture_output=True, text=True, timeout=50, check=False)
+    built = subprocess.run([*pip, str(source)], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
 
     assert built.returncode == 0, built.stdout + built.stderr
     (wheel,) = tmp_path.glob("*.whl")

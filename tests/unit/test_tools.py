@@ -17,6 +17,7 @@ import psutil
 import pytest
 
 from tests.requirements import all_required, require, require_root, require_tool
+from tests.timeouts import DEADLINE_S
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ["tools/test", "tools/demo", "tools/lib/own_python", ".ci/run"]
@@ -29,7 +30,7 @@ BESIDE = f"-n {min((os.cpu_count() or 1) + 2, 4)} --dist loadfile --no-loadscope
 def run(command: list[str], cwd: Path, **environ: str) -> subprocess.CompletedProcess[str]:
     inherited = {name: value for name, value in os.environ.items() if name not in SETTINGS}
     return subprocess.run(
-        command, cwd=cwd, env=inherited | environ, capture_output=True, text=True, timeout=50, check=False
+        command, cwd=cwd, env=inherited | environ, capture_output=True, text=True, timeout=DEADLINE_S, check=False
     )
 
 
@@ -312,7 +313,7 @@ def test_signal_ends_what_its_job_left_behind(job: tuple[subprocess.Popen[str], 
 
     script.send_signal(signal.SIGTERM)
 
-    assert script.wait(timeout=20) == 143
+    assert script.wait(timeout=DEADLINE_S) == 143
     psutil.wait_procs([grandchild], timeout=5)
     assert not grandchild.is_running() or grandchild.status() == psutil.STATUS_ZOMBIE
 
@@ -326,7 +327,7 @@ def test_signal_to_the_script_alone_ends_its_job(
 
     script.send_signal(number)
 
-    output, _ = script.communicate(timeout=20)
+    output, _ = script.communicate(timeout=DEADLINE_S)
     assert script.returncode == status
     assert "KeyboardInterrupt" in output
     assert "unreachable" not in output
@@ -484,7 +485,7 @@ def test_simulate_ends_on_ctrl_c_or_when_killed_with_all_its_processes(number: s
             assert "fingerprint" in program.stdout.readline()
             children = psutil.Process(program.pid).children(recursive=True)
             program.send_signal(number)
-            _, errors = program.communicate(timeout=20)
+            _, errors = program.communicate(timeout=DEADLINE_S)
         finally:
             program.kill()
 

@@ -16,11 +16,10 @@ from tests.integration.fault_messages import Add
 from tests.integration.messages import Number, Text
 from tests.integration.programs.fault_agents import KINDS, Holder, Listener, Tally
 from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 
 Command: TypeAlias = Callable[..., Awaitable[Any]]
-
-DEADLINE_S = 60.0  # less than the test waits for the answer, which tells it more than none
 
 
 class Actor:
@@ -31,12 +30,12 @@ class Actor:
         self._resting = False
 
     async def call(self, agent_type: str, key: str, number: int, timeout_s: float | None = None) -> dict[str, Any]:
-        """One call with a Number: its answer or the name of what it raised, and when it ended."""
+        """One call with a Number: its answer or the name of what it raised."""
         try:
             answer = await self._runtime.send_message(Number(number), AgentId(agent_type, key), timeout_s=timeout_s)
-            return {"answer": answer.value, "at_s": time.monotonic()}
+            return {"answer": answer.value}
         except Exception as error:  # noqa: BLE001 - which one is what the test asks
-            return {"error": type(error).__name__, "text": str(error), "at_s": time.monotonic()}
+            return {"error": type(error).__name__, "text": str(error)}
 
     async def call_at_once(self, agent_type: str, count: int, message: int | None = None, size: int = 0) -> Any:
         """So many calls, each with the Number ``message`` or a text of that size: how many had each outcome."""
@@ -45,27 +44,25 @@ class Actor:
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
         return Counter(str(one.value) if isinstance(one, Number) else repr(one) for one in outcomes)
 
-    async def call_beside(self, size: int, others: list[str], *, encoded: bool = False) -> dict[str, Any]:
+    async def call_beside(self, size: int, others: list[str], *, encoded: bool = False) -> list[int]:
         """One call with a text of that size to a holder, or with its JSON; beside it small ones to tallies, in turn.
 
-        Returns how long it took, and how long the slowest small call to each type that was made until then.
+        Returns how many small calls to each type were answered meanwhile.
         """
         content = "x" * size
         raw = f'{{"content":"{content}"}}'.encode() if encoded else b""
         message = UnknownPayload("Text", "application/json", raw) if encoded else Text(content)
-        began_s = time.monotonic()
         large = asyncio.ensure_future(self._runtime.send_message(message, AgentId("holder", "x")))
         small = await asyncio.gather(*(self._call_until(large, AgentId(other, "x")) for other in others))
         await large
-        return {"took_s": time.monotonic() - began_s, "small": small}
+        return small
 
-    async def _call_until(self, end: asyncio.Future[Any], target: AgentId) -> float:
-        slowest_s = 0.0
+    async def _call_until(self, end: asyncio.Future[Any], target: AgentId) -> int:
+        answered = 0
         while not end.done():
-            began_s = time.monotonic()
             await self._runtime.send_message(Add(0), target)
-            slowest_s = max(slowest_s, time.monotonic() - began_s)
-        return slowest_s
+            answered += 1
+        return answered
 
     async def holding(self, count: int, deadline_s: float = DEADLINE_S) -> int:
         """How many calls the holders here handle, once there are that many, or when the time is up."""
@@ -79,8 +76,7 @@ class Actor:
         Holder.free.set()
 
     async def add(self, keys: list[str], number: int, timeout_s: float | None = None) -> dict[str, Any]:
-        """One call to the tally of each key at once: process id and count by key, or what was raised, and when."""
-        began_s = time.monotonic()
+        """One call to the tally of each key at once: process id and count by key, or what was raised."""
         calls = [self._runtime.send_message(Add(number), AgentId("tally", key), timeout_s=timeout_s) for key in keys]
         answers = await asyncio.gather(*calls, return_exceptions=True)
         return {
@@ -88,7 +84,6 @@ class Actor:
                 key: type(answer).__name__ if isinstance(answer, BaseException) else [answer.pid, answer.total]
                 for key, answer in zip(keys, answers, strict=True)
             },
-            "took_s": time.monotonic() - began_s,
         }
 
     async def keep_adding(
@@ -145,11 +140,10 @@ class Actor:
 
     async def publish(self, topic: str, source: str, count: int, size_bytes: int) -> dict[str, Any]:
         """Events, numbered in their first 8 digits."""
-        began_s = time.monotonic()
         filling = "x" * max(size_bytes - 8, 0)
         for number in range(count):
             await self._runtime.publish_message(Text(f"{number:08}{filling}"), TopicId(topic, source))
-        return {"took_s": time.monotonic() - began_s, "dead_letters": self._runtime.dead_letters_count}
+        return {"dead_letters": self._runtime.dead_letters_count}
 
     async def endpoint(self) -> str:
         """Where the others dial this process."""

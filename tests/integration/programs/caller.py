@@ -8,6 +8,7 @@ from autogen_core import AgentId
 
 from tests.integration.messages import Text
 from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 
 IN_FLIGHT = 64
@@ -18,7 +19,7 @@ async def main() -> None:
     name, count = SETTINGS["instance_id"], SETTINGS.pop("count")
     runtime = ZmqAgentRuntime(**SETTINGS)
     await runtime.start()
-    await runtime.wait_for_agents("worker", 1, 60)
+    await runtime.wait_for_agents("worker", 1, DEADLINE_S)
     report("ready")
     await commands.next()
     numbers = iter(range(count))

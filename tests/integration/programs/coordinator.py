@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 from autogen_core import AgentId
 
@@ -13,13 +12,12 @@ from zmqagents import ZmqAgentRuntime
 
 
 async def main() -> None:
-    begun_s = time.monotonic()
     commands = Commands()
     runtime = ZmqAgentRuntime(**SETTINGS)
     await runtime.start()
-    report("started", begun_s=begun_s)
+    report("started")
     answer = await runtime.send_message(Text("hello"), AgentId("worker", "default"))
-    report("answered", text=answer.content, at_s=time.monotonic())
+    report("answered", text=answer.content)
     await runtime.stop_when_idle()
     del commands
 

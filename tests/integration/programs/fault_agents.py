@@ -13,6 +13,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, message_handler
 from tests.integration.fault_messages import Add, Added
 from tests.integration.messages import Number, Text
 from tests.integration.programs.reporting import report
+from tests.timeouts import DEADLINE_S
 from zmqagents import idempotent
 
 
@@ -120,7 +121,7 @@ class Stopper(RoutedAgent):
 
     @message_handler
     async def on_number(self, message: Number, ctx: MessageContext) -> Number:
-        await asyncio.wait_for(self.runtime.stop(), 60)  # type: ignore[attr-defined]  # of ours
+        await asyncio.wait_for(self.runtime.stop(), DEADLINE_S)  # type: ignore[attr-defined]  # of ours
         await asyncio.sleep(message.value / 1_000)
         return Number(os.getpid())
 

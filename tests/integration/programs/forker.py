@@ -14,6 +14,7 @@ from autogen_core import AgentId, DefaultTopicId, RoutedAgent
 from tests.integration.agents import Echo
 from tests.integration.messages import Text
 from tests.integration.programs.reporting import SETTINGS, report
+from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 
 ECHO = AgentId("echo", "default")
@@ -34,7 +35,7 @@ USES: dict[str, Callable[[ZmqAgentRuntime], Coroutine[Any, Any, Any]]] = {
 async def outcome(use: Coroutine[Any, Any, Any]) -> str:
     """The name of what it raises, or "nothing"."""
     try:
-        await asyncio.wait_for(use, 5)
+        await asyncio.wait_for(use, DEADLINE_S)
     except Exception as error:  # noqa: BLE001 - which one is what the test asks
         return type(error).__name__
     return "nothing"

@@ -22,6 +22,7 @@ from autogen_core._serialization import UnknownPayload
 
 from tests.integration.messages import Number, Text
 from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 
 
@@ -116,7 +117,7 @@ async def obey(runtime: ZmqAgentRuntime, commands: Commands) -> None:
             await runtime.publish_message(Text(command["text"]), TopicId("default", "default"))
             report("publish", value=None)
         elif command["do"] == "wait":
-            await runtime.wait_for_agents(command["type"], command["count"], 60)
+            await runtime.wait_for_agents(command["type"], command["count"], DEADLINE_S)
             report("wait", value=None)
 
 

@@ -11,6 +11,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, message_handler
 
 from tests.integration.messages import Text
 from tests.integration.programs.reporting import SETTINGS, report
+from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 
 
@@ -33,7 +34,7 @@ async def main() -> None:
     await ending.register_instance(runtime, AgentId("ending", "default"))
     await runtime.start()
     report("started")
-    await asyncio.wait_for(ending.begun.wait(), 60)
+    await asyncio.wait_for(ending.begun.wait(), DEADLINE_S)
 
 
 how = SETTINGS.pop("how")

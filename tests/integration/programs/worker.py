@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 from autogen_core import MessageContext, RoutedAgent, message_handler
 
@@ -19,12 +18,11 @@ class Worker(RoutedAgent):
 
 
 async def main() -> None:
-    begun_s = time.monotonic()
     commands = Commands()
     runtime = ZmqAgentRuntime(**SETTINGS)
     await Worker.register(runtime, "worker", lambda: Worker("a worker"))
     await runtime.start()
-    report("started", begun_s=begun_s)
+    report("started")
     await runtime.wait_until_stopped()
     report("stopped")
     del commands

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from tests.timeouts import DEADLINE_S
 from tests.unit.cli.builders import a_peer
 from zmqagents.cli.checks import cluster as around
 from zmqagents.cli.checks import host, key, multicast, network
@@ -186,7 +187,9 @@ class TestHost:
             "from zmqagents.cli.checks.host import check_open_files\nf = check_open_files()\n"
             "print(f.status.value, f.seen, f.advice)"
         )
-        run = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=50)
+        run = subprocess.run(
+            [sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=DEADLINE_S
+        )
         assert run.stdout.startswith("warn 256 allowed, enough for about 24 processes")
         assert "ulimit -Hn" in run.stdout
 

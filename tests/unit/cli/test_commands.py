@@ -9,6 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 import zmqagents
+from tests.timeouts import DEADLINE_S
 from zmqagents.cli.main import app
 
 COMMANDS = ("peers", "call", "publish", "doctor")
@@ -41,7 +42,7 @@ def test_help_names_all_commands_and_the_exit_statuses() -> None:
 @pytest.mark.parametrize("module", ["zmqagents", "zmqagents.cli"])
 def test_version_is_told_by_the_package_run_as_a_module(module: str) -> None:
     command = [sys.executable, "-m", module, "--version"]
-    run = subprocess.run(command, capture_output=True, text=True, check=False, timeout=50)
+    run = subprocess.run(command, capture_output=True, text=True, check=False, timeout=DEADLINE_S)
     assert (run.returncode, run.stdout, run.stderr) == (0, f"zmqagents {zmqagents.__version__}\n", "")
 
 
@@ -51,7 +52,9 @@ def test_help_loads_neither_autogen_nor_zeromq() -> None:
         "assert CliRunner().invoke(app, ['call', '--help']).exit_code == 0\n"
         "print([name for name in ('autogen_core', 'zmq', 'zeroconf', 'msgspec') if name in sys.modules])"
     )
-    run = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=50)
+    run = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=DEADLINE_S
+    )
     assert run.stdout == "[]\n"
 
 

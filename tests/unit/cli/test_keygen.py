@@ -11,6 +11,7 @@ from pathlib import Path
 
 from typer.testing import CliRunner
 
+from tests.timeouts import DEADLINE_S
 from zmqagents.cli.main import app
 from zmqagents.keys import canonical_key, check_key
 
@@ -54,6 +55,6 @@ def test_command_is_installed_as_zmqagents() -> None:
 
 def test_command_without_arguments_lists_the_commands() -> None:
     run = subprocess.run(
-        [sys.executable, "-m", "zmqagents.cli"], capture_output=True, text=True, check=False, timeout=30
+        [sys.executable, "-m", "zmqagents.cli"], capture_output=True, text=True, check=False, timeout=DEADLINE_S
     )
     assert "keygen" in run.stdout + run.stderr

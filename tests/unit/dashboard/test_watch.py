@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from autogen_core.exceptions import UndeliverableException
 
+from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 from zmqagents.dashboard import watching
 from zmqagents.dashboard.watching import Look, Watch
@@ -22,7 +23,7 @@ RUN = Run("adder/0", "Add", "call", began_ms=0.0, taken_s=0.1)
 
 async def first_look(watch: Watch) -> Look:
     async with aclosing(watch.looks()) as looks:  # type: ignore[type-var]  # an async generator
-        return msgspec.json.decode(await asyncio.wait_for(anext(looks), 10), type=Look)
+        return msgspec.json.decode(await asyncio.wait_for(anext(looks), DEADLINE_S), type=Look)
 
 
 async def test_viewer_who_comes_when_nobody_watches_gets_nothing_old() -> None:
@@ -65,7 +66,7 @@ async def test_cluster_at_rest_is_looked_at_less_often(monkeypatch: pytest.Monke
         monkeypatch.setattr(watching, name, 0.0 if name == pause else 3_600.0)
     async with aclosing(Watch(runtime, "shop").looks()) as looks:  # type: ignore[type-var]  # an async generator
         for _ in range(3):
-            await asyncio.wait_for(anext(looks), 10)
+            await asyncio.wait_for(anext(looks), DEADLINE_S)
 
 
 async def test_process_that_goes_from_a_cluster_at_rest_is_missed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,6 +76,6 @@ async def test_process_that_goes_from_a_cluster_at_rest_is_missed_at_once(monkey
     monkeypatch.setattr(watching, "EVERY_S", 0.0)
     monkeypatch.setattr(watching, "AT_REST_S", 3_600.0)
     async with aclosing(Watch(runtime, "shop").looks()) as looks:  # type: ignore[type-var]  # an async generator
-        await asyncio.wait_for(anext(looks), 10)
+        await asyncio.wait_for(anext(looks), DEADLINE_S)
         runtime.peers.return_value = []
-        assert msgspec.json.decode(await asyncio.wait_for(anext(looks), 10), type=Look).processes == []
+        assert msgspec.json.decode(await asyncio.wait_for(anext(looks), DEADLINE_S), type=Look).processes == []

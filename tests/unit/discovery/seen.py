@@ -6,10 +6,9 @@ import asyncio
 import os
 from collections.abc import Callable
 
+from tests.timeouts import DEADLINE_S
 from zmqagents.discovery import Advertisement, Sighting
 from zmqagents.protocol.wire.ids import make_node_id
-
-DEADLINE_S = 60.0
 
 
 class Seen:

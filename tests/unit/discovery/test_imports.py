@@ -3,6 +3,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+from tests.timeouts import DEADLINE_S
+
 
 def test_discovery_imports_neither_zeroconf_nor_autogen_until_mdns_is_asked_for() -> None:
     program = """
@@ -14,4 +16,4 @@ MdnsDiscovery()
 assert "zeroconf" in sys.modules
 assert "autogen_core" not in sys.modules
 """
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=DEADLINE_S)

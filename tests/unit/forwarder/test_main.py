@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.timeouts import DEADLINE_S
 from zmqagents.forwarder import main as program
 from zmqagents.forwarder.settings import ForwarderSettings
 from zmqagents.keys import make_key
@@ -90,7 +91,7 @@ def test_variable_that_is_wrong_ends_it_with_2(
 
 def test_help_shows_how_to_start_it_and_never_a_key_as_an_argument() -> None:
     command = [sys.executable, "-m", "zmqagents.forwarder", "--help"]
-    text = subprocess.run(command, capture_output=True, text=True, timeout=50, check=True).stdout
+    text = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=True).stdout
     assert "zmqagents-forwarder --bind tcp://0.0.0.0:50051 --key-file cluster.key" in text
     assert "exit status" in text
     assert "--key " not in text

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from tests.timeouts import DEADLINE_S
 from zmqagents.gateway.outbox import Outbox
 
 
@@ -24,10 +25,10 @@ async def test_messages_leave_in_order_and_waiters_are_told() -> None:
     await asyncio.sleep(0)
     assert not below.done()
     room.release()
-    await asyncio.wait_for(below, 30)
+    await asyncio.wait_for(below, DEADLINE_S)
     assert not passed.done()
     room.release()
-    await asyncio.wait_for(passed, 30)
+    await asyncio.wait_for(passed, DEADLINE_S)
     assert taken == [b"first", b"second"]
     running.cancel()
 
@@ -41,6 +42,6 @@ async def test_end_lets_waiters_go_and_drops_what_comes() -> None:
     waiting = asyncio.ensure_future(outbox.below(1))
     outcome = await asyncio.gather(outbox.run(), return_exceptions=True)
     assert isinstance(outcome[0], ConnectionError)
-    await asyncio.wait_for(waiting, 30)
+    await asyncio.wait_for(waiting, DEADLINE_S)
     outbox.put(b"1234")
     assert outbox.waiting_bytes == 0

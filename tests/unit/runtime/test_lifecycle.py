@@ -13,6 +13,7 @@ from autogen_core import DefaultTopicId
 from tests.integration.agents import Echo, Patient, agent
 from tests.integration.clusters import eventually, node_of, within
 from tests.integration.messages import Text
+from tests.timeouts import DEADLINE_S
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import ConfigError
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
@@ -121,7 +122,7 @@ async def test_call_that_is_made_while_the_process_says_goodbye_does_not_wait_fo
 
     async def leave_late(timeout_s: float) -> None:
         calls.append(asyncio.ensure_future(runtime.send_message(Text("hi"), agent("echo"))))
-        await asyncio.wait(calls, timeout=5)
+        await asyncio.wait(calls, timeout=DEADLINE_S)
         await leave(timeout_s)
 
     monkeypatch.setattr(running.cluster, "leave", leave_late)
@@ -213,7 +214,7 @@ async def test_seed_that_does_not_answer_is_told_of_and_not_waited_for_for_ever(
     second = await wired.host()
     third = wired.make(join_timeout_s=0.2)
     wired.hub.freeze(node_of(second).node_id)
-    await within(third.start(), 3)
+    await within(third.start())
     wired.hub.thaw(node_of(second).node_id)
     assert "a seed did not answer within 0.2 s; going on without what they know" in caplog.text
     assert "node-1" in {peer.instance_id for peer in third.peers()}
@@ -238,7 +239,7 @@ async def test_stop_that_is_cancelled_goes_on(wired: WiredCluster) -> None:
     with pytest.raises(asyncio.TimeoutError):
         await asyncio.wait_for(host.stop(), 0.01)
     await eventually(lambda: not host._lifecycle.started)
-    await asyncio.wait([call], timeout=5)
+    await asyncio.wait([call], timeout=DEADLINE_S)
     assert call.done()
     call.cancelled() or call.exception()
 

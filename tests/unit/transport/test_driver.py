@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from tests.timeouts import DEADLINE_S
 from tests.twins.transport import MemoryHub
 from zmqagents.driver import EARLY, FEW_WAITERS, Driver
 from zmqagents.protocol import effects as e
@@ -24,7 +25,6 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, PathId, make_node_id
 from zmqagents.protocol.wire.records import HostedType, Phase, Record
 from zmqagents.transport.base import Bound, TransportOptions
 
-DEADLINE_S = 60.0
 ENDPOINT = "tcp://127.0.0.1:20001"
 
 

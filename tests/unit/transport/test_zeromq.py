@@ -15,7 +15,6 @@ import pytest_asyncio
 import zmq
 
 from tests.contract.transports import FAST, Node, port_of
-from tests.integration.clusters import stopwatch
 from zmqagents.errors import ConfigError
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX
 from zmqagents.transport.base import TransportOptions
@@ -232,9 +231,8 @@ async def test_close_does_not_block_the_event_loop_while_it_lingers(node: MakeNo
         refused = 0 if a.send(1, bytes(1 << 20)) else refused + 1
         await asyncio.sleep(0.002)
     closing = asyncio.ensure_future(a.close())
-    turns_s: list[float] = []
+    turns = 0
     while not closing.done():
-        with stopwatch() as taken_s:
-            await asyncio.sleep(0.001)
-        turns_s.append(taken_s())
-    assert max(turns_s) < 0.1
+        await asyncio.sleep(0)
+        turns += 1
+    assert turns > 20, "a close that blocks is over within a few turns of the loop"

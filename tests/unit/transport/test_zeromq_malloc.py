@@ -9,6 +9,8 @@ import sys
 
 import pytest
 
+from tests.timeouts import DEADLINE_S
+
 _WORK = """
 import resource, sys
 from zmqagents.transport.zeromq.malloc import set_thresholds
@@ -30,7 +32,9 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 
 def page_faults(case: str) -> int:
     """Page faults of a process that a hundred times takes and frees 4 MiB."""
-    done = subprocess.run([sys.executable, "-c", _WORK, case], check=True, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", _WORK, case], check=True, capture_output=True, text=True, timeout=DEADLINE_S
+    )
     return int(done.stdout)
 
 
@@ -56,5 +60,5 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="of glibc")
 @pytest.mark.parametrize("size_bytes", [12 << 20, 30 << 20])
 def test_large_buffers_of_the_application_reuse_their_memory(size_bytes):
-    faults = int(subprocess.check_output([sys.executable, "-c", _COPY, str(size_bytes)], timeout=60))
+    faults = int(subprocess.check_output([sys.executable, "-c", _COPY, str(size_bytes)], timeout=DEADLINE_S))
     assert faults < 2 * size_bytes / resource.getpagesize()

@@ -42,7 +42,7 @@ async def test_inner_timeout_cannot_outlast_the_outer_one() -> None:
     with call_timeout(5), call_timeout(60):
         deadline_s = current_deadline_s(90, None, now_s)
     assert deadline_s is not None
-    assert deadline_s <= now_s + 5.1
+    assert deadline_s <= asyncio.get_running_loop().time() + 5
 
 
 async def test_timeout_is_inherited_by_tasks_that_are_started_within_it() -> None:

@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import pytest
 
+from tests.timeouts import DEADLINE_S
 from tests.unit.protocol.builders import node_id
 from zmqagents.driver import Driver
 from zmqagents.errors import BackpressureError, RuntimeNotStartedError, SerializationError
@@ -16,7 +17,6 @@ from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.runtime.messaging.flow_control import Kind, SendQueues
 
 ONE, TWO = node_id(1), node_id(2)
-DEADLINE_S = 60.0
 UNREADABLE = "unreadable"
 
 
