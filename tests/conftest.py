@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests import effort
 from tests.compatibility.releases import LATEST, checkout
 from tests.integration.single_file import built_in
 from tests.timeouts import FACTOR
@@ -20,12 +21,8 @@ from tests.timeouts import FACTOR
 if TYPE_CHECKING:
     from tests.databases import PostgresqlServer, RedisServer
 
-# They compute for a minute and more. Begun first, they do so beside tests that wait, and none is left over at the end.
-FIRST = ("tests/simulation/test_soak.py", "tests/simulation/test_soak_profiles.py", "tests/simulation/test_scale.py")
-
-# On a machine with much else to do, an example may take any time.
-settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("patient")
+# The longest files. Those that wait overlap with those that compute, and none is left to the end.
+FIRST = ("tests/network/", "tests/simulation/test_soak", "tests/simulation/test_scale.py")
 
 # Container images set this. Every process that a test starts would compile the package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -45,6 +42,11 @@ def pytest_addoption(parser):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config):
+    effort.thorough = config.getoption("--all")
+    # On a busy machine, an example may take any time.
+    patient = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], max_examples=effort.examples(100))
+    settings.register_profile("patient", patient)
+    settings.load_profile("patient")
     if config.option.timeout is None:
         config.option.timeout = float(config.getini("timeout")) * FACTOR
 

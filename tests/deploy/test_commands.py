@@ -25,6 +25,7 @@ async def test_pods_meet_at_two_forwarders_behind_one_name(site: Site) -> None:
     await meet_at_forwarders(site)
 
 
+@pytest.mark.soak
 async def test_pods_meet_without_forwarders_behind_one_name(site: Site) -> None:
     await meet_without_forwarders(site)
 

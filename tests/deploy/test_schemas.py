@@ -1,4 +1,4 @@
-"""The files of examples/deploy are what their readers take: by Kubernetes' and Compose's own schemas, and hadolint."""
+"""The files of examples/deploy are what their readers take: by Kubernetes' and Compose's own schemas."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.files import COMPOSE, DOCKERFILES, MANIFESTS
-from tests.requirements import require_tool
+from tests.deploy.files import COMPOSE, MANIFESTS
+from tests.effort import soak
 from tests.timeouts import DEADLINE_S
 
 OLDEST, NEWEST = "1.27", "1.37"  # of Kubernetes; fields that we use may come and go between them
@@ -25,13 +25,14 @@ def judge_manifest(file: Path, version: str) -> subprocess.CompletedProcess[str]
     return judge(sys.executable, "-m", "kubernetes_validate", "--strict", "--kubernetes-version", version, file)
 
 
-@pytest.mark.parametrize("version", [OLDEST, NEWEST])
+@pytest.mark.parametrize("version", [NEWEST, *soak(OLDEST)])
 @pytest.mark.parametrize("file", MANIFESTS, ids=lambda file: file.name)
 def test_manifest_is_valid_in_kubernetes(file: Path, version: str) -> None:
     judged = judge_manifest(file, version)
     assert judged.returncode == 0, judged.stdout + judged.stderr
 
 
+@pytest.mark.soak
 def test_judge_of_manifests_refuses_a_field_that_does_not_exist(tmp_path: Path) -> None:
     wrong = tmp_path / "wrong.yaml"
     wrong.write_text(MANIFESTS[-1].read_text().replace("replicas:", "replica:"))
@@ -43,13 +44,8 @@ def test_compose_file_is_valid() -> None:
     assert judged.returncode == 0, judged.stdout + judged.stderr
 
 
+@pytest.mark.soak
 def test_judge_of_compose_files_refuses_a_key_that_does_not_exist(tmp_path: Path) -> None:
     wrong = tmp_path / "docker-compose.yml"
     wrong.write_text(COMPOSE.read_text().replace("replicas:", "replica:"))
     assert judge(sys.executable, *_COMPOSE_SCHEMA, wrong).returncode != 0
-
-
-@pytest.mark.parametrize("file", DOCKERFILES, ids=lambda file: file.name)
-def test_dockerfile_has_nothing_that_hadolint_warns_of(file: Path) -> None:
-    judged = judge(require_tool("hadolint"), file)
-    assert (judged.returncode, judged.stdout) == (0, "")

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.dotnet.programs import MARKS, built, shared
+from tests.effort import soak
 from tests.integration.clusters import eventually, new_name
 from tests.integration.forwarders import clean_environment
 from tests.integration.processes import DEADLINE_S, ROOT
@@ -89,7 +90,7 @@ def stage(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 
 @pytest.mark.parametrize("program", ["dotnet run", "mono "])
-@pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.parametrize("is_first", [True, *soak(False)])
 def test_collector_gets_its_analysis_whoever_starts_first(stage: Stage, program: str, is_first: bool) -> None:
     order = [program, "data_collector"] if is_first else ["data_collector", program]
     started = {text: stage.start(text) for text in order}
@@ -103,7 +104,7 @@ def test_collector_gets_its_analysis_whoever_starts_first(stage: Stage, program:
     assert output.readline() == "analytics: 8 points from collector/default\n"
 
 
-@pytest.mark.parametrize("program", ["dotnet run", "mono "])
+@pytest.mark.parametrize("program", ["dotnet run", *soak("mono ")])
 async def test_program_leaves_the_cluster_when_it_is_asked_to_end(
     stage: Stage, program: str, caplog: pytest.LogCaptureFixture
 ) -> None:

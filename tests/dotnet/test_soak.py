@@ -9,7 +9,7 @@ import pytest
 from tests.dotnet.programs import ACTOR, built, shared
 from tests.dotnet.soak import new_soak
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.soak]
 
 
 async def test_calls_end_and_events_arrive_under_random_faults(tmp_path_factory: pytest.TempPathFactory) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 import psutil
 import pytest
 
+from tests.effort import soak
 from tests.timeouts import DEADLINE_S
 from tools.bench_program.contenders import CONTENDERS
 from tools.bench_program.rows import ROWS
@@ -46,6 +47,7 @@ def listing(folder: Path) -> set[Path]:
 
 
 @pytest.mark.timeout(QUICK_DEADLINE_S + 20)
+@pytest.mark.soak
 def test_quick_run_has_every_row_with_figures_and_writes_nothing_but_what_is_named(tmp_path: Path) -> None:
     before = listing(ROOT / "tools")
 
@@ -67,6 +69,7 @@ def test_quick_run_has_every_row_with_figures_and_writes_nothing_but_what_is_nam
     assert listing(tmp_path) == {tmp_path / "run.json"}
 
 
+@pytest.mark.soak
 def test_scale_shows_gossip_as_the_specification_says(tmp_path: Path) -> None:
     bench("scale", "--sizes", "3", "--seconds", "2", "--json", str(tmp_path / "scale.json"))
 
@@ -76,6 +79,14 @@ def test_scale_shows_gossip_as_the_specification_says(tmp_path: Path) -> None:
     assert scale["change_s"] > 0
     # Two seconds have two heartbeats of each process, give or take one at either end.
     assert 0.4 <= scale["gossip_bytes_per_s"] / scale["expected_bytes_per_s"] <= 1.6
+
+
+def test_row_is_measured_and_compared_with_its_goal(tmp_path):
+    bench("--quick", "--rows", "calls", "--peers", "zmqagents,pyzmq", "--json", str(tmp_path / "run.json"))
+
+    [row] = json.loads((tmp_path / "run.json").read_text())["rows"]
+    [goal] = [goal for goal in row["goals"] if goal["reference"] == "pyzmq"]
+    assert goal["achieved"] > 0
 
 
 def test_profile_shows_where_the_time_of_both_sides_goes(tmp_path: Path) -> None:
@@ -115,7 +126,7 @@ def measuring() -> Iterator[tuple[subprocess.Popen[str], Sequence[psutil.Process
             conductor.kill()
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("number", [signal.SIGINT, *soak(signal.SIGTERM)])
 def test_bench_leaves_no_process_behind_when_it_is_asked_to_end(
     measuring: tuple[subprocess.Popen[str], Sequence[psutil.Process]], number: signal.Signals
 ) -> None:
@@ -129,6 +140,7 @@ def test_bench_leaves_no_process_behind_when_it_is_asked_to_end(
     assert not [child for child in children if child.is_running()]
 
 
+@pytest.mark.soak
 def test_bench_leaves_no_process_behind_when_it_is_killed(
     measuring: tuple[subprocess.Popen[str], Sequence[psutil.Process]],
 ) -> None:

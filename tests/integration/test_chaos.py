@@ -1,4 +1,4 @@
-"""A minute of tools/chaos: half of it with faults that may cost nothing, half with all of them."""
+"""tools/chaos: briefly by default; as a soak, with faults that may cost nothing, and with all of them."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.effort import soak
 from tests.timeouts import DEADLINE_S
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -16,10 +17,10 @@ COMMAND = [sys.executable, "-m", "tools.chaos_program.main"]
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
-@pytest.mark.parametrize("options", [["--gentle"], []], ids=["gentle", "all"])
-def test_bank_keeps_every_promise(options: list[str]) -> None:
+@pytest.mark.parametrize("options", ["--seconds 4", *soak("--seconds 30 --gentle", "--seconds 30")])
+def test_bank_keeps_every_promise(options: str) -> None:
     done = subprocess.run(
-        [*COMMAND, "--seconds", "30", "--seed", "1", *options], cwd=ROOT, capture_output=True, text=True, check=False
+        [*COMMAND, "--seed", "1", *options.split()], cwd=ROOT, capture_output=True, text=True, check=False
     )
     sys.stdout.write(done.stdout)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -12,6 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.effort import soak
 from tests.timeouts import DEADLINE_S
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -61,7 +62,7 @@ def test_demo_shows_discovery_calls_an_event_and_a_kill_and_ends_well(demo: subp
     assert "1 event to 2 processes" in " ".join(output.split())
 
 
-@pytest.mark.parametrize("said", ["started   coordinator", "joined"])
+@pytest.mark.parametrize("said", ["joined", *soak("started   coordinator")])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_demo_leaves_no_process_behind_when_it_is_asked_to_end(
     demo: subprocess.Popen[str], number: signal.Signals, said: str

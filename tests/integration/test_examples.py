@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.effort import soak
 from tests.integration.example_runner import ROOT, Stage
 
 pytestmark = pytest.mark.integration
@@ -35,7 +36,7 @@ def stage(tmp_path: Path) -> Iterator[Stage]:
         stage.clear()
 
 
-@pytest.mark.parametrize("first", ["worker", "coordinator"])
+@pytest.mark.parametrize("first", ["worker", *soak("coordinator")])
 def test_coordinator_gets_its_job_done_whoever_starts_first(stage: Stage, first: str) -> None:
     programs = {}
     for name in sorted(["worker", "coordinator"], key=lambda name: name != first):

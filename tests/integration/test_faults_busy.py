@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.effort import soak
 from tests.integration.actors import ask, start, told
 from tests.integration.clusters import Cluster
 from tests.integration.processes import Launch, Program
@@ -28,6 +29,7 @@ async def watch(actor: Program, until: asyncio.Future[object], others: set[str],
     return states
 
 
+@pytest.mark.soak
 async def test_process_that_computes_for_12_s_answers_and_nobody_is_given_up(cluster: Cluster, launch: Launch) -> None:
     (busy,), (idle,), (caller,) = await asyncio.gather(
         start(launch, cluster.name, "busy", count=False, kinds={"spinner": "spinner"}),
@@ -84,7 +86,7 @@ async def test_handlers_of_calls_whose_deadline_has_passed_while_their_process_w
     assert await ask(target, "executed") == [["after", 2]]
 
 
-@pytest.mark.parametrize("found_by", ["seeds", "mdns"])
+@pytest.mark.parametrize("found_by", ["seeds", *soak("mdns")])
 async def test_agents_of_a_busy_process_are_not_made_again_by_one_that_joins_meanwhile(
     cluster: Cluster, launch: Launch, tmp_path: Path, found_by: str
 ) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.effort import soak
 from tests.integration.actors import ask, start, told
 from tests.integration.clusters import new_name
 from tests.integration.flood import flood
@@ -20,7 +21,7 @@ CALLS_EVERY_S = 0.01
 MOST_LINES = 30
 
 
-@pytest.mark.parametrize("key", [make_key(), None], ids=["key", "no key"])
+@pytest.mark.parametrize("key", [make_key(), *soak(None)], ids=["key", "no key"])
 async def test_random_bytes_over_a_thousand_connections_leave_members_their_calls(
     launch: Launch, key: str | None
 ) -> None:

@@ -162,7 +162,7 @@ async def test_program_says_what_is_wrong_and_ends(lab: Lab) -> None:
         assert b"Traceback" not in said
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_thousand_idle_nodes_cost_little(lab: Lab, launch: Launch) -> None:
     program = await lab.program(*HEALTH)
     crowd = await launch("raw_nodes", endpoint=program.endpoint, cluster=lab.name, count=1_000)
@@ -183,7 +183,7 @@ async def test_thousand_idle_nodes_cost_little(lab: Lab, launch: Launch) -> None
     await watcher.until(lambda: watcher.roster == {watcher.node_id})
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("key", [KEY, None], ids=["key", "no key"])
 async def test_random_bytes_over_a_thousand_connections_leave_members_their_relay(
     lab: Lab, launch: Launch, key: str | None

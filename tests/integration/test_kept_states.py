@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.databases import Server
+from tests.effort import soak
 from tests.integration.actors import start
 from tests.integration.agents import agent
 from tests.integration.clusters import Cluster, within
@@ -21,7 +22,7 @@ from zmqagents import ZmqAgentRuntime
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize("engine", ["sqlite", "redis", "postgresql"])
+@pytest.mark.parametrize("engine", ["sqlite", *soak("redis", "postgresql")])
 async def test_each_call_counts_once_while_its_hosts_are_killed_and_frozen(
     cluster: Cluster, launch: Launch, tmp_path: Path, engine: str, request: pytest.FixtureRequest
 ) -> None:

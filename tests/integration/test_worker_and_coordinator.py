@@ -12,31 +12,6 @@ from tests.integration.processes import DEADLINE_S, Launch
 pytestmark = pytest.mark.integration
 
 
-async def test_coordinator_is_answered_after_it_joins_its_worker(launch: Launch) -> None:
-    cluster = new_name()
-    worker = await launch("worker", cluster=cluster)
-    await worker.report("started")
-    coordinator = await launch("coordinator", cluster=cluster)
-    await coordinator.report("started")
-    answered = await coordinator.report("answered")
-    assert answered["text"] == "HELLO"
-    assert await coordinator.exit_code() == 0
-    await worker.stop()
-    await worker.report("stopped")
-
-
-async def test_coordinator_that_was_first_is_answered_after_its_worker_joins(launch: Launch) -> None:
-    cluster = new_name()
-    coordinator = await launch("coordinator", cluster=cluster, discovery_timeout_s=DEADLINE_S)
-    await coordinator.report("started")
-    worker = await launch("worker", cluster=cluster)
-    await worker.report("started")
-    answered = await coordinator.report("answered")
-    assert answered["text"] == "HELLO"
-    assert await coordinator.exit_code() == 0
-    await worker.stop()
-
-
 async def test_two_that_start_at_once_meet(launch: Launch) -> None:
     cluster = new_name()
     worker, coordinator = await asyncio.gather(

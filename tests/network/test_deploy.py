@@ -17,6 +17,7 @@ import pytest
 from tests.deploy.files import DEPLOY, FROM_METADATA_NAME, Container, Probe, manifest_containers
 from tests.deploy.pods import Site, new_site
 from tests.deploy.stories import meet_at_forwarders, meet_without_forwarders
+from tests.effort import soak
 from tests.network.namespaces import Lab, lan
 from tests.requirements import require_tool
 
@@ -119,7 +120,7 @@ async def site(tmp_path: Path) -> AsyncIterator[NetworkSite]:
             yield made
 
 
-@pytest.mark.parametrize("story", [meet_at_forwarders, meet_without_forwarders])
+@pytest.mark.parametrize("story", [meet_at_forwarders, *soak(meet_without_forwarders)])
 async def test_manifests_work_as_they_are(site: NetworkSite, story: Callable[[Site], Awaitable[None]]) -> None:
     await story(site)
 

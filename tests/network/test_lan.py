@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.effort import soak
 from tests.integration.actors import ask, start
 from tests.integration.clusters import new_name
 from tests.integration.processes import Launch, Program
@@ -69,6 +70,7 @@ async def test_key_is_all_that_hosts_on_one_lan_need(launch: Launch) -> None:
 
 
 @pytest.mark.parametrize("settings", [{"cluster_key": make_key()}, {}], ids=["another key", "no key"])
+@pytest.mark.soak
 async def test_process_without_the_key_reaches_nobody(launch: Launch, settings: dict[str, Any]) -> None:
     require_tool("ss")
     with lan("a", "b") as net:
@@ -108,7 +110,7 @@ async def test_bridges_that_both_hosts_have_are_told_to_nobody(launch: Launch) -
             assert not [endpoint for endpoint in await ask(actor, "endpoints") if DOCKER in endpoint]
 
 
-@pytest.mark.parametrize("discovery", ["mdns", "seeds"])
+@pytest.mark.parametrize("discovery", ["mdns", *soak("seeds")])
 async def test_hosts_that_tell_the_same_bridge_address_first_reach_each_other(launch: Launch, discovery: str) -> None:
     """Each dials itself at the first address of the other, and then takes the next."""
     with lan("a", "b") as net:
@@ -177,7 +179,7 @@ def forward_port(net: Lab, host: str, port: int, to: int) -> None:
     subprocess.run([*net.inside(host), "nft", "-f", "-"], input=rules, text=True, check=True, timeout=DEADLINE_S)
 
 
-@pytest.mark.parametrize("listen", ["::", "0.0.0.0", "eth0", "fd00:99::1"])
+@pytest.mark.parametrize("listen", ["::", "eth0", *soak("0.0.0.0", "fd00:99::1")])
 async def test_host_is_reached_however_its_interfaces_are_named(launch: Launch, listen: str) -> None:
     with lan("a", "b") as net:
         hosts = Hosts(net, launch)

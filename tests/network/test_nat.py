@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.effort import soak
 from tests.integration.actors import ask, start, told
 from tests.integration.clusters import new_name
 from tests.integration.processes import Launch, Program
@@ -94,6 +95,7 @@ async def test_events_go_both_ways(site: Site) -> None:
         assert heard == {f"ear-{name}/{source}": EVENTS for source in site.actors}
 
 
+@pytest.mark.soak
 async def test_nobody_is_given_up_or_complained_of_while_all_are_idle(site: Site) -> None:
     await everybody(site)
     await site.is_whole()
@@ -110,6 +112,7 @@ async def test_nobody_is_given_up_or_complained_of_while_all_are_idle(site: Site
         assert actor.stderr[written[name] :] == ""
 
 
+@pytest.mark.soak
 async def test_what_is_registered_inside_later_is_known_outside(site: Site) -> None:
     await everybody(site)
     await site.is_whole()
@@ -121,7 +124,7 @@ async def test_what_is_registered_inside_later_is_known_outside(site: Site) -> N
     await site.is_whole()
 
 
-@pytest.mark.parametrize("how", ["killed", "cut off"])
+@pytest.mark.parametrize("how", ["killed", *soak("cut off")])
 async def test_death_inside_is_known_outside(site: Site, how: str) -> None:
     await everybody(site)
     await site.is_whole()

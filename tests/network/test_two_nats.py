@@ -12,6 +12,7 @@ from typing import Any
 import psutil
 import pytest
 
+from tests.effort import soak
 from tests.integration.actors import ask, start
 from tests.integration.clusters import eventually
 from tests.integration.forwarders import MODULE, ForwarderProgram, Lab, clean_environment, new_lab
@@ -88,7 +89,7 @@ async def kill(program: ForwarderProgram) -> None:
     await program.exit_code()
 
 
-@pytest.fixture(params=["package", pytest.param("binary", marks=pytest.mark.slow)])
+@pytest.fixture(params=["package", *soak("binary")])
 def command(request: pytest.FixtureRequest) -> tuple[str, ...]:
     """What starts a forwarder."""
     return MODULE if request.param == "package" else (str(request.getfixturevalue("single_file")),)

@@ -10,14 +10,15 @@ import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
+from tests.effort import examples
 from tests.property import strategies as some
 from zmqagents.errors import RemoteProtocolError
 from zmqagents.protocol.wire import codec
 from zmqagents.protocol.wire import frames as f
 
 # Examples by the worth of finding more; a deadline would measure who else uses the machine.
-quick = settings(max_examples=40)
-thorough = settings(max_examples=120)
+quick = settings(max_examples=examples(40))
+thorough = settings(max_examples=examples(120))
 
 SOURCE, DESTINATION = b"\xa1" * 16, b"\xb2" * 16
 

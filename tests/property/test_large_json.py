@@ -19,6 +19,7 @@ from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 from msgspec import json as msgspec_json
 
+from tests.effort import examples
 from zmqagents.runtime.serialization import large_json
 
 LONG = "x" * (2 * large_json.LARGE)
@@ -166,13 +167,13 @@ ANYTHING = st.recursive(
 )
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(text=st.text(max_size=30), values=st.lists(PLAIN, max_size=5))
 def test_plain_message_is_written_with_the_same_bytes(text: str, values: list[Any]) -> None:
     MESSAGES.written(Message(LONG + text, *values))
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(values=st.lists(ANYTHING, min_size=1, max_size=10))
 def test_any_message_is_written_with_the_same_bytes_or_refused_alike(values: list[Any]) -> None:
     MESSAGES.written(Message(LONG, *values))
@@ -371,13 +372,13 @@ MEMBERS = st.tuples(FITTING_MEMBERS, st.lists(ODD_MEMBER, max_size=2)).flatmap(
 TAILS = st.sampled_from([" ", "\n\t\r ", ",", "}", "x", "\0", "\x0b", "{}", "\ufeff"])
 
 
-@settings(max_examples=250)
+@settings(max_examples=examples(250))
 @given(members=FITTING_MEMBERS, text=STRING)
 def test_document_that_fits_is_read_as_the_same_object(members: list[tuple[str, str]], text: str) -> None:
     MESSAGES.taken(_object([*members, ('"text"', text)]).encode("utf-8"))
 
 
-@settings(max_examples=250)
+@settings(max_examples=examples(250))
 @given(members=MEMBERS, text=st.none() | STRING, tail=st.just("") | TAILS)
 @example(members=[('"text"', "5"), ('"text"', '"a"')], text=None, tail="")
 @example(members=[('"leaf"', '{"name": 5, "na\\u006de": "a"}')], text='"a"', tail="")
@@ -392,7 +393,7 @@ def test_document_is_read_as_the_same_object_or_refused_alike(
     MESSAGES.taken(document.encode("utf-8"))
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(members=MEMBERS, data=st.data())
 def test_damaged_document_is_read_as_the_same_object_or_refused_alike(
     members: list[tuple[str, str]], data: st.DataObject
@@ -407,14 +408,14 @@ def test_damaged_document_is_read_as_the_same_object_or_refused_alike(
     MESSAGES.taken(bytes(document))
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(message=st.builds(Message, TEXTS, st.integers(-(2**62), 2**62), st.none() | TEXTS, table=st.just({"a": 1})))
 def test_document_as_we_write_it_is_read_the_other_way(message: Message) -> None:
     assume(message.text.isprintable() and (message.note or "").isprintable())
     assert MESSAGES.taken(ENCODE(message))
 
 
-@settings(max_examples=50)
+@settings(max_examples=examples(50))
 @given(number=st.integers(-1, 4) | st.text(max_size=1))
 def test_class_that_refuses_a_value_is_read_alike(number: int | str) -> None:
     CHECKED.taken(json.dumps({"text": "a", "number": number}).encode())

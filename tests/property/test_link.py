@@ -9,6 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from tests.effort import examples
 from zmqagents.protocol.link.link import Greeting, Link, LinkLimits, Status
 from zmqagents.protocol.link.pieces import PieceLimits, Reassembler
 from zmqagents.protocol.link.windows import weight_bytes
@@ -275,4 +276,4 @@ class LinkMachine(RuleBasedStateMachine):
 
 
 TestLink = pytest.mark.slow(LinkMachine.TestCase)
-TestLink.settings = settings(max_examples=300, stateful_step_count=50)
+TestLink.settings = settings(max_examples=examples(300), stateful_step_count=50)

@@ -8,6 +8,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from tests.effort import examples
 from tests.unit.protocol.agents.wiring import STEP_S, Call, Site, Wiring, active_at
 from zmqagents.protocol.agents.claims import BUSY_S
 from zmqagents.protocol.wire.ids import AgentKey
@@ -292,6 +293,6 @@ class FaultlessPlacement(Placement):
 
 COMMON = settings(print_blob=True)
 TestPlacement = Placement.TestCase
-TestPlacement.settings = settings(COMMON, max_examples=60, stateful_step_count=40)
+TestPlacement.settings = settings(COMMON, max_examples=examples(60), stateful_step_count=40)
 TestFaultlessPlacement = FaultlessPlacement.TestCase
-TestFaultlessPlacement.settings = settings(COMMON, max_examples=60, stateful_step_count=40)
+TestFaultlessPlacement.settings = settings(COMMON, max_examples=examples(60), stateful_step_count=40)

@@ -7,6 +7,7 @@ from hypothesis import event, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from tests.effort import examples
 from tests.property import strategies as some
 from zmqagents.errors import RemoteProtocolError
 from zmqagents.protocol.wire.record_pages import changed, paged
@@ -20,8 +21,8 @@ from zmqagents.protocol.wire.records import (
     encode_record,
 )
 
-quick = settings(max_examples=60)
-thorough = settings(max_examples=120)
+quick = settings(max_examples=examples(60))
+thorough = settings(max_examples=examples(120))
 
 
 def assert_legal_or_refused(data: bytes) -> None:

@@ -8,6 +8,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from tests.effort import examples
 from tests.property.strategies import control_frames, damaged
 from zmqagents.protocol.relay.relay import Relay
 from zmqagents.protocol.relay.rosters import KEEP_S
@@ -158,4 +159,4 @@ class Forwarding(RuleBasedStateMachine):
 
 
 TestForwarding = Forwarding.TestCase
-TestForwarding.settings = settings(max_examples=100, stateful_step_count=40)
+TestForwarding.settings = settings(max_examples=examples(100), stateful_step_count=40)

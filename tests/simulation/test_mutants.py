@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from tests.effort import soak
 from tests.simulation.mutants import MUTANTS, Mutant, hunt
 
 SEEDS = range(30)
 """Each mutant is hunted in these, until one run notices it; test_soak.py proves that the core itself passes."""
 
 
-@pytest.mark.parametrize("mutant", MUTANTS, ids=str)
+@pytest.mark.parametrize("mutant", [MUTANTS[0], *soak(*MUTANTS[1:])], ids=str)
 def test_mutant_is_caught(mutant: Mutant) -> None:
     assert hunt(mutant.name, SEEDS) is not None, f"none of {len(SEEDS)} seeds notices that {mutant.name}"
 

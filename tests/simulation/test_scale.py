@@ -32,19 +32,29 @@ def test_everybody_knows_everybody_soon_after_a_burst_of_starts(hundred: ScaleRe
     assert hundred.start_s < 3.0
 
 
+def test_hundred_nodes_learn_of_changes_and_crashes_by_listening_to_a_few(hundred):
+    assert hundred.change_s < 0.5
+    assert hundred.crash_s < 1.0
+    assert hundred.listened_to_most <= 2 * math.log2(100) + 2 * BESIDE
+
+
+@pytest.mark.soak
 def test_change_of_a_record_is_known_everywhere_in_half_a_second(three_hundred: ScaleReport) -> None:
     assert three_hundred.change_s < 0.5
 
 
+@pytest.mark.soak
 def test_crash_is_known_everywhere_in_under_a_second(three_hundred: ScaleReport) -> None:
     assert three_hundred.crash_s < 1.0
 
 
+@pytest.mark.soak
 def test_node_listens_to_a_logarithm_of_the_cluster(three_hundred: ScaleReport) -> None:
     assert three_hundred.listened_to_mean <= math.log2(300) + 2 * BESIDE
     assert three_hundred.listened_to_most <= 2 * math.log2(300) + 2 * BESIDE
 
 
+@pytest.mark.soak
 def test_gossip_at_rest_grows_like_the_logarithm_of_the_cluster(
     hundred: ScaleReport, three_hundred: ScaleReport
 ) -> None:
@@ -53,16 +63,19 @@ def test_gossip_at_rest_grows_like_the_logarithm_of_the_cluster(
     assert three_hundred.rest_bytes_per_s < 1_000, "a heartbeat a second from a dozen others"
 
 
+@pytest.mark.soak
 def test_node_receives_a_few_tables_during_the_start(three_hundred: ScaleReport) -> None:
     assert three_hundred.start_bytes_mean < 20 * 300 * 220, (
         "bytes: each record comes from a dozen others, and from seeds"
     )
 
 
+@pytest.mark.soak
 def test_same_seed_gives_the_same_report(hundred: ScaleReport) -> None:
     assert run_scale(100, seed=1) == hundred
 
 
+@pytest.mark.soak
 def test_cluster_whose_members_are_all_shown_to_one_another_converges_with_bounded_dials(world: World) -> None:
     world.run(start_all(world, [f"node{number}" for number in range(100)], everybody_sighted=True) - world.now_s)
     world.run_until(lambda: len(world.cells) == 100 and world.converged(), "the start")
@@ -71,6 +84,7 @@ def test_cluster_whose_members_are_all_shown_to_one_another_converges_with_bound
     assert world.converged()
 
 
+@pytest.mark.soak
 def test_crowd_that_dies_at_once_is_known_to_be_dead_by_all_others(world: World) -> None:
     world.run(start_all(world, [f"node{number}" for number in range(150)]) - world.now_s)
     world.run_until(lambda: len(world.cells) == 150 and world.converged(), "the start")

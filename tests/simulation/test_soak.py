@@ -14,11 +14,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.effort import examples, soak
 from tests.simulation.application import STUCK, Handler
 from tests.simulation.campaign import explain
 from tests.simulation.faults import ALL, PROFILES, Fault, faults_named, name_of
 from tests.simulation.invariants import ALWAYS, KEPT
 from tests.simulation.world import Report, Scenario, World, run_seed
+from tests.timeouts import DEADLINE_S
 from zmqagents.runtime.agents.context import RunningHandler
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -28,34 +30,47 @@ LEAST_OF_EACH = 10
 
 
 @cache
-def runs(profile: str, first: int) -> list[Report]:
-    """The reports of CHUNK seeds of a profile."""
-    return [run_seed(Scenario(seed=seed, faults=PROFILES[profile])) for seed in range(first, first + CHUNK)]
+def runs(profile: str, first: int, count: int) -> list[Report]:
+    """The reports of so many seeds of a profile."""
+    return [run_seed(Scenario(seed=seed, faults=PROFILES[profile])) for seed in range(first, first + count)]
 
 
-def check_runs(profile: str, first: int) -> None:
+def check_runs(profile: str, first: int, count: int = CHUNK) -> None:
     """Fail with the first run that broke a promise."""
-    failures = [explain(report) for report in runs(profile, first) if report.violation is not None]
-    assert not failures, f"{len(failures)} of {CHUNK} runs\n\n" + failures[0]
+    failures = [explain(report) for report in runs(profile, first, count) if report.violation is not None]
+    assert not failures, f"{len(failures)} of {count} runs\n\n" + failures[0]
 
 
 def check_hash_seed(profile: str) -> None:
     """Nothing may depend on the order in which a set happens to be iterated: another process has the same runs."""
+    seeds = examples(10)
     ours = os.environ.get("PYTHONHASHSEED")
     fingerprints = subprocess.run(
-        [sys.executable, "tools/simulate", "--faults", profile, "--seeds", "0-9", "--fingerprints", "--jobs", "1"],
+        [
+            sys.executable,
+            "tools/simulate",
+            "--faults",
+            profile,
+            "--seeds",
+            f"0-{seeds - 1}",
+            "--fingerprints",
+            "--jobs",
+            "1",
+        ],
         cwd=ROOT,
         env=os.environ | {"PYTHONHASHSEED": "2" if ours == "1" else "1"},
         capture_output=True,
         text=True,
-        timeout=250,
+        timeout=4 * DEADLINE_S,
         check=True,
     ).stdout
-    told = [f"seed {run.scenario.seed} has the fingerprint {run.fingerprint}" for run in runs(profile, 0)[:10]]
+    told = [
+        f"seed {run.scenario.seed} has the fingerprint {run.fingerprint}" for run in runs(profile, 0, CHUNK)[:seeds]
+    ]
     assert fingerprints.splitlines()[: len(told)] == told
 
 
-@pytest.mark.parametrize("first", range(0, 150, CHUNK))
+@pytest.mark.parametrize("first", [0, *soak(*range(CHUNK, 150, CHUNK))])
 def test_promises_hold_under_all_faults(first: int) -> None:
     check_runs("all", first)
 
@@ -63,14 +78,17 @@ def test_promises_hold_under_all_faults(first: int) -> None:
 def test_every_fault_happens_and_every_end_of_a_call_too() -> None:
     caused: Counter[str] = Counter()
     outcomes: Counter[str] = Counter()
-    for report in runs("all", 0):
+    for report in runs("all", 0, CHUNK):
         caused += report.faults
         outcomes += report.outcomes
     assert {kind.value for kind in ALL if caused[kind.value] < LEAST_OF_EACH} == set()
     assert outcomes.keys() >= {"reply", "deadline", "peer_lost", "given up", "caller died"}
-    assert sum(report.moved for report in runs("all", 0)) > LEAST_OF_EACH, "agents went from one process to another"
+    assert sum(report.moved for report in runs("all", 0, CHUNK)) > LEAST_OF_EACH, (
+        "agents went from one process to another"
+    )
 
 
+@pytest.mark.soak
 def test_fault_happens_only_where_it_is_switched_on() -> None:
     for kind in Fault:
         report = run_seed(Scenario(seed=1, seconds=2.0, faults=frozenset({kind})))

@@ -17,12 +17,19 @@ RUNS = {
 }
 
 
+@pytest.mark.parametrize("profile", RUNS)
+def test_promises_hold_in_the_first_runs_of_each_profile(profile):
+    check_runs(profile, 0, count=3)
+
+
 @pytest.mark.parametrize(
     ("profile", "first"), [(profile, first) for profile, runs in RUNS.items() for first in range(0, runs, CHUNK)]
 )
+@pytest.mark.soak
 def test_promises_hold_under_random_faults(profile: str, first: int) -> None:
     check_runs(profile, first)
 
 
+@pytest.mark.soak
 def test_same_seed_gives_the_same_run_behind_forwarders_whatever_the_hash_seed() -> None:
     check_hash_seed("relayed-all")

@@ -1,4 +1,4 @@
-"""The import contracts of setup.cfg hold, and each of them can fail."""
+"""Each import contract of setup.cfg can fail. That they hold is checked by lint-imports."""
 
 from __future__ import annotations
 
@@ -117,10 +117,6 @@ def offended(tmp_path_factory: pytest.TempPathFactory) -> Verdict:
         module.write(f"\nfrom typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import {imported}\n")
     (tree / "zmqagents" / "unplaced.py").write_text('"""A module that no layer lists."""\n')
     return lint_imports(tree)
-
-
-def test_every_contract_holds() -> None:
-    assert lint_imports(ROOT) == Verdict(0, {})
 
 
 @pytest.mark.parametrize(("offence", "contract"), OFFENCES)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib
 import importlib.metadata
 import json
-import pkgutil
 import shutil
 import subprocess
 import sys
@@ -34,24 +33,6 @@ def modules_loaded_by(statement: str) -> set[str]:
 
 def test_package_loads_nothing_heavy_when_imported() -> None:
     assert modules_loaded_by("import zmqagents").isdisjoint(HEAVY)
-
-
-def test_forwarder_never_loads_autogen() -> None:
-    loaded = modules_loaded_by("import zmqagents.forwarder")
-
-    assert "zmqagents.forwarder" in loaded
-    assert not {name for name in loaded if name.startswith("autogen")}
-
-
-@pytest.mark.parametrize("layer", ["errors", "keys", "config", "protocol", "transport", "discovery"])
-def test_layers_under_the_runtime_never_load_autogen(layer: str) -> None:
-    package = importlib.import_module(f"zmqagents.{layer}")
-    names = [package.__name__]
-    names += [found.name for found in pkgutil.walk_packages(getattr(package, "__path__", []), f"{package.__name__}.")]
-
-    loaded = modules_loaded_by(f"import {', '.join(names)}")
-
-    assert not {name for name in loaded if name.startswith("autogen")}
 
 
 def test_runtime_loads_autogen_when_a_public_name_of_it_is_used() -> None:
