@@ -84,7 +84,14 @@ def test_test_script_runs_every_step_and_sums_up(tree: Path, tmp_path: Path) -> 
     ran = run([str(tree / "tools/test")], tmp_path)
 
     assert ran.returncode == 0, ran.stderr
-    steps = ["ruff check", "ruff format --check", "mypy ", "lint-imports ", f"python -m pytest {BESIDE}"]
+    steps = [
+        "ruff check",
+        "ruff format --check",
+        "mypy ",
+        "lint-imports ",
+        "python tools/docs",
+        f"python -m pytest {BESIDE}",
+    ]
     assert called(ran.stdout) == steps
     assert ran.stdout.count("passed") == 2 * len(steps)
 
