@@ -61,7 +61,7 @@ def test_group_chat_shows_what_writer_and_editor_say_in_their_processes(stage: S
     chat = stage.start("group_chat.chat")
     hosts = [stage.start(f"group_chat.{name}") for name in ("writer", "editor")]
     lines = [line for line in chat.finish() if line]
-    assert set(lines) == shown("Let agents of several processes chat")
+    assert set(lines) == shown("Run a group chat across processes")
     assert lines[3::2] == ["Roses are red.", "Not new. Go on.", "Violets are blue.", "It will do."]
     for host in hosts:
         host.stop()
@@ -71,7 +71,7 @@ def test_group_chat_shows_what_writer_and_editor_say_in_their_processes(stage: S
 def test_group_chat_moves_to_the_other_framework_one_by_one(stage: Stage) -> None:
     hosts = [stage.start("group_chat.writer"), stage.start("workflow.editor")]
     old, new = (stage.start(f"{folder}.chat").finish() for folder in ("group_chat", "workflow"))
-    assert {line for line in old if line} == shown("Let agents of several processes chat")
+    assert {line for line in old if line} == shown("Run a group chat across processes")
     assert {line for line in new if line} == shown("Move a team to Agent Framework")
     for host in hosts:
         host.stop()
@@ -133,7 +133,7 @@ def test_remote_handler_is_told_to_stop_when_its_caller_gives_up(stage: Stage) -
         "client: wait_for ended the review",
         "client: the token ended the letter",
     ]
-    assert shown("Stop waiting for an answer") == set(client.lines)
+    assert shown("Time out and cancel calls") == set(client.lines)
     worker.wait_for("worker: told to stop letter")
     assert worker.stop() == [
         "worker: started",
@@ -199,7 +199,7 @@ def test_notebook_goes_on_in_a_new_process_after_the_old_one_was_killed(stage: S
     worker = stage.start("kept_state.worker")
     worker.wait_for("worker: started")
     writer = stage.start("kept_state.writer", "call", "Ann")
-    assert shown("Keep the state of agents") == set(writer.finish())
+    assert shown("Persist agent state") == set(writer.finish())
     assert worker.stop() == ["worker: started"]
 
 

@@ -1,4 +1,4 @@
-"""The programs of README's quick start, and its example of a test, as they stand there."""
+"""The programs of the quick start and the testing guide run as printed."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ class Programs:
 
 @pytest.fixture
 def programs(tmp_path: Path) -> Iterator[Programs]:
-    text = (ROOT / "README.md").read_text()
+    text = "".join((ROOT / "docs" / page).read_text() for page in ("quickstart.md", "testing.md"))
     cluster = f"readme-{uuid.uuid4().hex[:12]}"
-    for name, code in re.findall(r"`(\w+\.py)`.*?```python\n(.*?)```", text, flags=re.DOTALL):
+    for name, code in re.findall(r"`(\w+\.py)`:\n\n```python\n(.*?)```", text, flags=re.DOTALL):
         (tmp_path / name).write_text(code.replace('"quickstart"', f'"{cluster}"'))
     started = Programs(tmp_path)
     yield started
@@ -68,7 +68,7 @@ def test_quick_start_answers_in_either_order_of_start(programs: Programs, order:
 
 
 def test_example_of_a_test_passes_in_two_runs_at_once(programs: Programs, tmp_path: Path) -> None:
-    environment = {**os.environ, "PYTHONPATH": str(ROOT), "BROKER_URL": "tcp://127.0.0.1:9"}
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "BROKER_URL": "http://"}  # invalid, and ignored
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # they take longer than the test
     command = [sys.executable, "-m", "pytest", "-q", "-p", "pytest_asyncio.plugin", "test_worker.py"]
     runs = [
