@@ -42,6 +42,7 @@ class Fault(str, Enum):
     ACCUSE = "accuse"  # somebody takes somebody for dead, for no reason
     FORWARDER = "forwarder"  # many can reach each other by two forwarders alone, of which one may be away
     QUIET = "quiet"  # two quiet members are there, of which one may be away, busy or suspended
+    CASCADES = "cascades"  # no fault but a workload: handlers publish events, and processes wait for all they caused
     SLOW_STORE = "slow-store"  # agents' states are kept in a store
     STORE_AWAY = "store-away"  # the same, and it can't be reached from one process, or from any
     LOST_COMMIT = "lost-commit"  # the same, and it does what it is asked to, but its answer is lost
@@ -49,7 +50,7 @@ class Fault(str, Enum):
 
 STORE = frozenset({Fault.SLOW_STORE, Fault.STORE_AWAY, Fault.LOST_COMMIT})
 """With any of them, there is a state store."""
-ALL = frozenset(Fault) - STORE - {Fault.FORWARDER, Fault.QUIET}
+ALL = frozenset(Fault) - STORE - {Fault.FORWARDER, Fault.QUIET, Fault.CASCADES}
 GENTLE = frozenset(
     {
         Fault.DELAY,

@@ -26,6 +26,8 @@ from zmqagents.protocol.agents.locations import Locations
 from zmqagents.protocol.agents.moves import Moves
 from zmqagents.protocol.agents.residents import Residents
 from zmqagents.protocol.agents.traffic import Traffic
+from zmqagents.protocol.causality.idle import Activity
+from zmqagents.protocol.causality.order import CausalOrder
 from zmqagents.protocol.gossip.sync import Sync
 from zmqagents.protocol.link.calls import PendingCalls, ServedCalls
 from zmqagents.protocol.link.events import EventOutbox, Receipt
@@ -325,7 +327,14 @@ STORE = [
     Mutant("outcomes are not looked for", Deduplicator, "_kept", know_no_outcome, "kept-lives"),
 ]
 
-MUTANTS = [*LINKS, *MESSAGES, *MEMBERS, *AGENTS, *STORE]
+CAUSALITY = [
+    Mutant("no message waits for its causes", CausalOrder, "_missing", nothing([]), "gentle,cascades"),
+    Mutant("events in transit count as settled", CausalOrder, "_is_settled", nothing(True), "gentle,cascades"),
+    Mutant("no trail is recorded", Activity, "sent", nothing(None), "gentle,cascades"),
+    Mutant("events in transit keep nobody busy", Traffic, "_unfinished", nothing(()), "gentle,cascades"),
+]
+
+MUTANTS = [*LINKS, *MESSAGES, *MEMBERS, *AGENTS, *STORE, *CAUSALITY]
 
 
 def hunt(name: str, seeds: Iterable[int]) -> Report | None:

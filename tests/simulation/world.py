@@ -10,10 +10,12 @@ from itertools import combinations
 
 from tests.simulation.application import LATE_S, MEETING, NESTING, READ, SLOW, STUCK
 from tests.simulation.application import name_of as end_of
+from tests.simulation.cascades import CascadingProcess, Caused
 from tests.simulation.clients import AgentCall
 from tests.simulation.faults import ALL, GENTLE, LIVES, MOVES, STORE, Fault, Faults, name_of
 from tests.simulation.forwarders import Forwarder
 from tests.simulation.invariants import ALWAYS, KEPT, BrokenInvariantError, is_keyed
+from tests.simulation.invariants.causality import CausesFirst, IdleMeansOver
 from tests.simulation.keeping import KeepingProcess, may_be_repeated
 from tests.simulation.network import Network
 from tests.simulation.process import Process, converged
@@ -43,6 +45,7 @@ FORGOTTEN_AFTER_S = 6.0
 IDLE_S = 0.4  # after which agents leave memory, in half of the processes that have a state store
 AGAIN_WITHIN_S = 3.0
 SEEDS = 2  # how many of the ports everybody is told of, where it is not all of them
+CASCADE_STARTERS = 2  # more would keep each other waiting, as each relays the others' events
 QUIET_PLACES = ("q0", "q1")
 CLERKS = ["clerk/0", "clerk/1", "clerk/2"]
 """Agents that quiet members host, and now and then a full one."""
@@ -127,6 +130,10 @@ class World:
         self._busyness = self.random.choice((0.03, 0.1, 0.25))
         """How probable it is that a process calls another in a step."""
         self.invariants = [kind(self) for kind in (ALWAYS if self.store is None else KEPT)]
+        self.cascades: dict[str, Caused] = {}
+        self._cascading = Fault.CASCADES in scenario.faults and self.store is None
+        if self._cascading:
+            self.invariants += [CausesFirst(self), IdleMeansOver(self)]
         # Where no call may fail, somebody has to be there who tells a newcomer of the others.
         self._seeds = scenario.nodes if self.gentle else self.random.choice((SEEDS, scenario.nodes))
         self.forwarders: dict[str, Forwarder] = {}
@@ -163,22 +170,22 @@ class World:
     @property
     def gentle(self) -> bool:
         """Whether no call and no event may fail."""
-        faults = self.scenario.faults - {Fault.FORWARDER, Fault.SLOW_STORE}
+        faults = self.scenario.faults - {Fault.FORWARDER, Fault.SLOW_STORE, Fault.CASCADES}
         return faults <= GENTLE or faults <= MOVES
 
     @property
     def kills_only(self) -> bool:
         """Whether nobody who lives may be taken for dead."""
-        return self.scenario.faults - STORE - {Fault.FORWARDER} <= LIVES
+        return self.scenario.faults - STORE - {Fault.FORWARDER, Fault.CASCADES} <= LIVES
 
     @property
     def kills_or_pauses(self) -> bool:
         """The same, or stopped for a while by SIGSTOP."""
-        return self.scenario.faults - STORE - {Fault.FORWARDER, Fault.PAUSE} <= LIVES
+        return self.scenario.faults - STORE - {Fault.FORWARDER, Fault.PAUSE, Fault.CASCADES} <= LIVES
 
     def start(self, place: str) -> Process:
         """A new life at ``place``."""
-        make: Callable[..., Process] = Process
+        make: Callable[..., Process] = partial(CascadingProcess, self.cascades) if self._cascading else Process
         if self.store is not None:
             make = partial(KeepingProcess, self.store, idle_s=self.random.choice((None, IDLE_S)))
         process = make(
@@ -276,6 +283,7 @@ class World:
         return self.is_converged() and all(
             len(process.node.pending) == process.node.unfinished_events == len(process.node.served) == 0
             and not process.open_calls()
+            and not (self._cascading and process.listening)
             and process.node.agents.is_empty
             for process in self.alive
         )
@@ -297,6 +305,8 @@ class World:
     # -- work --------------------------------------------------------------------------------------------------
 
     def _work(self, process: Process) -> None:
+        if self._cascading and process.place in self._places[:CASCADE_STARTERS] and process.awaited is None:
+            process.start_cascade()
         for _ in range(CHANCES):
             if self.random.random() < self._busyness:
                 self._ask(process, self.random.choice(self.agents))

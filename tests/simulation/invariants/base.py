@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
+from tests.simulation.cascades import Caused
 from tests.simulation.forwarders import Forwarder
 from tests.simulation.network import Network
 from tests.simulation.process import Process
@@ -59,6 +60,10 @@ class Run(Protocol):
     @property
     def store(self) -> SharedStore | None:
         """What keeps the agents' states, if anything does."""
+
+    @property
+    def cascades(self) -> Mapping[str, Caused]:
+        """The events of cascades, by message id."""
 
     @property
     def gentle(self) -> bool:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import deque
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 from unittest import mock
 
@@ -11,6 +14,7 @@ import pytest
 from tests.integration.clusters import Cluster, node_of
 from tests.twins.transport import MemoryHub
 from zmqagents import ZmqAgentRuntime
+from zmqagents.protocol.wire.codec import decode_envelope
 
 QUICK = {"zmtp_heartbeat_s": 0.02, "heartbeat_s": 0.05, "drain_timeout_s": 0.5}
 """So that what takes seconds in a cluster takes tenths of one here."""
@@ -32,10 +36,38 @@ class WiredCluster(Cluster):
         self.hub.kill(node_of(runtime).node_id)
 
 
-@pytest.fixture
-async def wired() -> AsyncIterator[WiredCluster]:
+def delay(source: ZmqAgentRuntime, destination: ZmqAgentRuntime, delay_s: float) -> None:
+    """From now on, what one runtime sends to the other arrives that much later, in order."""
+    driver = destination._lifecycle.running.driver
+    receive, source_id, late = driver.node.receive, node_of(source).node_id, deque()
+
+    def arrive():
+        if not driver.closed:
+            receive(*late.popleft(), driver.now_s)
+            driver.perform()
+
+    def receive_later(path, parts, now_s):
+        if decode_envelope(parts).source == source_id:
+            late.append((path, parts))
+            asyncio.get_running_loop().call_later(delay_s, arrive)
+        else:
+            receive(path, parts, now_s)
+
+    driver.node.receive = receive_later
+
+
+@asynccontextmanager
+async def wired_cluster() -> AsyncIterator[WiredCluster]:
     """A cluster on a memory network."""
     cluster = WiredCluster()
     with mock.patch("zmqagents.runtime.cluster.ZeroMqTransport", cluster.hub.transport):
+        try:
+            yield cluster
+        finally:
+            await cluster.close()
+
+
+@pytest.fixture
+async def wired() -> AsyncIterator[WiredCluster]:
+    async with wired_cluster() as cluster:
         yield cluster
-        await cluster.close()
