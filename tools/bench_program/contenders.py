@@ -77,6 +77,8 @@ _ALL = (
     Contender("zmqagents-beside", "zmqagents, beside 10,000 subscriptions", "zmqagents_subscriber", {}, _WITH_HOST),
     Contender("zmqagents-large", "zmqagents, beside 100 MiB", "zmqagents_large", {}, _WITH_HOST),
     Contender("zmqagents-streamed", "zmqagents, in parts", "zmqagents_streamed", {"in_parts": True}),
+    Contender("zmqagents-causal", "zmqagents, with causality", "zmqagents_causality", {"causality": True}),
+    Contender("zmqagents-acausal", "zmqagents, causality patched out", "zmqagents_causality", {"causality": False}),
     Contender("zmqagents-turns", "zmqagents, RemoteAgent", "zmqagents_turns", imports=("autogen_agentchat",)),
     Contender("zmqagents-local", "zmqagents, in one process", "local_runtimes", {"runtime": "zmqagents"}, _ALONE),
     Contender("zmqagents-10-subscriptions", "zmqagents, 10 others", _TABLES, {"others": 10}, _ALONE),

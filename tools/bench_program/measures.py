@@ -147,6 +147,32 @@ async def publish(stage: Stage, seconds: float) -> Sample:
     return Sample(got["rate"], {"delivered": got["received"], "lost": got["lost"]})
 
 
+async def cpu_of_calls(stage: Stage, seconds: float) -> Sample:
+    """CPU time of all processes for each call, in microseconds."""
+    return Sample(await _cpu_us(stage, "concurrent", in_flight=IN_FLIGHT, seconds=seconds), {})
+
+
+async def cpu_of_events(stage: Stage, seconds: float) -> Sample:
+    """CPU time of all processes for each delivered event, in microseconds."""
+    sides = [stage.caller, *stage.servers]
+    before_s = sum([await side.ask("cpu_s") for side in sides])
+    delivered = (await publish(stage, seconds)).details["delivered"] + FEW_EVENTS * len(stage.servers)
+    return Sample((sum([await side.ask("cpu_s") for side in sides]) - before_s) / delivered * 1e6, {})
+
+
+async def idle_latency(stage: Stage, seconds: float) -> Sample:
+    """The longest time from the last handler's end to the return of ``stop_when_idle``, in milliseconds."""
+    ms: list[float] = []
+    begun_s = time.monotonic()
+    while not ms or time.monotonic() < begun_s + seconds:
+        returned_s = (await stage.caller.ask("run_script", address=stage.address))["returned_s"]
+        last = await stage.servers[0].ask("received", first=0, count=1, within_s=0)
+        if last["lost"] or last["last_s"] > returned_s:
+            raise BenchError("stop_when_idle returned before the last handler")
+        ms.append((returned_s - last["last_s"]) * 1e3)
+    return Sample(max(ms), {"p50": statistics.median(ms)})
+
+
 async def prepare_publish_cost(stage: Stage) -> None:
     """Fill the table."""
     await stage.caller.ask("subscribe", others=stage.contender.options["others"])
