@@ -1,56 +1,58 @@
 """Stands in front of every store, so that many callers share one transaction, and one flush of the disk.
 
 While the store is busy with one call, others wait here. Then all that wait for the same method go to it as one call. So
-a store that flushes the disk 500 times a second keeps the changes of thousands of callers.
+a store that flushes the disk 500 times a second commits the changes of thousands of callers.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from typing import Any, NamedTuple
+from contextlib import suppress
+from typing import Any, TypeVar, cast
 
 from zmqagents._logging import get_logger
-from zmqagents._tasks import create_task
-from zmqagents.errors import StoreError
+from zmqagents._tasks import create_task, raise_if_interrupted
+from zmqagents.errors import ConfigError, StoreError
+from zmqagents.state.batching import MAX_BATCH, MAX_BATCH_BYTES, Batches, Method, Request
+from zmqagents.state.engine import Engine, LockedError, RejectedError, size_of
+from zmqagents.state.records import QueueSize, RecordStore, StoredRecord, Transaction
+from zmqagents.state.server import ServerEngine
 from zmqagents.state.store import Change, Row, Store
 
+__all__ = ["MAX_BATCH", "MAX_BATCH_BYTES", "TIMEOUT_S", "GroupCommit"]
+
 logger = get_logger()
+T = TypeVar("T")
 
-TIMEOUT_S = 10.0  # a store that takes longer for one call hangs, or waits for a lock that somebody keeps
+TIMEOUT_S = 10.0  # a store that takes longer for one call hangs, or waits for a lock that somebody holds
+_TICKS = 20  # the timeout is counted in steps, so that a blocked or frozen event loop uses up only one
 _CLOSE_S = 1.0  # for a store that has failed
-_SPARE_S = 0.5  # beyond the timeout, for answers that came while this process was frozen or busy
-MAX_BATCH = 1_000  # items in one call to the store
-MAX_BATCH_BYTES = 16 << 20  # more gains nothing, and delays those that come next; a single item may be larger
+_LOCKED_PAUSE_S = 0.5  # the longest between two attempts at a locked row
+_LOCKED_SHARE_S = 0.01  # more for each locked row, so that these attempts leave time for the other rows
+WATCH_S = 1.0  # between checks that a failover has lost nothing, while writes are recent
 
 
-class Request(NamedTuple):
-    """A call that waits."""
-
-    method: Callable[[Sequence[Any]], Awaitable[Sequence[Any]]]
-    items: Sequence[Any]
-    keys: Collection[str]
-    """No other request of its batch may have them."""
-    size_bytes: int
-    answer: asyncio.Future[Sequence[Any]]
-
-
-class GroupCommit(Store):
+class GroupCommit(Store, RecordStore):
     """Makes one call at a time to its store. Its own methods may run concurrently, and be cancelled.
 
-    They raise StoreError and nothing else; ``name`` is what its text calls the store. After a failure the store is
-    closed, and the next call opens it again.
+    They raise StoreError, whose text calls the store ``name``, or ConfigError for a URL that proves wrong. After a
+    failure the store is closed, and the next call opens it again.
     """
 
     def __init__(self, store: Store, name: str, *, timeout_s: float = TIMEOUT_S) -> None:
         self._store = store
+        self.engine = store if isinstance(store, Engine) else None
+        """The store, if it is a built-in one."""
+        self.has_records = isinstance(store, RecordStore)
+        """Whether the methods of ``RecordStore`` work."""
         self._name = name
         self._timeout_s = timeout_s
         self._is_open = False
         self._identity = ""
-        self._waiting: deque[Request] = deque()
+        self._batches = Batches()
         self._worker: asyncio.Task[None] | None = None
+        self._watcher: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle
         """Ends the call that is under way."""
         self._abandoned: set[asyncio.Task[None]] = set()
@@ -58,23 +60,54 @@ class GroupCommit(Store):
     async def open(self) -> str:
         """As in ``Store``. Every other method does it by itself."""
 
-        async def nothing(items: Sequence[None]) -> Sequence[None]:
-            return items
+        async def identity() -> str:
+            return self._identity
 
-        await self._ask(nothing, [None])
-        return self._identity
+        return await self._alone(identity)
+
+    async def start(self, cluster: str) -> str:
+        """As ``open``, for a runtime: refuses a read-only store, and watches for failovers until ``close``."""
+        if self.engine is not None and (others := await self._alone(self.engine.register, cluster)):
+            logger.warning(
+                "%s is used by the cluster %r and also by %s. Agents with the same id share one state and take it from"
+                " each other: give each cluster its own store",
+                self._name,
+                cluster,
+                ", ".join(map(repr, others[:5])),
+            )
+        if isinstance(self.engine, ServerEngine) and (self._watcher is None or self._watcher.done()):
+            self._watcher = create_task(self._watch(self.engine))
+        return await self.open()
 
     async def claim(self, keys: Sequence[str]) -> list[Row]:
         """As in ``Store``."""
         _check(keys)
-        return list(await self._ask(self._store.claim, keys, keys=keys))
+        return list(await self._ask(self._store.claim, keys, keys))
 
     async def commit(self, changes: Sequence[Change]) -> list[bool]:
         """As in ``Store``."""
-        sizes = (len(change.value or b"") + sum(map(len, change.outcomes.values())) for change in changes)
-        keys = [change.key for change in changes]
-        _check([*keys, *(message_id for change in changes for message_id in change.outcomes)])
-        return list(await self._ask(self._store.commit, changes, keys=keys, size_bytes=sum(sizes)))
+        return list(await self.submit([Transaction((), (change,)) for change in changes]))
+
+    async def transact(self, transactions: Sequence[Transaction]) -> list[bool]:
+        """As in ``RecordStore``."""
+        return list(await self.submit(transactions))
+
+    def submit(self, transactions: Sequence[Transaction]) -> asyncio.Future[Sequence[bool]]:
+        """As ``transact``, without needing a task. Any store can do transactions that are a single change."""
+        keys: list[str] = []
+        texts: list[str] = []
+        for writes, changes in transactions:
+            for change in changes:
+                keys.append(change.key)
+                texts += change.outcomes
+            for write in writes:
+                keys.append(f"\0{write.key}")  # records have a key space of their own
+                texts.append(write.record.queue if write.record else "")
+        _check(keys + texts)
+        size_bytes = sum(map(size_of, transactions))
+        if self.engine is None and all(not writes and len(changes) == 1 for writes, changes in transactions):
+            return self._ask(self._store.commit, [one.changes[0] for one in transactions], keys, size_bytes)
+        return self._ask(self._records().transact, transactions, keys, size_bytes)
 
     async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
         """As in ``Store``."""
@@ -83,105 +116,107 @@ class GroupCommit(Store):
 
     async def rows(self, prefix: str, after: str, limit: int) -> list[Row]:
         """As in ``Store``."""
-
-        async def rows(_: Sequence[None]) -> Sequence[list[Row]]:
-            return [await self._store.rows(prefix, after, limit)]
-
-        return list((await self._ask(rows, [None]))[0])
+        return list(await self._alone(self._store.rows, prefix, after, limit))
 
     async def forget(self, keys: Sequence[str]) -> None:
         """As in ``Store``."""
+        _check(keys)
+        await self._ask(self._forget, keys, keys)
 
-        async def forget(items: Sequence[str]) -> Sequence[str]:
-            await self._store.forget(items)
-            return items
+    async def get_records(self, keys: Sequence[str]) -> list[StoredRecord | None]:
+        """As in ``RecordStore``."""
+        _check(keys)
+        return list(await self._ask(self._records().get_records, keys))
 
-        await self._ask(forget, keys)
+    async def list_records(self, prefix: str, after: str, limit: int) -> list[StoredRecord]:
+        """As in ``RecordStore``."""
+        return await self._alone(self._records().list_records, prefix, after, limit)
+
+    async def queued_records(self, queue: str, after: tuple[int, str], limit: int) -> list[StoredRecord]:
+        """As in ``RecordStore``."""
+        return await self._alone(self._records().queued_records, queue, after, limit)
+
+    async def queue_sizes(self, queues: Sequence[str], until_ms: int) -> list[QueueSize]:
+        """As in ``RecordStore``."""
+        return await self._alone(self._records().queue_sizes, queues, until_ms) if queues else []
 
     async def close(self) -> None:
-        """Finish what was begun, then let go of all resources."""
+        """Finish what was begun, then release all resources."""
+        watcher, self._watcher = self._watcher, None
+        if watcher is not None:
+            self._abandon(watcher)
+            await self._verify()
+        if answers := [request.answer for request in self._batches if not request.answer.done()]:
+            await asyncio.wait(answers)
         while self._worker is not None and not self._worker.done():
             await asyncio.wait([self._worker], timeout=self._timeout_s)  # another one may have taken over
+        self._fail(list(self._batches), "it was closed while the row was locked", committed=False)
         await self._close_store(self._timeout_s)
 
-    async def _ask(
-        self,
-        method: Callable[[Sequence[Any]], Awaitable[Sequence[Any]]],
-        items: Sequence[Any],
-        *,
-        keys: Collection[str] = (),
-        size_bytes: int = 0,
-    ) -> Sequence[Any]:
-        if not items:
-            return []
-        loop = asyncio.get_running_loop()
-        request = Request(method, items, keys, size_bytes, loop.create_future())
-        self._waiting.append(request)
+    def _records(self) -> RecordStore:
+        if not self.has_records:
+            raise StoreError(f"{self._name} lacks the methods of zmqagents.state.records.RecordStore", committed=False)
+        return cast("RecordStore", self._store)
+
+    async def _forget(self, keys: Sequence[str]) -> Sequence[str]:
+        await self._store.forget(keys)
+        return keys
+
+    async def _watch(self, engine: ServerEngine) -> None:
+        while True:
+            await asyncio.sleep(WATCH_S)
+            if engine.has_recent_writes:
+                await self._verify()
+
+    async def _verify(self) -> None:
+        with suppress(StoreError):  # the calls that need the store report it
+            await self.transact([Transaction(())])
+
+    # -- serving -----------------------------------------------------------------------------------------------
+
+    async def _alone(self, method: Callable[..., Awaitable[T]], *arguments: object) -> T:
+        async def call(_: Sequence[None]) -> Sequence[T]:
+            return [await method(*arguments)]
+
+        return cast("T", (await self._ask(call, [None]))[0])
+
+    def _ask(
+        self, method: Method, items: Sequence[Any], keys: Collection[str] = (), size_bytes: int = 0
+    ) -> asyncio.Future[Sequence[Any]]:
+        answer: asyncio.Future[Sequence[Any]] = asyncio.get_running_loop().create_future()
+        if items:
+            self._batches.add(Request(method, items, keys, size_bytes, answer))
+            self._wake()
+        else:
+            answer.set_result([])
+        return answer
+
+    def _wake(self) -> None:
         if self._worker is None or self._worker.done():
             self._worker = create_task(self._work())
-        return await request.answer
 
     async def _work(self) -> None:
         """Serve all that waits, then end; also if another task has taken over, as this one hung."""
-        task, loop = asyncio.current_task(), asyncio.get_running_loop()
-        batch: list[Request] = []
-        while self._waiting and self._worker is task:
-            batch = self._next_batch()
-            self._timer = loop.call_later(self._timeout_s, self._look_again, batch)
+        task = asyncio.current_task()
+        while self._worker is task and (batch := self._batches.take()):
+            self._count_down(batch, _TICKS)
             try:
                 await self._serve(batch)
             except asyncio.CancelledError:
                 if self._worker is task:
-                    self._fail([*batch, *self._waiting], "the event loop ends")
+                    self._fail([*batch, *self._batches], "the event loop ends", committed=None)
+                    self._is_open = self._is_open and not isinstance(self._store, ServerEngine)
                 raise
-            except Exception as error:  # noqa: BLE001 - a store of one's own may raise anything
+            except BaseException as error:  # noqa: BLE001 - a custom store may raise anything
+                raise_if_interrupted(error)
                 if self._worker is task:
                     self._timer.cancel()
-                    self._fail(batch, _reason(error))
-                    await self._close_store(_CLOSE_S)
+                    await self._recover(batch, error)
             finally:
                 if self._worker is task:
                     self._timer.cancel()
 
-    def _look_again(self, batch: list[Request]) -> None:
-        """The time is over, but maybe only because the event loop stood still."""
-        self._timer = asyncio.get_running_loop().call_later(_SPARE_S, self._give_up, batch)
-
-    def _give_up(self, batch: list[Request]) -> None:
-        """The store hangs, perhaps even when it is cancelled, so nobody waits for its end."""
-
-        async def start_again() -> None:
-            await self._close_store(_CLOSE_S)
-            await self._work()
-
-        self._fail(batch, f"no answer within {self._timeout_s:g} s")
-        hanging, self._worker = self._worker, create_task(start_again())
-        if hanging is not None:
-            self._abandon(hanging)
-
-    def _next_batch(self) -> list[Request]:
-        """The first request, and those for the same method that have other keys, as far as there is room."""
-        batch: list[Request] = []
-        later: list[Request] = []
-        keys: set[str] = set()
-        count = size_bytes = 0
-        while self._waiting and max(count, len(later)) < MAX_BATCH and size_bytes < MAX_BATCH_BYTES:
-            request = self._waiting.popleft()
-            if request.answer.done():
-                continue
-            if batch and (request.method != batch[0].method or not keys.isdisjoint(request.keys)):
-                later.append(request)
-                continue
-            batch.append(request)
-            keys.update(request.keys)
-            count += len(request.items)
-            size_bytes += request.size_bytes
-        self._waiting.extendleft(reversed(later))
-        return batch
-
     async def _serve(self, batch: list[Request]) -> None:
-        if not batch:
-            return
         if not self._is_open:
             await self._open_store()
         results = await batch[0].method([item for request in batch for item in request.items])
@@ -192,14 +227,65 @@ class GroupCommit(Store):
                 request.answer.set_result(results[begin:end])
             begin = end
 
-    def _fail(self, requests: list[Request], reason: str) -> None:
-        """Also commits that wait for a row of a failed one: that may still be done, after them."""
-        commit = self._store.commit
-        doubtful = {key for request in requests if request.method == commit for key in request.keys}
-        after = [one for one in self._waiting if one.method == commit and not doubtful.isdisjoint(one.keys)]
-        for request in (*requests, *after):
+    # -- failures ----------------------------------------------------------------------------------------------
+
+    async def _recover(self, batch: list[Request], error: BaseException) -> None:
+        if isinstance(error, RejectedError) and self._is_open:
+            if len(batch) > 1:
+                self._batches.halve(batch)
+            elif not (isinstance(error, LockedError) and self._retry_later(batch[0])):
+                self._fail(batch, str(error), committed=False)
+            return
+        if isinstance(error, ConfigError) and not self._identity and not batch[0].answer.done():
+            batch[0].answer.set_exception(ConfigError(f"state={self._name!r}: {error}"))
+        committed = error.committed if isinstance(error, StoreError) else None
+        self._fail(batch, _reason(error), committed=committed if self._is_open else False)
+        await self._close_store(_CLOSE_S)
+
+    def _retry_later(self, request: Request) -> bool:
+        """Park a request whose row is locked. False if it has waited for long enough."""
+
+        def resume() -> None:
+            self._batches.resume(request)
+            self._wake()
+
+        loop = asyncio.get_running_loop()
+        if request.locked_since_s is None:
+            request.locked_since_s = loop.time()
+        waited_s = loop.time() - request.locked_since_s
+        if waited_s < self._timeout_s:
+            self._batches.park(request)
+            loop.call_later(min(waited_s, _LOCKED_PAUSE_S) + _LOCKED_SHARE_S * self._batches.parked, resume)
+        return waited_s < self._timeout_s
+
+    def _count_down(self, batch: list[Request], ticks: int) -> None:
+        if ticks:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(self._timeout_s / _TICKS, self._count_down, batch, ticks - 1)
+        else:
+            self._give_up(batch)
+
+    def _give_up(self, batch: list[Request]) -> None:
+        """The store hangs, perhaps even when it is cancelled, so nobody waits for its end."""
+
+        async def start_again() -> None:
+            await self._close_store(_CLOSE_S)
+            await self._work()
+
+        self._fail(batch, f"no answer within {self._timeout_s:g} s", committed=None if self._is_open else False)
+        if self._worker is not None:
+            self._abandon(self._worker)
+        self._worker = create_task(start_again())
+
+    def _fail(self, requests: list[Request], reason: str, *, committed: bool | None) -> None:
+        """Also fails the writes that wait for a key of one in doubt: that may still be applied, after them."""
+        for request in requests:
             if not request.answer.done():
-                request.answer.set_exception(StoreError(f"{self._name}: {reason}"))
+                request.answer.set_exception(StoreError(f"{self._name}: {reason}", committed=committed))
+        if committed is None:
+            doubtful = {key for request in requests if _is_write(request) for key in request.keys}
+            after = [one for one in self._batches if _is_write(one) and not doubtful.isdisjoint(one.keys)]
+            self._fail(after, reason, committed=False)
 
     async def _open_store(self) -> None:
         identity = await self._store.open()
@@ -226,6 +312,10 @@ class GroupCommit(Store):
         task.add_done_callback(self._abandoned.discard)
 
 
+def _is_write(request: Request) -> bool:
+    return isinstance(request.items[0], (Change, Transaction))
+
+
 def _reason(error: BaseException) -> str:
     return str(error) if isinstance(error, StoreError) else " ".join(f"{type(error).__name__}: {error}".split())
 
@@ -235,4 +325,4 @@ def _check(texts: Iterable[str]) -> None:
     try:
         "".join(texts).encode()
     except UnicodeEncodeError as error:
-        raise StoreError(f"{error.object!r:.80} can't be written as UTF-8: {error.reason}") from None
+        raise StoreError(f"{error.object!r:.80} can't be written as UTF-8: {error.reason}", committed=False) from None

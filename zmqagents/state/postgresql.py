@@ -1,188 +1,356 @@
-"""States in PostgreSQL. Each call is one statement, hence one transaction and one exchange with the server.
+"""States in PostgreSQL. Each request is one statement, hence one transaction and one round trip.
 
-Rows are locked in the order of their keys, so processes can't wait for each other in a circle. Texts are stored as
-bytes in UTF-8: PostgreSQL's own texts can't hold every agent's key, and sort by language.
+The connection has no state of its own, such as prepared statements or settings, so a pooler may share it.
 """
+
+# ruff: noqa: S608 - only constants are interpolated
 
 from __future__ import annotations
 
-import select
-from collections.abc import Sequence
-from typing import Any
+import asyncio
+import os
+import re
+import socket
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from typing import Any, TypeVar
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
-from psycopg.pq import TransactionStatus
+from psycopg.errors import InsufficientPrivilege, ReadOnlySqlTransaction
 
 from zmqagents.errors import StoreError
-from zmqagents.state.store import OUTCOMES_KEPT_S, Change, Row, Store, check_layout
-
-LAYOUTS = (
-    """
-    CREATE TABLE zmqagents_data (layout integer NOT NULL, identity text NOT NULL);
-    INSERT INTO zmqagents_data VALUES (0, substr(md5(random()::text || clock_timestamp()::text), 1, 16));
-    CREATE TABLE zmqagents_agents (key bytea PRIMARY KEY, version bigint NOT NULL, value bytea);
-    CREATE TABLE zmqagents_outcomes (
-        key bytea, message_id bytea, value bytea NOT NULL, kept_until timestamptz NOT NULL,
-        PRIMARY KEY (key, message_id)
-    );
-    CREATE INDEX zmqagents_outcomes_by_time ON zmqagents_outcomes (kept_until);
-    """,
+from zmqagents.state.engine import LockedError, RejectedError, chunk_prefix, key_range
+from zmqagents.state.postgresql_arrays import Array, ArrayDumper, columns, text_array
+from zmqagents.state.postgresql_schema import (
+    ADDITIONS,
+    HEAD_BYTES,
+    LAYOUTS,
+    SESSION_BUSY,
+    TABLES,
+    WRITES_LOST,
+    record_id,
 )
-"""Each makes its layout from the one before. The table zmqagents_data says which one there is."""
+from zmqagents.state.records import QueueSize, StoredRecord, Transaction, Write
+from zmqagents.state.server import SESSION_KEPT_S, ConfirmedRow, ServerEngine, Ticket, UnavailableError, WritesLostError
+from zmqagents.state.store import Row, check_layout
+from zmqagents.state.urls import replica_count, take_option
+
+T = TypeVar("T")
 
 _LOCK = 0x7A6D71  # "zmq": held while the layout is changed
 
-# The versions are those of ``next_version``.
-_CLAIM = """
-INSERT INTO zmqagents_agents AS agent (key, version)
-SELECT key, extract(epoch FROM clock_timestamp()) * 1000000 FROM unnest(%b::bytea[]) AS key ORDER BY key
-ON CONFLICT (key) DO UPDATE SET version = greatest(agent.version + 1, excluded.version)
-RETURNING key, version, value
+_INSPECT = """
+SELECT to_regclass('zmqagents_data') IS NOT NULL,
+    to_regproc('zmqagents_transact') IS NOT NULL AND to_regclass('zmqagents_records') IS NOT NULL
 """
 
-_COMMIT = f"""
-WITH change AS (
-    SELECT * FROM unnest(%b::bytea[], %b::bigint[], %b::bytea[]) AS change (key, version, value)
-), held AS (
-    SELECT key, version FROM zmqagents_agents WHERE key IN (SELECT key FROM change) ORDER BY key FOR UPDATE
-), kept AS (
-    SELECT change.* FROM change JOIN held USING (key, version)
-), written AS (
-    UPDATE zmqagents_agents AS agent SET value = kept.value FROM kept
-    WHERE agent.key = kept.key AND kept.value <> ''
-), gone AS (
-    DELETE FROM zmqagents_agents WHERE key IN (SELECT key FROM kept WHERE value = '')
-), told AS (
-    INSERT INTO zmqagents_outcomes
-    SELECT key, message_id, outcome, now() + interval '{OUTCOMES_KEPT_S} s'
-    FROM unnest(%b::bytea[], %b::bytea[], %b::bytea[]) AS new (key, message_id, outcome) JOIN kept USING (key)
-    ON CONFLICT (key, message_id) DO UPDATE SET value = excluded.value, kept_until = excluded.kept_until
-)
-SELECT key FROM kept
-"""  # noqa: S608
+_SETTINGS = f"""
+SELECT current_setting('transaction_read_only') = 'on', current_setting('synchronous_commit'),
+    current_setting('synchronous_standby_names'), bool_and(has_table_privilege(to_regclass(name), privilege))
+FROM unnest(ARRAY{list(TABLES)}) AS name, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege
+"""
 
 _OUTCOMES = """
-SELECT outcome.value FROM unnest(%b::bytea[], %b::bytea[]) WITH ORDINALITY AS asked (key, message_id, number)
-LEFT JOIN zmqagents_outcomes AS outcome USING (key, message_id) ORDER BY number
+SELECT (SELECT value FROM zmqagents_outcomes WHERE key = asked.key AND message_id = asked.message_id)
+FROM unnest(%s::bytea[], %s::bytea[]) WITH ORDINALITY AS asked (key, message_id, number) ORDER BY number
 """
 
-_ROWS = """
-SELECT key, version, value FROM zmqagents_agents WHERE key >= %b AND key < %b AND key > %b ORDER BY key LIMIT %b
+_ROWS = "SELECT key, version, value FROM zmqagents_agents WHERE key >= %s AND key < %s ORDER BY key LIMIT %s"
+
+_RECORD = "key, version, queue, due_ms, header"
+
+_GET_RECORDS = f"""
+SELECT record.* FROM unnest(%s::bytea[]) AS name,
+LATERAL (SELECT {_RECORD}, body FROM zmqagents_records WHERE (head, digest) = ({record_id("name")}) LIMIT 1) AS record
 """
 
-_FORGET = """
-WITH held AS (SELECT key FROM zmqagents_agents WHERE key = ANY (%b) ORDER BY key FOR UPDATE),
-told AS (DELETE FROM zmqagents_outcomes WHERE key = ANY (%b))
-DELETE FROM zmqagents_agents WHERE key IN (SELECT key FROM held)
+_LIST_RECORDS = f"""
+SELECT {_RECORD} FROM zmqagents_records WHERE head BETWEEN %s AND %s AND key >= %s AND key < %s
+ORDER BY head, key LIMIT %s
 """
 
-_FORGET_OLD = """
+_QUEUED_RECORDS = f"""
+SELECT {_RECORD} FROM zmqagents_records WHERE queue = %s AND (due_ms, head) >= (%s, %s) AND (due_ms <> %s OR key > %s)
+ORDER BY due_ms, head, key LIMIT %s
+"""
+
+_QUEUE_SIZES = """
+SELECT size.* FROM unnest(%s::bytea[]) WITH ORDINALITY AS asked (name, number),
+LATERAL (SELECT count(*), min(due_ms) FROM zmqagents_records WHERE queue = name AND due_ms <= %s) AS size
+ORDER BY number
+"""
+
+_PURGE_OUTCOMES = """
 DELETE FROM zmqagents_outcomes WHERE ctid = ANY (ARRAY(
-    SELECT ctid FROM zmqagents_outcomes WHERE kept_until < now() ORDER BY kept_until LIMIT %b FOR UPDATE SKIP LOCKED
+    SELECT ctid FROM zmqagents_outcomes WHERE kept_until < now() ORDER BY kept_until LIMIT %s FOR UPDATE SKIP LOCKED
 ))
 """
 
-# Many networks forget a connection that is silent for some minutes.
-_DEFAULTS = {"fallback_application_name": "zmqagents", "keepalives_idle": 60}
+_PURGE_SESSIONS = f"DELETE FROM zmqagents_sessions WHERE used < now() - interval '{SESSION_KEPT_S} s'"
+
 _OFTEN = 1_000  # so many new outcomes let twice as many old ones be deleted
+_READ_ONLY = "it is read-only, as a standby is; name the primary, or all hosts: postgresql://one,two/database"
 
 
-class PostgresqlStore(Store):
-    """The database that a URL of libpq names. Raises ValueError for a wrong one.
+class PostgresqlStore(ServerEngine):
+    """The database that a libpq URL names. Raises ValueError for a wrong one. ``name`` is for the log.
 
     The tables are in the first schema of its ``search_path``.
     """
 
-    def __init__(self, url: str) -> None:
-        try:
-            options: dict[str, Any] = {**_DEFAULTS, **conninfo_to_dict(url)}
-            self._options = make_conninfo(**options)
-        except psycopg.ProgrammingError as error:
-            raise ValueError(str(error).strip()) from None
+    def __init__(self, url: str, name: str = "PostgreSQL") -> None:
+        super().__init__(name)
+        url, replicas = take_option(url, "replicas")
+        self._replicas = replica_count("0" if replicas is None else replicas)
+        self._options = _with_defaults(url)
         self._connection: psycopg.AsyncConnection[Any] | None = None
-        self._identity = ""
         self._new_outcomes = 0
+        self._incomplete = ""
+        """Why the additions to layout 1 could not be made. The store can be read without them."""
 
-    async def open(self) -> str:
-        """As in ``Store``."""
-        await self.close()
-        self._connection = await psycopg.AsyncConnection.connect(self._options, autocommit=True)
-        async with self._connection.transaction():
-            await self._run("SELECT pg_advisory_xact_lock(%b)", _LOCK)
-            [(table,)] = await self._run("SELECT to_regclass('zmqagents_data')")
-            layout = (await self._run("SELECT layout FROM zmqagents_data"))[0][0] if table else 0
-            check_layout(layout, len(LAYOUTS))
-            if layout < len(LAYOUTS):
-                for statements in LAYOUTS[layout:]:
-                    await self._connection.execute(statements)
-                await self._run("UPDATE zmqagents_data SET layout = %b", len(LAYOUTS))
-            [(identity,)] = await self._run("SELECT identity FROM zmqagents_data")
-        self._identity = str(identity)
-        return self._identity
+    async def register(self, cluster: str) -> list[str]:
+        """As in ``Engine``."""
+        [(is_read_only, commit_mode, standbys, is_permitted)] = await self._read(_SETTINGS)
+        if is_read_only or self._incomplete:
+            raise StoreError(_READ_ONLY if is_read_only else self._incomplete)
+        if not is_permitted:
+            raise StoreError(await self._instructions([]))
+        if self._replicas > (0 if commit_mode in {"off", "local"} else _synchronous_standbys(standbys)):
+            raise StoreError(
+                f"replicas={self._replicas} needs synchronous replication; on every server, set synchronous_commit ="
+                f" on and synchronous_standby_names = 'ANY {self._replicas} (*)'"
+            )
+        await self._read(_PURGE_SESSIONS)
+        return await super().register(cluster)
 
-    async def claim(self, keys: Sequence[str]) -> list[Row]:
-        """As in ``Store``."""
-        rows = await self._run(_CLAIM, [key.encode() for key in keys])
+    # -- rows --------------------------------------------------------------------------------------------------
+
+    async def _send_claim(self, ticket: Ticket, keys: Sequence[str]) -> list[Row]:
+        rows = await self._call("zmqagents_claim", *ticket, text_array(keys))
         found = {key.decode(): Row(key.decode(), version, value) for key, version, value in rows}
         return [found[key] for key in keys]
 
-    async def commit(self, changes: Sequence[Change]) -> list[bool]:
-        """As in ``Store``."""
+    async def _send_transactions(self, ticket: Ticket, transactions: Sequence[Transaction]) -> str:
+        rows: list[tuple[Any, ...]] = []
+        outcomes: list[tuple[Any, ...]] = []
+        records: list[tuple[Any, ...]] = []
+        for number, (writes, changes) in enumerate(transactions, 1):
+            for key, version, value, responses in changes:
+                rows.append((number, key.encode(), version, value))
+                if responses:
+                    outcomes += ((len(rows), name.encode(), outcome) for name, outcome in responses.items())
+            if writes:
+                records += ((number, *_encode_write(write)) for write in writes)
+        arrays = columns(rows, int, bytes, int, bytes)
+        if outcomes or records:
+            arrays += columns(outcomes, int, bytes, bytes)
+            await self._purge_outcomes(len(outcomes))
+        if records:
+            arrays += columns(records, int, bytes, int, int, bytes, int, bytes, bytes)
+        [(result,)] = await self._call("zmqagents_transact", *ticket, len(transactions), *arrays)
+        return str(result)
+
+    async def _send_reinstate(self, ticket: Ticket, rows: Sequence[ConfirmedRow]) -> list[bool]:
+        arrays = columns([(row.key.encode(), row.version, row.is_claim_lost) for row in rows], bytes, int, int)
+        return [is_ours for (is_ours,) in await self._call("zmqagents_reinstate", *ticket, *arrays)]
+
+    async def _send_forget(self, ticket: Ticket, keys: Sequence[str]) -> None:
+        await self._purge_outcomes(len(keys))
+        await self._call("zmqagents_forget", *ticket, text_array(keys), text_array(map(chunk_prefix, keys)))
+
+    async def _purge_outcomes(self, added: int) -> None:
         if self._new_outcomes >= _OFTEN:
-            await self._run(_FORGET_OLD, 2 * self._new_outcomes)
+            await self._run(_PURGE_OUTCOMES, 2 * self._new_outcomes)
             self._new_outcomes = 0
-        outcomes = [(change.key, *one) for change in changes for one in change.outcomes.items()]
-        self._new_outcomes += len(outcomes)
-        kept = await self._run(
-            _COMMIT,
-            [change.key.encode() for change in changes],
-            [change.version for change in changes],
-            [change.value for change in changes],
-            [key.encode() for key, _, _ in outcomes],
-            [message_id.encode() for _, message_id, _ in outcomes],
-            [outcome for _, _, outcome in outcomes],
-        )
-        keys = {key for (key,) in kept}
-        return [change.key.encode() in keys for change in changes]
+        self._new_outcomes += added
 
-    async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
-        """As in ``Store``."""
-        keys, message_ids = ([text.encode() for text in texts] for texts in zip(*asked, strict=True))
-        return [outcome for (outcome,) in await self._run(_OUTCOMES, keys, message_ids)]
+    async def _outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
+        return [outcome for (outcome,) in await self._read(_OUTCOMES, *map(text_array, zip(*asked, strict=True)))]
 
-    async def rows(self, prefix: str, after: str, limit: int) -> list[Row]:
-        """As in ``Store``."""
-        first = prefix.encode()
-        rows = await self._run(_ROWS, first, first + b"\xff", after.encode(), limit)  # UTF-8 has no such byte
+    async def _rows(self, prefix: str, after: str, limit: int) -> list[Row]:
+        rows = await self._scan(_ROWS, *key_range(prefix, after), limit)
         return [Row(key.decode(), version, value) for key, version, value in rows]
 
-    async def forget(self, keys: Sequence[str]) -> None:
-        """As in ``Store``."""
-        encoded = [key.encode() for key in keys]
-        await self._run(_FORGET, encoded, encoded)
+    # -- records -----------------------------------------------------------------------------------------------
 
-    async def close(self) -> None:
-        """As in ``Store``."""
+    async def get_records(self, keys: Sequence[str]) -> list[StoredRecord | None]:
+        """As in ``RecordStore``."""
+        rows = [] if self._incomplete else await self._read(_GET_RECORDS, text_array(keys))
+        found = {record.key: record for record in map(_decode_record, rows)}
+        return [found.get(key) for key in keys]
+
+    async def _list_records(self, prefix: str, after: str, limit: int) -> list[StoredRecord]:
+        first, end = key_range(prefix, after)
+        return await self._scan_records(_LIST_RECORDS, first[:HEAD_BYTES], end[:HEAD_BYTES], first, end, limit)
+
+    async def queued_records(self, queue: str, after: tuple[int, str], limit: int) -> list[StoredRecord]:
+        """As in ``RecordStore``."""
+        due_ms, key = after[0], after[1].encode()
+        return await self._scan_records(_QUEUED_RECORDS, queue.encode(), due_ms, key[:HEAD_BYTES], due_ms, key, limit)
+
+    async def queue_sizes(self, queues: Sequence[str], until_ms: int) -> list[QueueSize]:
+        """As in ``RecordStore``."""
+        if self._incomplete:
+            return [QueueSize(0, None)] * len(queues)
+        return list(map(QueueSize._make, await self._read(_QUEUE_SIZES, text_array(queues), until_ms)))
+
+    async def _scan_records(self, statement: str, *arguments: Any) -> list[StoredRecord]:
+        return [] if self._incomplete else list(map(_decode_record, await self._scan(statement, *arguments)))
+
+    # -- requests ----------------------------------------------------------------------------------------------
+
+    async def _call(self, function: str, *arguments: Any) -> list[Any]:
+        if self._incomplete:
+            raise StoreError(self._incomplete, committed=False)
+        return await self._run(f"SELECT * FROM {function}({', '.join(['%s'] * len(arguments))})", *arguments)
+
+    async def _read(self, statement: str, *arguments: Any) -> list[Any]:
+        return await self._retrying(self._run, statement, *arguments)
+
+    async def _scan(self, statement: str, *arguments: Any) -> list[Any]:
+        """A page in the order of an index. With stale statistics, the planner would sort all rows for each page."""
+
+        async def scan() -> list[Any]:
+            cursor = psycopg.AsyncClientCursor(self._connected())  # two statements in one transaction and round trip
+            try:
+                await cursor.execute(f"SET LOCAL enable_sort = off; {statement}", arguments)
+            except psycopg.Error as error:
+                raise _explained(error) from None
+            cursor.nextset()
+            return await cursor.fetchall()
+
+        return await self._retrying(scan)
+
+    async def _run(self, statement: str, *arguments: Any) -> list[Any]:
+        try:
+            cursor = await self._connected().execute(statement, arguments, binary=True)
+        except psycopg.Error as error:
+            raise _explained(error) from None
+        return [] if cursor.rownumber is None else await cursor.fetchall()
+
+    async def _within(self, timeout_s: float, request: Awaitable[T]) -> T:
+        # Not by cancelling: psycopg would then wait for the silent server to confirm that.
+        timer = asyncio.get_running_loop().call_later(timeout_s, _cut, self._connected())
+        try:
+            return await request
+        finally:
+            timer.cancel()
+
+    # -- the connection ----------------------------------------------------------------------------------------
+
+    def _connected(self) -> psycopg.AsyncConnection[Any]:
+        if self._connection is None:
+            raise StoreError("the store is not open", committed=False)
+        return self._connection
+
+    async def _connect(self) -> str:
+        try:
+            connection = await psycopg.AsyncConnection.connect(self._options, autocommit=True, prepare_threshold=None)
+            self._connection = connection
+            connection.adapters.register_dumper(Array, ArrayDumper)
+            self._incomplete = ""
+            if statements := await self._missing():
+                await self._migrate(statements)
+            [(identity,)] = await self._run("SELECT identity FROM zmqagents_data")
+        except psycopg.Error as error:
+            raise _explained(error) from None
+        return str(identity)
+
+    async def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
             await connection.close()
 
-    async def _run(self, statement: str, *arguments: Any) -> list[Any]:
-        if self._connection is None:
-            raise StoreError("the store is not open")
-        if _has_ended(self._connection):
-            if self._identity != await self.open():
-                raise StoreError("another database has taken its place")
-            return await self._run(statement, *arguments)
-        cursor = await self._connection.execute(statement, arguments, binary=True)
-        return await cursor.fetchall() if cursor.description else []
+    async def _missing(self) -> list[str]:
+        """The statements that bring the schema up to date."""
+        [(has_tables, has_additions)] = await self._run(_INSPECT)
+        statements = [] if has_additions else [ADDITIONS]
+        if has_tables and await self._run("SELECT 1 WHERE NOT has_table_privilege('zmqagents_data', 'SELECT')"):
+            raise StoreError(await self._instructions(statements))
+        layout = (await self._run("SELECT layout FROM zmqagents_data"))[0][0] if has_tables else 0
+        check_layout(layout, len(LAYOUTS))
+        if layout == len(LAYOUTS):
+            return statements
+        # Release 0.1.0 made this table without a key, which a publication needs for an update.
+        update = f"ALTER TABLE zmqagents_data REPLICA IDENTITY FULL;\nUPDATE zmqagents_data SET layout = {len(LAYOUTS)}"
+        return [*LAYOUTS[layout:], update, *statements]
+
+    async def _migrate(self, statements: list[str]) -> None:
+        connection = self._connected()
+        try:
+            async with connection.transaction():
+                await self._run("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+                await self._run("SELECT pg_advisory_xact_lock(%s)", _LOCK)
+                # Another process may have been first. Opening a table makes the server refresh its catalog cache.
+                await self._run("SELECT 1 FROM pg_catalog.pg_class LIMIT 1")
+                for statement in await self._missing():
+                    await connection.execute(statement)
+        except (InsufficientPrivilege, ReadOnlySqlTransaction) as error:
+            is_read_only = isinstance(error, ReadOnlySqlTransaction)
+            self._incomplete = _READ_ONLY if is_read_only else await self._instructions(statements)
+            if statements != [ADDITIONS]:
+                raise StoreError(self._incomplete) from None
+
+    async def _instructions(self, statements: list[str]) -> str:
+        [(role, schema)] = await self._run("SELECT quote_ident(current_user), quote_ident(current_schema)")
+        script = [
+            f"SET search_path = {schema}",
+            *statements,
+            f"GRANT SELECT ON zmqagents_data TO {role}",
+            f"GRANT SELECT, INSERT, UPDATE, DELETE ON {', '.join(TABLES)} TO {role}",
+        ]
+        return "this role may not create or use the tables. Have an administrator run:\n" + ";\n".join(script) + ";"
 
 
-def _has_ended(connection: psycopg.AsyncConnection[Any]) -> bool:
-    """Whether the server has said anything since the last statement: hardly ever something else than goodbye."""
-    if connection.info.transaction_status != TransactionStatus.IDLE:
-        return False  # within ``open``
-    poll = select.poll()
-    poll.register(connection.fileno(), select.POLLIN)
-    return bool(poll.poll(0))
+def _with_defaults(url: str) -> str:
+    # Many networks forget a connection that is silent for some minutes.
+    defaults: dict[str, Any] = {"fallback_application_name": "zmqagents", "keepalives_idle": 60}
+    try:
+        given = conninfo_to_dict(url)
+        if "," in str(given.get("host") or given.get("hostaddr") or os.environ.get("PGHOST")):
+            defaults["connect_timeout"] = os.environ.get("PGCONNECT_TIMEOUT", "2")  # for each host; libpq's minimum
+            defaults["target_session_attrs"] = os.environ.get("PGTARGETSESSIONATTRS", "read-write")
+        return make_conninfo(**{**defaults, **given, "client_encoding": "utf8"})
+    except psycopg.ProgrammingError as error:
+        raise ValueError(str(error).strip()) from None
+
+
+def _synchronous_standbys(names: str) -> int:
+    """How many standbys a commit waits for, by the setting synchronous_standby_names."""
+    count = re.match(r"\s*(?:ANY|FIRST)?\s*(\d+)\s*\(", names, re.IGNORECASE)
+    return int(count[1]) if count else int(bool(names.strip()))
+
+
+def _cut(connection: psycopg.AsyncConnection[Any]) -> None:
+    with suppress(OSError, psycopg.Error), socket.socket(fileno=socket.dup(connection.fileno())) as duplicate:
+        duplicate.shutdown(socket.SHUT_RDWR)
+
+
+def _explained(error: psycopg.Error) -> StoreError:
+    """By SQLSTATE. A statement that the server answers with an ordinary error was rolled back."""
+    state = error.sqlstate or "08"
+    text = " ".join(f"{type(error).__name__}: {error.diag.message_primary or error}".split())
+    if state == WRITES_LOST:
+        return WritesLostError(int(error.diag.message_detail or 0))
+    if state.startswith("08") or error.diag.severity_nonlocalized in {"FATAL", "PANIC"}:
+        return UnavailableError(text)
+    if state in {SESSION_BUSY, "25006"}:
+        return UnavailableError(text if state == SESSION_BUSY else _READ_ONLY, committed=False)
+    if state in {"55P03", "40001", "40P01", "23505", "57014"}:  # a lock timeout that comes late reads as a cancellation
+        return LockedError(f"the row is locked by another transaction ({text})")
+    if state.startswith(("22", "23", "54", "P0", "XX")):  # data, constraints, limits, triggers, corruption
+        return RejectedError(f"{text}; use a shorter agent key or message id" if "index row" in text else text)
+    return StoreError(text, committed=False)
+
+
+def _encode_write(write: Write) -> tuple[Any, ...]:
+    key, expected, record = write
+    if record is None:
+        return key.encode(), expected, None, None, None, None, None
+    return key.encode(), expected, record.version, record.queue.encode(), record.due_ms, record.header, record.body
+
+
+def _decode_record(row: Any) -> StoredRecord:
+    key, version, queue, *rest = row
+    return StoredRecord(key.decode(), version, queue.decode(), *rest)

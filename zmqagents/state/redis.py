@@ -1,4 +1,4 @@
-"""States in Redis, or in a server that does the same. Each call is one script, which Redis runs as a transaction.
+"""States in Redis, or in a compatible server. Each request is one script, which Redis runs atomically.
 
 All keys have one hash tag, so a cluster keeps them on one node. Outcomes are in a hash for each agent and period of
 time, which Redis deletes after the next period.
@@ -6,206 +6,306 @@ time, which Redis deletes after the next period.
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
+import re
 import secrets
-from collections.abc import Sequence
-from typing import Any
+import time
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from functools import cache
+from typing import Any, TypeVar
 
-from redis import asyncio as redis
-from redis.asyncio.retry import Retry
-from redis.backoff import NoBackoff
-from redis.exceptions import MovedError, ResponseError
+import msgpack
+from redis import exceptions
 
 from zmqagents._logging import get_logger
-from zmqagents.state.store import OUTCOMES_KEPT_S, Change, Row, Store, check_layout
+from zmqagents.errors import ConfigError, StoreError
+from zmqagents.state import redis_scripts as scripts
+from zmqagents.state.engine import RejectedError, chunk_prefix, key_range
+from zmqagents.state.records import MAX_NUMBER, QueueSize, StoredRecord, Transaction, Write
+from zmqagents.state.redis_scripts import SHARED_KEYS, TAG
+from zmqagents.state.redis_topology import Address, Topology
+from zmqagents.state.server import ConfirmedRow, ServerEngine, Ticket, UnavailableError, WritesLostError
+from zmqagents.state.store import OUTCOMES_KEPT_S, Row, check_layout
 
 logger = get_logger()
-
-TAG = "{zmqagents}"
+T = TypeVar("T")
 
 # Each makes its layout from the one before; the hash TAG says which one there is.
 LAYOUTS = ("redis.call('HSET', KEYS[1], 'identity', ARGV[2])",)
 
-_UPDATE = """
-if (redis.call('HGET', KEYS[1], 'layout') or '0') == ARGV[1] then
-    %s
-    redis.call('HSET', KEYS[1], 'layout', ARGV[1] + 1)
-end
-"""
-
-# Begins each script. A server that was started again may have lost everything.
-_CHECK = """
-if table.remove(ARGV, 1) ~= redis.call('HGET', KEYS[1], 'identity') then
-    return redis.error_reply('its data has gone')
-end
-"""
-
-# The versions are those of ``next_version``.
-_CLAIM = """
-local time = redis.call('TIME')
-local rows = {}
-for i, key in ipairs(ARGV) do
-    local agent = KEYS[1] .. ':agent:' .. key
-    local row = redis.call('HMGET', agent, 'version', 'value')
-    row[1] = string.format('%.0f', math.max((row[1] or 0) + 1, time[1] * 1000000 + time[2]))
-    redis.call('HSET', agent, 'version', row[1])
-    redis.call('ZADD', KEYS[1] .. ':agents', 0, key)
-    rows[i] = row
-end
-return rows
-"""
-
-# For each change: key, version, 1 if there is a value, the value, the number of outcomes, message id, outcome, ...
-_COMMIT = """
-local period = math.floor(redis.call('TIME')[1] / KEPT_S)
-local kept, i = {}, 1
-while ARGV[i] do
-    local agent, outcomes = KEYS[1] .. ':agent:' .. ARGV[i], KEYS[1] .. ':outcomes:' .. period .. ':' .. ARGV[i]
-    local is_kept = redis.call('HGET', agent, 'version') == ARGV[i + 1]
-    if is_kept and ARGV[i + 2] == '1' and ARGV[i + 3] == '' then
-        redis.call('ZREM', KEYS[1] .. ':agents', ARGV[i])
-        redis.call('UNLINK', agent)
-    elseif is_kept and ARGV[i + 2] == '1' then
-        redis.call('HSET', agent, 'value', ARGV[i + 3])
-    end
-    local last = i + 4 + 2 * ARGV[i + 4]
-    if is_kept and last > i + 4 then
-        for j = i + 5, last, 2 do redis.call('HSET', outcomes, ARGV[j], ARGV[j + 1]) end
-        redis.call('EXPIREAT', outcomes, (period + 2) * KEPT_S)
-    end
-    kept[#kept + 1] = is_kept and 1 or 0
-    i = last + 1
-end
-return kept
-""".replace("KEPT_S", str(OUTCOMES_KEPT_S))
-
-_OUTCOMES = """
-local period = math.floor(redis.call('TIME')[1] / KEPT_S)
-local found = {}
-for i = 1, #ARGV, 2 do
-    local key, id = ':' .. ARGV[i], ARGV[i + 1]
-    found[#found + 1] = redis.call('HGET', KEYS[1] .. ':outcomes:' .. period .. key, id)
-        or redis.call('HGET', KEYS[1] .. ':outcomes:' .. period - 1 .. key, id)
-end
-return found
-""".replace("KEPT_S", str(OUTCOMES_KEPT_S))
-
-_ROWS = """
-local rows = redis.call('ZRANGEBYLEX', KEYS[1] .. ':agents', ARGV[1], ARGV[2], 'LIMIT', 0, ARGV[3])
-for i, key in ipairs(rows) do
-    local row = redis.call('HMGET', KEYS[1] .. ':agent:' .. key, 'version', 'value')
-    rows[i] = {key, row[1], row[2]}
-end
-return rows
-"""
-
-_FORGET = """
-local period = math.floor(redis.call('TIME')[1] / KEPT_S)
-for _, key in ipairs(ARGV) do
-    redis.call('ZREM', KEYS[1] .. ':agents', key)
-    redis.call('UNLINK', KEYS[1] .. ':agent:' .. key)
-    redis.call('UNLINK', KEYS[1] .. ':outcomes:' .. period .. ':' .. key)
-    redis.call('UNLINK', KEYS[1] .. ':outcomes:' .. period - 1 .. ':' .. key)
-end
-""".replace("KEPT_S", str(OUTCOMES_KEPT_S))
+_CONNECT_S = 1.5  # when there are other servers to try
+_LONE_CONNECT_S = 4.0  # when there are none, though the name may soon lead to another
+_REPLICAS_MS = 1_500  # one wait for acknowledgements; it is repeated as for any unavailable server
+_FAILURES = (exceptions.RedisError, exceptions.RedisClusterException, OSError)
+_ELSEWHERE = (exceptions.AskError, exceptions.TryAgainError, exceptions.ClusterDownError)  # MOVED is an AskError
+_HEAD = re.compile(rb"(\d+) ([^\0]*)\0(\d+) (.*)", re.DOTALL)
+_DUE_DIGITS = 16
 
 
-class RedisStore(Store):
-    """The database that a URL of redis-py names. Raises ValueError for a wrong one. ``name`` is for the log."""
+class RedisStore(ServerEngine):
+    """The database that a Redis URL names. Raises ValueError for a wrong one. ``name`` is for the log."""
 
     def __init__(self, url: str, name: str) -> None:
-        self._url = url
-        self._redis = _client(url)
-        self._name = name
-        self._identity = ""
+        super().__init__(name)
+        self._topology = Topology(url)
+        self._connection: Any = None
+        self._clock_offset_s = 0.0
         self._warned = False
 
     async def open(self) -> str:
         """As in ``Store``. Warns once if the server can lose what it has confirmed."""
-        self._redis = _client(self._url)
-        try:
-            await self._prepare()
-        except MovedError as moved:  # another node of the cluster has our keys
-            await self._redis.aclose()
-            self._redis = _client(self._url, host=moved.host, port=moved.port)
-            await self._prepare()
+        identity = await super().open()
         if not self._warned:
             self._warned = True
-            await self._warn_of_losses()
-        return self._identity
+            for risk in await self._risks():
+                logger.warning("%s stores agents' states, but %s", self._name, risk)
+        return identity
 
-    async def claim(self, keys: Sequence[str]) -> list[Row]:
-        """As in ``Store``."""
-        rows = await self._run(_CLAIM, *keys)
-        return [Row(key, int(version), value) for key, (version, value) in zip(keys, rows, strict=True)]
+    async def register(self, cluster: str) -> list[str]:
+        """As in ``Engine``."""
+        await self._run(scripts.PROBE, [], [f"{TAG}:probe"])
+        return await super().register(cluster)
 
-    async def commit(self, changes: Sequence[Change]) -> list[bool]:
-        """As in ``Store``."""
-        arguments: list[str | int | bytes] = []
-        for key, version, value, outcomes in changes:
-            arguments += (key, version, int(value is not None), value or b"", len(outcomes))
-            for message_id, outcome in outcomes.items():
-                arguments += (message_id, outcome)
-        return [kept == 1 for kept in await self._run(_COMMIT, *arguments)]
+    # -- rows --------------------------------------------------------------------------------------------------
 
-    async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
-        """As in ``Store``."""
-        return list(await self._run(_OUTCOMES, *(text for one in asked for text in one)))
+    async def _send_claim(self, ticket: Ticket, keys: Sequence[str]) -> list[Row]:
+        rows = await self._run(scripts.CLAIM, keys, [_row_key(key) for key in keys], ticket)
+        return [Row(key, int(version), value or None) for key, (version, value) in zip(keys, rows, strict=True)]
 
-    async def rows(self, prefix: str, after: str, limit: int) -> list[Row]:
-        """As in ``Store``."""
-        first = f"({after}" if after >= prefix else f"[{prefix}"
-        end = b"(" + prefix.encode() + b"\xff" if prefix else b"+"  # UTF-8 has no such byte
-        rows = await self._run(_ROWS, first, end, limit)
-        return [Row(key.decode(), int(version), value) for key, version, value in rows]
+    async def _send_transactions(self, ticket: Ticket, transactions: Sequence[Transaction]) -> str:
+        items, declared = [], []
+        for writes, changes in transactions:
+            rows = []
+            for key, version, value, outcomes in changes:
+                declared.append(_row_key(key))
+                if outcomes:
+                    declared.append(_outcomes_key(key, self._period()))
+                is_live = key in self._live and self._live[key].version == version
+                rows.append((key, str(version), _or_false(value), dict(outcomes) if outcomes else False, is_live))
+            items.append((rows, list(map(_encode_write, writes))))
+        return str(await self._run(scripts.TRANSACT, items, declared, ticket), "ascii")
 
-    async def forget(self, keys: Sequence[str]) -> None:
-        """As in ``Store``."""
-        await self._run(_FORGET, *keys)
+    async def _send_reinstate(self, ticket: Ticket, rows: Sequence[ConfirmedRow]) -> list[bool]:
+        declared = [name for row in rows for name in (_row_key(row.key), *self._outcomes_keys(row.key))]
+        items = [(row.key, str(row.version), row.is_claim_lost) for row in rows]
+        return list(await self._run(scripts.REINSTATE, items, declared, ticket))
 
-    async def close(self) -> None:
-        """As in ``Store``."""
-        await self._redis.aclose()
+    async def _send_forget(self, ticket: Ticket, keys: Sequence[str]) -> None:
+        declared = [name for key in keys for name in (_row_key(key), *self._outcomes_keys(key))]
+        await self._run(scripts.FORGET, [(key, *_range(chunk_prefix(key))) for key in keys], declared, ticket)
 
-    async def _run(self, script: str, *arguments: str | int | bytes) -> Any:
-        return await self._evaluate(_CHECK + script, self._identity, *arguments)
+    async def _outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
+        declared = [name for key, _ in asked for name in self._outcomes_keys(key)]
+        found = await self._read(scripts.OUTCOMES, [message_id for _, message_id in asked], declared)
+        return [None if outcome is False else outcome for outcome in found]
 
-    async def _evaluate(self, script: str, *arguments: str | int | bytes) -> Any:
-        return await self._redis.register_script(script)(keys=[TAG], args=arguments)
+    async def _rows(self, prefix: str, after: str, limit: int) -> list[Row]:
+        keys = [key.decode() for key in await self._read(scripts.ROW_KEYS, (*_range(prefix, after), limit))]
+        rows = await self._read(scripts.ROWS, len(keys), [_row_key(key) for key in keys]) if keys else []
+        return [Row(key, int(version), value or None) for key, (version, value) in zip(keys, rows, strict=True)]
 
-    async def _prepare(self) -> None:
-        layout = int(await self._evaluate("return redis.call('HGET', KEYS[1], 'layout')") or 0)
-        check_layout(layout, len(LAYOUTS))
-        for number in range(layout, len(LAYOUTS)):
-            await self._evaluate(_UPDATE % LAYOUTS[number], number, secrets.token_hex(8))
-        self._identity = str(await self._evaluate("return redis.call('HGET', KEYS[1], 'identity')"), "ascii")
+    def _period(self) -> int:
+        return int(time.time() + self._clock_offset_s) // OUTCOMES_KEPT_S
 
-    async def _warn_of_losses(self) -> None:
-        info = await self._redis.info()
-        losses = []
-        if not info["aof_enabled"]:
-            losses.append("what was written since its last snapshot is lost when it ends; set appendonly yes")
-        elif await self._setting("appendfsync") != "always":
-            losses.append("a power cut loses the last second or two; set appendfsync always if that matters")
-        if info["maxmemory_policy"].startswith("allkeys"):
-            losses.append("it deletes states when its memory is full; set maxmemory-policy noeviction")
-        for loss in losses:
-            logger.warning("%s keeps agents' states, but %s", self._name, loss)
+    def _outcomes_keys(self, key: str) -> list[str]:
+        """With the next period's: another process may see the server's clock a little ahead."""
+        period = self._period()
+        return [_outcomes_key(key, period + step) for step in (0, -1, 1)]
 
-    async def _setting(self, name: str) -> str | None:
+    # -- records -----------------------------------------------------------------------------------------------
+
+    async def get_records(self, keys: Sequence[str]) -> list[StoredRecord | None]:
+        """As in ``RecordStore``."""
+        return [_decode_record(*one) if one[1] else None for one in await self._read(scripts.GET_RECORDS, keys)]
+
+    async def _list_records(self, prefix: str, after: str, limit: int) -> list[StoredRecord]:
+        found = await self._read(scripts.SCAN_RECORDS, (*_range(prefix, after), limit, 0))
+        return [_decode_record(*one) for one in found]
+
+    async def queued_records(self, queue: str, after: tuple[int, str], limit: int) -> list[StoredRecord]:
+        """As in ``RecordStore``."""
+        first = _place(queue, after[0]) + after[1] if after[0] >= 0 else ""
+        scan = (*_range(f"{queue}\0", first), limit, len(_place(queue, 0).encode()))
+        return [_decode_record(*one) for one in await self._read(scripts.SCAN_RECORDS, scan)]
+
+    async def queue_sizes(self, queues: Sequence[str], until_ms: int) -> list[QueueSize]:
+        """As in ``RecordStore``."""
+        ranges = [(f"[{queue}\0", "(" + _place(queue, min(until_ms, MAX_NUMBER) + 1)) for queue in queues]
+        return [
+            QueueSize(length, int(oldest.partition(b"\0")[2][:_DUE_DIGITS]) if oldest else None)
+            for length, oldest in await self._read(scripts.QUEUE_SIZES, ranges)
+        ]
+
+    # -- requests ----------------------------------------------------------------------------------------------
+
+    async def _read(self, script: str, items: object, declared: Sequence[str] = ()) -> Any:
+        return await self._retrying(self._run, script, items, declared)
+
+    async def _run(self, script: str, items: object, declared: Sequence[str], ticket: Ticket | None = None) -> Any:
+        session = (str(ticket.session), ticket.number, ticket.confirmed) if ticket else False
+        expires = str((self._period() + 2) * OUTCOMES_KEPT_S)
+        argument = msgpack.packb((self._identity, items, session, expires), use_bin_type=False)  # Lua's has no binary
         try:
-            return (await self._redis.config_get(name)).get(name)
-        except ResponseError:  # many hosted servers don't say
-            return None
+            response = await self._evaluate(script, [*SHARED_KEYS, *declared], argument)
+        except _FAILURES as error:
+            raise _explained(error) from None
+        now_s, lost_after, result = msgpack.unpackb(response, raw=True)
+        self._clock_offset_s = int(now_s) - time.time()
+        if lost_after is not False:
+            raise WritesLostError(lost_after, [key.decode() for key in result])
+        if ticket and ticket.number and self._topology.replicas:
+            await self._await_replicas(self._topology.replicas)
+        return result
+
+    async def _await_replicas(self, wanted: int) -> None:
+        try:
+            count = await self._command("WAIT", wanted, _REPLICAS_MS)
+        except _FAILURES as error:
+            raise UnavailableError(f"waiting for replicas failed: {error}") from None
+        if count < wanted:
+            raise UnavailableError(f"only {count} of {wanted} replicas acknowledged the write")
+
+    async def _evaluate(self, script: str, keys: Sequence[str], *arguments: str | int | bytes) -> Any:
+        try:
+            return await self._command("EVALSHA", _name_of(script), len(keys), *keys, *arguments)
+        except exceptions.NoScriptError:
+            name = await self._command("SCRIPT", "LOAD", script)
+            return await self._command("EVALSHA", name, len(keys), *keys, *arguments)
+
+    async def _command(self, *words: str | int | bytes) -> Any:
+        connection = self._connection
+        await connection.send_command(*words)
+        return await connection.read_response()
+
+    async def _optional(self, *words: str) -> Any:
+        """None if the server refuses the command, as managed ones and those with restricted users do."""
+        with suppress(exceptions.ResponseError):
+            return await self._command(*words)
+        return None
+
+    async def _within(self, timeout_s: float, request: Awaitable[T]) -> T:
+        try:
+            return await asyncio.wait_for(request, timeout_s)
+        except asyncio.TimeoutError:
+            raise UnavailableError(f"no response within {timeout_s:g} s") from None
+
+    # -- the connection ----------------------------------------------------------------------------------------
+
+    async def _connect(self) -> str:
+        topology = self._topology
+        try:
+            if topology.can_discover:
+                try:
+                    return await self._connect_to(await topology.discover())
+                except (*_FAILURES, UnavailableError):
+                    if not topology.is_direct:  # else it may be behind NAT, and announce addresses that we can't reach
+                        raise
+            try:
+                return await self._connect_to(None)
+            except exceptions.MovedError as moved:
+                return await self._connect_to((moved.host, moved.port))
+        except _FAILURES as error:
+            raise _explained(error) from None
+
+    async def _connect_to(self, address: Address | None) -> str:
+        await self._disconnect()
+        self._connection = self._topology.connection(address)
+        if not self._identity:  # a start is in no hurry
+            return await self._prepare()
+        return await self._within(_CONNECT_S if self._topology.can_discover else _LONE_CONNECT_S, self._prepare())
+
+    async def _disconnect(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            with suppress(*_FAILURES):
+                await connection.disconnect(nowait=True)
+
+    async def _prepare(self) -> str:
+        await self._connection.connect()
+        if slots := await self._optional("CLUSTER", "SLOTS"):
+            self._topology.learn(slots)
+        while True:
+            (stored, identity), now_s = await self._evaluate(scripts.LAYOUT, [TAG])
+            self._clock_offset_s = int(now_s) - time.time()
+            layout = int(stored or 0)
+            check_layout(layout, len(LAYOUTS))
+            if layout == len(LAYOUTS):
+                return str(identity, "ascii")
+            if not layout and self._topology.has_database_name and not self._identity:
+                raise ConfigError("Redis databases have numbers, not names: write redis://host/0, redis://host/1, ...")
+            await self._evaluate(scripts.MIGRATE % LAYOUTS[layout], [TAG], layout, secrets.token_hex(8))
+
+    async def _risks(self) -> list[str]:
+        info = dict(re.findall(r"(\w+):(\S*)", (await self._optional("INFO") or b"").decode(errors="replace")))
+        risks = []
+        if self._topology.has_database_name:
+            risks.append("Redis databases have numbers: every name means database 0, which has data; write /0")
+        if not info:
+            risks.append("this user may not run INFO; check for appendonly yes and maxmemory-policy noeviction")
+        elif info.get("aof_enabled") != "1":
+            risks.append("a restart loses what was written since its last snapshot; set appendonly yes")
+        elif "always" not in str(await self._optional("CONFIG", "GET", "appendfsync")):
+            risks.append("a power cut loses the last second or two; set appendfsync always if that matters")
+        if (policy := info.get("maxmemory_policy", "noeviction")) != "noeviction":
+            lost = "the responses that keep retried calls from running twice" if "volatile" in policy else "states"
+            risks.append(f"{policy} evicts {lost} when memory is full; set maxmemory-policy noeviction")
+        return risks
 
 
-def _client(url: str, **place: str | int) -> redis.Redis:
-    """Raises ValueError if the URL is wrong."""
-    # A commit that is tried again could be refused although it was kept, so nothing is.
-    client = redis.Redis.from_url(url, retry=Retry(NoBackoff(), 0))
-    pool = client.connection_pool
-    pool.connection_kwargs.update(place)
-    try:
-        pool.connection_class(**pool.connection_kwargs)
-    except TypeError as error:
-        raise ValueError(f"{error}; the options are those of redis.asyncio.Connection") from None
-    return client
+def _explained(error: Exception) -> StoreError:
+    text = f"{type(error).__name__}: {error}"
+    if isinstance(error, exceptions.ReadOnlyError) or "READONLY" in text:
+        return UnavailableError("it is a read-only replica; name the primary", committed=False)
+    if isinstance(error, _ELSEWHERE) or "NOREPLICAS" in text or "BUSY " in text:
+        return UnavailableError(text, committed=False)
+    if not isinstance(error, exceptions.ResponseError):
+        return UnavailableError(text)
+    if "WRONGTYPE" in text:
+        return RejectedError("the row is damaged: its Redis key holds another type of value")
+    is_refusal = isinstance(error, (exceptions.OutOfMemoryError, exceptions.NoPermissionError)) or "MISCONF" in text
+    return StoreError(text, committed=False if is_refusal else None)
+
+
+@cache
+def _name_of(script: str) -> str:
+    return hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest()
+
+
+def _row_key(key: str) -> str:
+    return f"{TAG}:agent:{key}"
+
+
+def _outcomes_key(key: str, period: int) -> str:
+    return f"{TAG}:outcomes:{period}:{key}"
+
+
+def _range(prefix: str, after: str = "") -> tuple[bytes, bytes]:
+    first, end = key_range(prefix, after)
+    return b"[" + first, b"(" + end
+
+
+def _place(queue: str, due_ms: int) -> str:
+    return f"{queue}\0{due_ms:0{_DUE_DIGITS}}"
+
+
+def _or_false(value: bytes | None) -> bytes | bool:
+    """A nil would end a list in Lua."""
+    return False if value is None else value
+
+
+def _encode_write(write: Write) -> tuple[object, ...]:
+    key, expected, record = write
+    condition = False if expected is None else str(expected)
+    if record is None:
+        return key, condition
+    place = _place(record.queue, record.due_ms)
+    return key, condition, str(record.version), place, record.header, _or_false(record.body)
+
+
+def _decode_record(key: bytes, head: bytes, body: bytes | None = None) -> StoredRecord:
+    fields = _HEAD.fullmatch(head)
+    if fields is None:
+        raise RejectedError(f"the record {key!r:.200} is damaged")
+    return StoredRecord(key.decode(), int(fields[1]), fields[2].decode(), int(fields[3]), fields[4], body)

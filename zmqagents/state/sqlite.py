@@ -4,21 +4,26 @@ A thread does all the work. Before each transaction it takes a lock on a file be
 to the processes that wait in turn, while SQLite's own lock goes to whoever happens to ask at the right moment.
 """
 
+# ruff: noqa: S608 - only constants are interpolated
+
 from __future__ import annotations
 
-import fcntl
 import os
 import sqlite3
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import compress
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
+from zmqagents._platform.locks import FileLock
 from zmqagents.errors import StoreError
-from zmqagents.state.store import OUTCOMES_KEPT_S, Change, Row, Store, check_layout, next_version
+from zmqagents.state.engine import Engine, RejectedError, chunk_prefix, key_range
+from zmqagents.state.records import ABSENT, QueueSize, StoredRecord, Transaction, Write
+from zmqagents.state.store import OUTCOMES_KEPT_S, Change, Row, check_layout, next_version
 from zmqagents.state.worker import Worker
 
 T = TypeVar("T")
@@ -34,8 +39,29 @@ LAYOUTS: tuple[tuple[str, ...], ...] = (
 )
 """The statements that make each layout from the one before. The file's ``user_version`` says which one it has."""
 
+# Release 0.1.0 ignores these. Bodies have a table of their own, as SQLite rewrites a whole row to change a column.
+_ADDITIONS = (
+    """CREATE TABLE IF NOT EXISTS records (
+        id INTEGER PRIMARY KEY, key TEXT NOT NULL UNIQUE, version INTEGER NOT NULL, queue TEXT NOT NULL,
+        due_ms INTEGER NOT NULL, header BLOB NOT NULL
+    )""",
+    "CREATE INDEX IF NOT EXISTS records_by_time ON records (queue, due_ms, key)",
+    "CREATE TABLE IF NOT EXISTS bodies (id INTEGER PRIMARY KEY, body BLOB NOT NULL)",
+    """CREATE TRIGGER IF NOT EXISTS record_deleted AFTER DELETE ON records
+    BEGIN DELETE FROM bodies WHERE id = old.id; END""",
+)
+
+_IN_RANGE = "key >= CAST(? AS TEXT) AND key < CAST(? AS TEXT)"
+_ROW = "key, CAST(version AS INTEGER), CAST(value AS BLOB)"  # a manual edit may have left other types
+_RECORD = "key, version, queue, due_ms, CAST(header AS BLOB)"
+_PUT_RECORD = """
+INSERT INTO records (key, version, queue, due_ms, header) VALUES {} ON CONFLICT (key) DO UPDATE
+SET version = excluded.version, queue = excluded.queue, due_ms = excluded.due_ms, header = excluded.header
+"""
+
+_STATEMENT_ROWS = 64
+_CACHED_STATEMENTS = 512  # each number of rows makes another one
 _LOCKED_S = 5.0  # how long to wait for a program that doesn't know the file beside the database, such as a backup
-_LAST = "\U0010ffff"  # no character, so all keys that begin with a prefix are less than the prefix with this
 
 # File systems of several hosts, where SQLite's write-ahead log would be damaged.
 _SHARED = {"afs", "ceph", "cifs", "fuse.glusterfs", "fuse.sshfs", "lustre", "nfs", "nfs4", "smb3"}
@@ -52,13 +78,14 @@ _ADVICE = {
 }
 
 
-class SqliteStore(Store):
+class SqliteStore(Engine):
     """The file ``path``, which is created if it is missing.
 
     Without ``durable``, what was committed survives a killed process but not a power cut.
     """
 
     def __init__(self, path: Path, *, durable: bool = True) -> None:
+        super().__init__()
         self._path = path
         self._durable = durable
         self._thread: Worker | None = None
@@ -70,14 +97,12 @@ class SqliteStore(Store):
         self._thread = Worker(f"zmqagents {self._path.name}")
         return await self._thread.do(self._file.open)
 
-    async def claim(self, keys: Sequence[str]) -> list[Row]:
-        """As in ``Store``."""
-
+    async def _claim(self, keys: Sequence[str]) -> list[Row]:
         def claim(db: sqlite3.Connection) -> list[Row]:
             rows = []
             for key in keys:
-                found = db.execute("SELECT version, value FROM agents WHERE key = ?", (key,)).fetchone()
-                version, value = found or (0, None)
+                found = db.execute(f"SELECT {_ROW} FROM agents WHERE key = ?", (key,)).fetchone()
+                _, version, value = found or (key, 0, None)
                 rows.append(Row(key, next_version(version), value))
             put = "INSERT INTO agents VALUES (?, ?, NULL) ON CONFLICT (key) DO UPDATE SET version = excluded.version"
             db.executemany(put, [row[:2] for row in rows])
@@ -86,23 +111,8 @@ class SqliteStore(Store):
         # Not flushed: a power cut ends whoever knows the version, too.
         return await self._do(partial(self._file.write, claim, durable=False))
 
-    async def commit(self, changes: Sequence[Change]) -> list[bool]:
-        """As in ``Store``."""
-
-        def commit(db: sqlite3.Connection) -> list[bool]:
-            update = "UPDATE agents SET value = ? WHERE key = ? AND version = ?"
-            values = [(change.value, change.key, change.version) for change in changes if change.value]
-            if db.executemany(update, values).rowcount == len(changes):  # as almost always
-                kept = [True] * len(changes)
-            else:
-                check = "SELECT 1 FROM agents WHERE key = ? AND version = ?"
-                kept = [db.execute(check, change[:2]).fetchone() is not None for change in changes]
-                gone = [change[:2] for change in changes if change.value == b""]
-                db.executemany("DELETE FROM agents WHERE key = ? AND version = ?", gone)
-            _keep_outcomes(db, compress(changes, kept))
-            return kept
-
-        return await self._do(partial(self._file.write, commit, durable=self._durable))
+    async def _transact(self, transactions: Sequence[Transaction]) -> list[bool]:
+        return await self._do(partial(self._file.write, partial(_apply, transactions), durable=self._durable))
 
     async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
         """As in ``Store``."""
@@ -113,14 +123,29 @@ class SqliteStore(Store):
 
         return await self._do(partial(self._file.read, outcomes))
 
-    async def rows(self, prefix: str, after: str, limit: int) -> list[Row]:
-        """As in ``Store``."""
+    async def _rows(self, prefix: str, after: str, limit: int) -> list[Row]:
+        find = f"SELECT {_ROW} FROM agents WHERE {_IN_RANGE} ORDER BY key LIMIT ?"
+        return list(map(Row._make, await self._select(find, (*key_range(prefix, after), limit))))
 
-        def rows(db: sqlite3.Connection) -> list[Row]:
-            find = "SELECT key, version, value FROM agents WHERE key >= ? AND key < ? AND key > ? ORDER BY key LIMIT ?"
-            return list(map(Row._make, db.execute(find, (prefix, prefix + _LAST, after, limit))))
+    async def get_records(self, keys: Sequence[str]) -> list[StoredRecord | None]:
+        """As in ``RecordStore``."""
+        find = f"SELECT {_RECORD}, coalesce(body, x'') FROM records LEFT JOIN bodies USING (id) WHERE key = ?"
+        found = {row[0]: StoredRecord(*row) for row in await self._select(find, *((key,) for key in keys))}
+        return [found.get(key) for key in keys]
 
-        return await self._do(partial(self._file.read, rows))
+    async def _list_records(self, prefix: str, after: str, limit: int) -> list[StoredRecord]:
+        find = f"SELECT {_RECORD} FROM records WHERE {_IN_RANGE} ORDER BY key LIMIT ?"
+        return [StoredRecord(*row) for row in await self._select(find, (*key_range(prefix, after), limit))]
+
+    async def queued_records(self, queue: str, after: tuple[int, str], limit: int) -> list[StoredRecord]:
+        """As in ``RecordStore``."""
+        find = f"SELECT {_RECORD} FROM records WHERE queue = ? AND (due_ms, key) > (?, ?) ORDER BY due_ms, key LIMIT ?"
+        return [StoredRecord(*row) for row in await self._select(find, (queue, *after, limit))]
+
+    async def queue_sizes(self, queues: Sequence[str], until_ms: int) -> list[QueueSize]:
+        """As in ``RecordStore``."""
+        find = "SELECT count(*), min(due_ms) FROM records WHERE queue = ? AND due_ms <= ?"
+        return list(map(QueueSize._make, await self._select(find, *((queue, until_ms) for queue in queues))))
 
     async def forget(self, keys: Sequence[str]) -> None:
         """As in ``Store``."""
@@ -128,6 +153,7 @@ class SqliteStore(Store):
         def forget(db: sqlite3.Connection) -> None:
             db.executemany("DELETE FROM agents WHERE key = ?", [(key,) for key in keys])
             db.executemany("DELETE FROM outcomes WHERE key = ?", [(key,) for key in keys])
+            db.executemany(f"DELETE FROM records WHERE {_IN_RANGE}", [key_range(chunk_prefix(key)) for key in keys])
 
         await self._do(partial(self._file.write, forget, durable=self._durable))
 
@@ -137,10 +163,67 @@ class SqliteStore(Store):
         if thread is not None:
             await thread.end(self._file.close)
 
+    async def _select(self, statement: str, *parameters: Sequence[object]) -> list[Any]:
+        """The rows that the statement finds with each set of parameters."""
+
+        def select(db: sqlite3.Connection) -> list[Any]:
+            return [row for one in parameters for row in db.execute(statement, one)]
+
+        return await self._do(partial(self._file.read, select))
+
     async def _do(self, job: Callable[[], T]) -> T:
         if self._thread is None:
             raise StoreError("the store is not open")
         return await self._thread.do(job)
+
+
+def _apply(transactions: Sequence[Transaction], db: sqlite3.Connection) -> list[bool]:
+    rows = _versions(db, "agents", [change.key for one in transactions for change in one.changes])
+    records = _versions(db, "records", [write.key for one in transactions for write in one.writes])
+    applied = [True] * len(transactions)
+    for number, transaction in enumerate(transactions):
+        for change in transaction.changes:
+            applied[number] &= rows.get(change.key) == change.version
+        for write in transaction.writes:
+            applied[number] &= write.expected in (None, records.get(write.key, ABSENT))
+    changes = [change for one in compress(transactions, applied) for change in one.changes]
+    values = [(change.key, change.version, change.value) for change in changes if change.value]
+    _for_all(db, "INSERT INTO agents VALUES {} ON CONFLICT (key) DO UPDATE SET value = excluded.value", values)
+    _for_all(db, "DELETE FROM agents WHERE key IN ({})", [(change.key,) for change in changes if change.value == b""])
+    _keep_outcomes(db, changes)
+    if writes := [write for one in compress(transactions, applied) for write in one.writes]:
+        _write_records(db, writes)
+    return applied
+
+
+def _versions(db: sqlite3.Connection, table: str, keys: list[str]) -> dict[str, int]:
+    if not keys:
+        return {}
+    pair = "column1 || ' ' || CAST(version AS INTEGER)"  # all in one row of the result: see ``_for_all``
+    find = f"SELECT group_concat({pair}, ' ') FROM (VALUES {{}}) CROSS JOIN {table} ON key = column2"
+    found = [int(word) for (text,) in _for_all(db, find, list(enumerate(keys))) for word in (text or "").split()]
+    return {keys[number]: version for number, version in zip(found[::2], found[1::2], strict=True)}
+
+
+def _write_records(db: sqlite3.Connection, writes: list[Write]) -> None:
+    records = [write.record for write in writes if write.record is not None]
+    _for_all(db, "DELETE FROM records WHERE key IN ({})", [(write.key,) for write in writes if write.record is None])
+    _for_all(db, _PUT_RECORD, [record[:5] for record in records])
+    put = "INSERT OR REPLACE INTO bodies SELECT id, column2 FROM (VALUES {}) CROSS JOIN records ON key = column1"
+    _for_all(db, put, [(record.key, record.body) for record in records if record.body is not None])
+
+
+def _for_all(db: sqlite3.Connection, statement: str, rows: Sequence[Sequence[object]]) -> list[Any]:
+    """Run a statement with many rows in place of its ``{}``.
+
+    ``executemany`` gives up the GIL for each row, and then waits up to 5 ms for a busy event loop to return it.
+    """
+    found = []
+    for start in range(0, len(rows), _STATEMENT_ROWS):
+        some = rows[start : start + _STATEMENT_ROWS]
+        places = ",".join([f"({','.join('?' * len(some[0]))})"] * len(some))
+        found += db.execute(statement.format(places), [value for row in some for value in row]).fetchall()
+    return found
 
 
 def _keep_outcomes(db: sqlite3.Connection, changes: Iterable[Change]) -> None:
@@ -152,7 +235,7 @@ def _keep_outcomes(db: sqlite3.Connection, changes: Iterable[Change]) -> None:
     ]
     if not outcomes:
         return
-    db.executemany("INSERT OR REPLACE INTO outcomes VALUES (?, ?, ?, ?)", outcomes)
+    _for_all(db, "INSERT OR REPLACE INTO outcomes VALUES {}", outcomes)
     # For each new one, two old ones go if it is time. They stand in the order in which they came.
     old = "DELETE FROM outcomes WHERE rowid < (SELECT min(rowid) FROM outcomes) + ? AND kept_until < ?"
     db.execute(old, (2 * len(outcomes), now_s))
@@ -164,6 +247,7 @@ class _File:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._resources = ExitStack()
+        self._is_durable: bool | None = None
 
     def open(self) -> str:
         """Returns the identity of the data."""
@@ -171,16 +255,20 @@ class _File:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             if (kind := _file_system(self._path.parent)) in _SHARED:
                 raise StoreError(f"SQLite can't share a file over {kind}; name one on a disk of this host")
-            self._lock = os.open(f"{self._path}-lock", os.O_RDWR | os.O_CREAT, 0o600)
-            self._resources.callback(os.close, self._lock)
-            with self._locked():
+            self._lock = FileLock(Path(f"{self._path}-lock"))
+            self._resources.callback(self._lock.close)
+            with self._lock:
                 # SQLite would create it for others to read. One that exists must not be opened here: closing it would
                 # release the locks of other connections in this process.
                 with suppress(FileExistsError):
                     os.close(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
-                self._db = sqlite3.connect(self._path, timeout=_LOCKED_S, isolation_level=None)
+                self._db = sqlite3.connect(
+                    self._path, timeout=_LOCKED_S, isolation_level=None, cached_statements=_CACHED_STATEMENTS
+                )
                 self._resources.callback(self._db.close)
                 self._db.execute("PRAGMA journal_mode = WAL")
+                self._db.execute("PRAGMA fullfsync = ON")  # on macOS, fsync leaves data in the drive's cache
+                self._db.execute("PRAGMA checkpoint_fullfsync = ON")
         return self.write(_migrate, durable=True)
 
     def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
@@ -190,8 +278,10 @@ class _File:
 
     def write(self, work: Callable[[sqlite3.Connection], T], *, durable: bool) -> T:
         """In one transaction, flushed to the disk if it is to be durable. Raises StoreError for what SQLite raises."""
-        with _explained(), self._locked():
-            self._db.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
+        with _explained(), self._lock:
+            if durable != self._is_durable:
+                self._db.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
+                self._is_durable = durable
             with self._db:
                 self._db.execute("BEGIN IMMEDIATE")
                 return work(self._db)
@@ -200,19 +290,11 @@ class _File:
         """Release everything."""
         self._resources.close()
 
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        fcntl.flock(self._lock, fcntl.LOCK_EX)
-        try:
-            yield
-        finally:
-            fcntl.flock(self._lock, fcntl.LOCK_UN)
-
 
 def _migrate(db: sqlite3.Connection) -> str:
     (layout,) = db.execute("PRAGMA user_version").fetchone()
     check_layout(layout, len(LAYOUTS))
-    for statements in LAYOUTS[layout:]:
+    for statements in (*LAYOUTS[layout:], _ADDITIONS):
         for statement in statements:
             db.execute(statement)
     db.execute(f"PRAGMA user_version = {len(LAYOUTS)}")
@@ -223,10 +305,10 @@ def _migrate(db: sqlite3.Connection) -> str:
 def _file_system(folder: Path) -> str:
     """The type of the file system, as mount(8) calls it; empty if it isn't known."""
     device = folder.stat().st_dev
-    with suppress(OSError):
+    with suppress(OSError):  # only Linux has the file
         for line in Path("/proc/self/mountinfo").read_text().splitlines():
             fields = line.split()
-            if fields[2] == f"{os.major(device)}:{os.minor(device)}":
+            if sys.platform == "linux" and fields[2] == f"{os.major(device)}:{os.minor(device)}":
                 return fields[fields.index("-") + 1]
     return ""
 
@@ -237,6 +319,11 @@ def _explained() -> Iterator[None]:
         yield
     except sqlite3.Error as error:
         advice = next((advice for part, advice in _ADVICE.items() if part in str(error)), "")
-        raise StoreError(f"{error}; {advice}" if advice else str(error)) from error
+        text = f"{error}; {advice}" if advice else str(error)
+        if isinstance(error, (sqlite3.DataError, sqlite3.IntegrityError)) or "malformed" in text:
+            raise RejectedError(text) from error
+        raise StoreError(text, committed=None if "I/O error" in text else False) from error
+    except OverflowError as error:
+        raise RejectedError(str(error)) from error
     except OSError as error:
         raise StoreError(f"{error.strerror or error}: {error.filename}") from error

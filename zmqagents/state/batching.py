@@ -1,0 +1,101 @@
+"""The requests that wait for a store, and which of them go together next.
+
+A batch that one item has spoiled is halved until that item is alone. A request for a locked row is *parked* while the
+others go on; later requests for its keys are parked behind it, so the order for each key holds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any, TypeAlias
+
+MAX_BATCH = 1_000  # items in one call to the store
+MAX_BATCH_BYTES = 16 << 20  # more gains nothing, and delays those that come next; a single item may be larger
+
+Method: TypeAlias = Callable[[Sequence[Any]], Awaitable[Sequence[Any]]]
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    """One caller's items. They are never separated."""
+
+    method: Method
+    items: Sequence[Any]
+    keys: Collection[str]
+    """No other request of its batch may have them."""
+    size_bytes: int
+    answer: asyncio.Future[Sequence[Any]]
+    locked_since_s: float | None = None
+
+
+class Batches:
+    """A queue of requests that are taken out in batches."""
+
+    def __init__(self) -> None:
+        self._waiting: deque[Request] = deque()
+        self.add = self._waiting.append
+        self._halves: list[list[Request]] = []
+        self._parked: dict[Request, list[Request]] = {}
+        """Each locked request, with those that wait behind it."""
+        self._parked_keys: dict[str, Request] = {}
+
+    def __iter__(self) -> Iterator[Request]:
+        return chain(*self._halves, self._parked, *self._parked.values(), self._waiting)
+
+    def take(self) -> list[Request]:
+        """The first request, and those for the same method that have other keys, up to the limits; or nothing."""
+        if self._halves:
+            return self._halves.pop()
+        batch: list[Request] = []
+        later: list[Request] = []
+        keys: set[str] = set()
+        count = size_bytes = 0
+        while self._waiting and count < MAX_BATCH and len(later) < MAX_BATCH and size_bytes < MAX_BATCH_BYTES:
+            request = self._waiting.popleft()
+            if request.answer.done() or (self._parked and self._park_behind(request)):
+                continue
+            if batch and (request.method != batch[0].method or not keys.isdisjoint(request.keys)):
+                later.append(request)
+            else:
+                batch.append(request)
+                count += len(request.items)
+                size_bytes += request.size_bytes
+            keys.update(request.keys)
+        self._waiting.extendleft(reversed(later))
+        return batch
+
+    def halve(self, batch: list[Request]) -> None:
+        """Its halves are the next batches."""
+        self._halves += batch[len(batch) // 2 :], batch[: len(batch) // 2]
+
+    def park(self, request: Request) -> None:
+        """Hold it back until ``resume``."""
+        self._parked[request] = []
+        self._parked_keys.update(dict.fromkeys(request.keys, request))
+
+    def resume(self, request: Request) -> None:
+        """A parked request is tried again, alone."""
+        behind = self._parked.pop(request)
+        for key in chain(request.keys, *(one.keys for one in behind)):
+            if self._parked_keys.get(key) is request:
+                del self._parked_keys[key]
+        self._waiting.extendleft(reversed(behind))
+        if not request.answer.done():
+            self._halves.insert(0, [request])
+
+    @property
+    def parked(self) -> int:
+        """How many requests have found a row locked."""
+        return len(self._parked)
+
+    def _park_behind(self, request: Request) -> bool:
+        locked = next((self._parked_keys[key] for key in request.keys if key in self._parked_keys), None)
+        if locked is not None:
+            self._parked[locked].append(request)
+            for key in request.keys:
+                self._parked_keys.setdefault(key, locked)
+        return locked is not None

@@ -1,0 +1,243 @@
+"""The Lua scripts of the Redis store.
+
+Every key that a script touches is declared: first SHARED_KEYS, then those of its rows. The argument and the result are
+one MessagePack value each, which is much cheaper for a Python client than many small ones. Versions travel as text,
+since Lua prints large numbers rounded. Redis has no rollback, so a script reads all that can fail before it writes.
+"""
+
+from zmqagents.state.server import FORGOTTEN, SESSION_KEPT_S
+
+TAG = "{zmqagents}"
+_SHARED = ("agents", "sessions", "sessions:used", "records", "records:heads", "records:bodies", "records:queues")
+SHARED_KEYS = (TAG, *(f"{TAG}:{name}" for name in _SHARED))
+
+LAYOUT = "return {redis.call('HMGET', KEYS[1], 'layout', 'identity'), redis.call('TIME')[1]}"
+
+MIGRATE = """
+if (redis.call('HGET', KEYS[1], 'layout') or '0') == ARGV[1] then
+    %s
+    redis.call('HSET', KEYS[1], 'layout', ARGV[1] + 1)
+end
+"""
+
+_BEGIN = f"""
+local data, agents, sessions, used, records, heads, bodies, queues = unpack(KEYS, 1, {len(SHARED_KEYS)})
+local identity, items, ticket, expires = unpack(cmsgpack.unpack(ARGV[1]))
+if identity ~= redis.call('HGET', data, 'identity') then return redis.error_reply('ERR its data has gone') end
+local time = redis.call('TIME')
+local now = time[1] * 1000000 + time[2]
+local taken, found = {len(SHARED_KEYS)}, {{}}
+local function next_key() taken = taken + 1 return KEYS[taken] end
+local function reply(result, lost_after) return cmsgpack.pack({{time[1], lost_after or false, result}}) end
+"""
+
+# The table in server.py. A session is "NUMBER RESULT". The head of a record is "VERSION QUEUE\0DUE HEADER", and its
+# entry in the queues is "QUEUE\0DUEKEY", with 16 digits for the due time.
+_WRITE = (
+    _BEGIN
+    + """
+local session, number, confirmed = unpack(ticket)
+local latest, result = string.match(redis.call('HGET', sessions, session) or '0 ', '(%d+) (.*)')
+latest = tonumber(latest)
+if latest < confirmed then return reply({}, latest) end
+if number > 0 and latest > number then return redis.error_reply('ERR the request was abandoned') end
+local is_retry = number > 0 and latest == number
+local function advance(result)
+    if number == 0 then return end
+    redis.call('HSET', sessions, session, string.format('%.0f ', number) .. result)
+    redis.call('ZADD', used, time[1], session)
+end
+local function dequeue(key, head)
+    local place = head and string.match(head, '^%d+ (%Z*%z%d+) ')
+    if place then redis.call('ZREM', queues, place .. key) end
+end
+local function delete_record(key, head)
+    dequeue(key, head)
+    redis.call('ZREM', records, key)
+    redis.call('HDEL', heads, key)
+    redis.call('HDEL', bodies, key)
+end
+"""
+)
+
+# Runs each command once, so that a missing permission fails the start and never half of a transaction.
+PROBE = f"""{_BEGIN}
+local probe = next_key()
+redis.call('UNLINK', probe)
+for _, command in ipairs({{
+    {{'HSET', 'a', ''}}, {{'EXPIREAT', expires}}, {{'HDEL', 'a'}}, {{'ZADD', 0, 'a'}}, {{'ZSCORE', 'a'}},
+    {{'ZRANGEBYLEX', '-', '+'}}, {{'ZLEXCOUNT', '-', '+'}}, {{'ZREM', 'a'}}
+}}) do
+    local response = redis.pcall(command[1], probe, unpack(command, 2))
+    if type(response) == 'table' and response.err then return redis.error_reply(response.err .. ': ' .. command[1]) end
+end
+for _, session in ipairs(redis.call('ZRANGEBYSCORE', used, 0, time[1] - {SESSION_KEPT_S}, 'LIMIT', 0, 1000)) do
+    redis.call('HDEL', sessions, session)
+    redis.call('ZREM', used, session)
+end
+return reply(found)
+"""
+
+# The versions are those of ``next_version``.
+CLAIM = f"""{_WRITE}
+local rows = {{}}
+for i in ipairs(items) do
+    rows[i] = next_key()
+    found[i] = redis.call('HMGET', rows[i], 'version', 'value')
+end
+advance('')
+for i, key in ipairs(items) do
+    found[i][1] = string.format('%.0f', math.max((tonumber(found[i][1]) or 0) + 1, now))
+    redis.call('HSET', rows[i], 'version', found[i][1])
+    redis.call('ZADD', agents, 0, key)
+end
+return reply(found)
+"""
+
+# A row that is missing but still listed was evicted, not forgotten.
+TRANSACT = f"""{_WRITE}
+if is_retry then
+    advance(result)  -- WAIT covers only what this connection has written
+    return reply(result)
+end
+local vanished = {{}}
+for i, transaction in ipairs(items) do
+    found[i] = '1'
+    for _, change in ipairs(transaction[1]) do
+        local key, version, _, outcomes, is_live = unpack(change)
+        change.row = next_key()
+        local stored = redis.call('HGET', change.row, 'version')
+        if stored ~= version then
+            found[i] = '0'
+            if is_live and (tonumber(stored) or 0) < tonumber(version) and redis.call('ZSCORE', agents, key) then
+                vanished[#vanished + 1] = key
+            end
+        end
+        if outcomes then
+            change.outcomes = next_key()
+            redis.call('HGET', change.outcomes, '')  -- fails now if it is no hash
+        end
+    end
+    for _, write in ipairs(transaction[2]) do
+        write.head = redis.call('HGET', heads, write[1])
+        if write[2] and write[2] ~= string.match(write.head or '0', '^%d+') then found[i] = '0' end
+    end
+end
+if #vanished > 0 then return reply(vanished, latest) end
+
+local function apply_change(change)
+    local key, _, value, outcomes = unpack(change)
+    if value == '' then
+        redis.call('ZREM', agents, key)
+        redis.call('UNLINK', change.row)
+    elseif value then
+        redis.call('HSET', change.row, 'value', value)
+    end
+    if outcomes then
+        for id, outcome in pairs(outcomes) do redis.call('HSET', change.outcomes, id, outcome) end
+        redis.call('EXPIREAT', change.outcomes, expires)
+    end
+end
+local function apply_write(write)
+    local key, _, version, place, header, body = unpack(write)
+    if not version then return delete_record(key, write.head) end
+    if write.head then dequeue(key, write.head) else redis.call('ZADD', records, 0, key) end
+    redis.call('ZADD', queues, 0, place .. key)
+    redis.call('HSET', heads, key, version .. ' ' .. place .. ' ' .. header)
+    if body then redis.call('HSET', bodies, key, body) end
+end
+result = table.concat(found)
+advance(result)
+for i, transaction in ipairs(items) do
+    if found[i] == '1' then
+        for _, change in ipairs(transaction[1]) do apply_change(change) end
+        for _, write in ipairs(transaction[2]) do apply_write(write) end
+    end
+end
+return reply(result)
+"""
+
+REINSTATE = f"""{_WRITE}
+advance('')
+for i, item in ipairs(items) do
+    local key, version, is_claim_lost = unpack(item)
+    local row = next_key()
+    local stored = redis.pcall('HGET', row, 'version')
+    local newest = type(stored) == 'table' and math.huge or tonumber(stored) or 0
+    for _ = 1, 3 do newest = math.max(newest, tonumber(redis.pcall('HGET', next_key(), '{FORGOTTEN}')) or 0) end
+    found[i] = newest <= tonumber(version) and (is_claim_lost or redis.call('ZSCORE', agents, key) ~= false)
+    if found[i] then
+        redis.call('HSET', row, 'version', version)
+        redis.call('ZADD', agents, 0, key)
+    end
+end
+return reply(found)
+"""
+
+# It deletes first: a server whose memory is full lets such a script finish.
+FORGET = f"""{_WRITE}
+for _, item in ipairs(is_retry and {{}} or items) do
+    local key, first_chunk, last_chunk = unpack(item)
+    local row, outcomes = next_key(), next_key()
+    redis.call('UNLINK', row, outcomes, next_key(), next_key())
+    redis.call('ZREM', agents, key)
+    for _, chunk in ipairs(redis.call('ZRANGEBYLEX', records, first_chunk, last_chunk)) do
+        delete_record(chunk, redis.call('HGET', heads, chunk))
+    end
+    redis.call('HSET', outcomes, '{FORGOTTEN}', string.format('%.0f', now))
+    redis.call('EXPIREAT', outcomes, expires)
+end
+advance('')
+return reply(found)
+"""
+
+OUTCOMES = f"""{_BEGIN}
+for i, id in ipairs(items) do
+    local current, before, after = next_key(), next_key(), next_key()
+    found[i] = redis.call('HGET', after, id) or redis.call('HGET', current, id) or redis.call('HGET', before, id)
+end
+return reply(found)
+"""
+
+ROW_KEYS = f"{_BEGIN} return reply(redis.call('ZRANGEBYLEX', agents, items[1], items[2], 'LIMIT', 0, items[3]))"
+
+ROWS = f"""{_BEGIN}
+for i = 1, items do
+    local row = redis.pcall('HMGET', next_key(), 'version', 'value')
+    found[i] = {{string.match(row[1] or '', '^%d+$') or '0', row.err or row[2]}}
+end
+return reply(found)
+"""
+
+GET_RECORDS = f"""{_BEGIN}
+for i, key in ipairs(items) do
+    found[i] = {{key, redis.call('HGET', heads, key), redis.call('HGET', bodies, key) or ''}}
+end
+return reply(found)
+"""
+
+# An entry without a readable head is skipped, and does not shorten the page.
+SCAN_RECORDS = f"""{_BEGIN}
+local first, last, limit, place_bytes = unpack(items)
+repeat
+    local entries = redis.call('ZRANGEBYLEX', place_bytes > 0 and queues or records, first, last, 'LIMIT', 0, limit)
+    for _, entry in ipairs(entries) do
+        local key = string.sub(entry, place_bytes + 1)
+        local head = redis.call('HGET', heads, key)
+        if head and string.find(head, '^%d+ %Z*%z%d+ ') then
+            found[#found + 1] = {{key, head}}
+            limit = limit - 1
+        end
+        first = '(' .. entry
+    end
+until limit == 0 or #entries == 0
+return reply(found)
+"""
+
+QUEUE_SIZES = f"""{_BEGIN}
+for i, range in ipairs(items) do
+    local oldest = redis.call('ZRANGEBYLEX', queues, range[1], range[2], 'LIMIT', 0, 1)[1]
+    found[i] = {{redis.call('ZLEXCOUNT', queues, range[1], range[2]), oldest or false}}
+end
+return reply(found)
+"""

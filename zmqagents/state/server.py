@@ -1,0 +1,336 @@
+"""What stores on a server share: they survive lost connections, and repair what a failover loses.
+
+Each process has a *session* in the store: the number and the result of its latest write, updated in the transaction of
+that write. A request carries its own number and the last one that was confirmed. The server compares them:
+
+| the stored number is     | meaning                                 | the server            |
+|--------------------------|-----------------------------------------|-----------------------|
+| the request's            | a retry of a write that was applied     | repeats its result    |
+| higher                   | an abandoned request has arrived late   | does nothing          |
+| lower than the confirmed | the store has lost writes               | reports its number    |
+| otherwise                | a new write                             | applies it            |
+
+So any request can be retried on a new connection, and a failover is noticed even behind a proxy that hides it. The
+process then repeats its journal, and rewrites the last confirmed state of each live agent that was affected.
+
+*Rejected:* reading a row back after a failure, which can't rule out that the write arrives later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import secrets
+import time
+from abc import abstractmethod
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeVar
+
+from zmqagents._logging import get_logger
+from zmqagents._text import printable
+from zmqagents.errors import StoreError
+from zmqagents.state.engine import Engine, RejectedError
+from zmqagents.state.journal import MAX_LAG_S, Journal
+from zmqagents.state.records import Transaction
+from zmqagents.state.store import Change, Row
+
+logger = get_logger()
+T = TypeVar("T")
+
+RECONNECT_S = 5.0  # requests wait for this much of an outage; later ones fail at once until the server is back
+SILENCE_S = 2.0  # without a response, before a new connection is tried: another server may have been promoted
+SESSION_KEPT_S = 30 * 86_400
+FORGOTTEN = "@forgotten"  # the message id of an outcome that says when a row was forgotten, as a version
+_PAUSE_S = 0.1
+_REPAIR_ROWS = 32  # in one request; each may have megabytes
+
+
+class UnavailableError(StoreError):
+    """The connection has failed, or the server is not the primary now."""
+
+
+class WritesLostError(StoreError):
+    """The store lacks this session's writes after ``number``, or the rows ``keys``. The request was not applied."""
+
+    def __init__(self, number: int, keys: Sequence[str] = ()) -> None:
+        super().__init__("it has lost committed writes", committed=False)
+        self.number = number
+        self.keys = keys
+
+
+class Ticket(NamedTuple):
+    """The place of a request in its session."""
+
+    session: int
+    number: int
+    """0 if the request only checks."""
+    confirmed: int
+
+
+@dataclass(slots=True)
+class ConfirmedRow:
+    """What the store has confirmed for a live agent, and the numbers of those requests."""
+
+    key: str
+    version: int
+    value: bytes | None
+    claimed: int
+    written: int
+    is_claim_lost: bool = False
+    """If not, and the row is missing, somebody has deleted it."""
+
+
+class ServerEngine(Engine):
+    """The base of the Redis and PostgreSQL stores. ``name`` is for the log."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__()
+        self._name = name
+        self._identity = ""
+        self._is_connected = False
+        self._is_verified = True
+        self._give_up_s = math.inf
+        self._session = secrets.randbits(63)
+        self._numbers = itertools.count(1)
+        self._confirmed = 0
+        self._written_s = -math.inf
+        self._live: dict[str, ConfirmedRow] = {}
+        self._released: set[str] = set()
+        self._journal = Journal()
+        self._lost_rows: dict[str, ConfirmedRow] = {}
+        self._lost_requests: deque[list[Transaction]] = deque()
+        self._diverged: set[str] = set()
+        """Rows whose repeated transaction was refused; the later ones build on it."""
+
+    @property
+    def has_recent_writes(self) -> bool:
+        """Whether a replica may still lack some."""
+        return time.monotonic() - self._written_s < MAX_LAG_S
+
+    def release(self, key: str) -> None:
+        """The row stays repairable until the next response: a failover is a common reason for an agent to end."""
+        super().release(key)
+        if key in self._live:
+            self._released.add(key)
+
+    async def open(self) -> str:
+        """As in ``Store``."""
+        await self.close()
+        self._identity = await self._connect()
+        self._is_connected, self._is_verified = True, not self._confirmed
+        return self._identity
+
+    async def close(self) -> None:
+        """As in ``Store``."""
+        self._is_connected = False
+        await self._disconnect()
+
+    async def claim(self, keys: Sequence[str]) -> list[Row]:
+        """As in ``Store``."""
+        rows = await self._repairing(super().claim, keys)
+        for row in rows:
+            if row.key in self._held:
+                self._live[row.key] = ConfirmedRow(*row, self._confirmed, self._confirmed)
+        return rows
+
+    async def transact(self, transactions: Sequence[Transaction]) -> list[bool]:
+        """As in ``RecordStore``. Without transactions, it checks that no write was lost."""
+        applied = await self._repairing(super().transact, transactions)
+        for transaction in itertools.compress(transactions, applied):
+            for key, _, value, _ in transaction.changes:
+                if value is not None and (row := self._live.get(key)) is not None:
+                    row.value, row.written = value, self._confirmed
+        return applied
+
+    async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
+        """As in ``Store``."""
+        found = await self._outcomes(asked)
+        if self._is_verified:
+            return found
+        await self.transact([])  # this may be another server, and a lost outcome would run a call twice
+        return await self._outcomes(asked)
+
+    async def forget(self, keys: Sequence[str]) -> None:
+        """As in ``Store``."""
+        await self._repairing(self._forget, keys)
+        for key in keys:
+            self._live.pop(key, None)
+
+    # -- requests ----------------------------------------------------------------------------------------------
+
+    async def _claim(self, keys: Sequence[str]) -> list[Row]:
+        return await self._send(self._send_claim, self._ticket(), keys)
+
+    async def _forget(self, keys: Sequence[str]) -> None:
+        await self._send(self._send_forget, self._ticket(), keys)
+
+    async def _transact(self, transactions: Sequence[Transaction]) -> list[bool]:
+        ticket = self._ticket(writes=any(map(_writes, transactions)))
+        try:
+            result = await self._send(self._send_transactions, ticket, transactions)
+        except RejectedError as error:
+            if error.committed is False:
+                raise
+            result = await self._settle(ticket)
+            if not result:
+                error.committed = False
+                raise
+        applied = [flag == "1" for flag in result]
+        if ticket.number:
+            self._journal.add(ticket.number, list(itertools.compress(transactions, applied)), time.monotonic())
+        return applied
+
+    async def _settle(self, ticket: Ticket) -> str:
+        """Use up the number of a request that may still be under way. Returns its result if it came first."""
+        try:
+            return await self._send(self._send_transactions, ticket, [])
+        except StoreError as error:
+            raise StoreError(str(error)) from None
+
+    def _ticket(self, *, writes: bool = True) -> Ticket:
+        return Ticket(self._session, next(self._numbers) if writes else 0, self._confirmed)
+
+    async def _send(self, request: Callable[[Ticket, Any], Awaitable[T]], ticket: Ticket, items: Sequence[Any]) -> T:
+        result = await self._retrying(request, ticket, items)
+        self._is_verified = True
+        if ticket.number:
+            self._confirmed, self._written_s = ticket.number, time.monotonic()
+        return result
+
+    async def _retrying(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+        """Make a request, on a new connection if need be. Its error says whether any attempt may have been applied."""
+        is_in_doubt = False
+        while True:
+            was_connected = self._is_connected
+            try:
+                if was_connected:
+                    result = await self._within(SILENCE_S, request(*arguments))
+                else:  # a server that has just accepted a connection is alive, and may take its time
+                    await self._reconnect()
+                    result = await request(*arguments)
+            except StoreError as error:
+                is_in_doubt = is_in_doubt or (self._is_connected and error.committed is None)
+                error.committed = None if is_in_doubt else False
+                if not isinstance(error, UnavailableError):
+                    raise
+                await self.close()
+                self._give_up_s = min(self._give_up_s, time.monotonic() + RECONNECT_S)
+                if time.monotonic() >= self._give_up_s and not was_connected:
+                    raise
+                await asyncio.sleep(0 if was_connected else _PAUSE_S)
+            else:
+                self._give_up_s = math.inf
+                return result
+
+    async def _reconnect(self) -> None:
+        if await self._connect() != self._identity:
+            raise StoreError("its data has gone, or another database has taken its place")
+        self._is_connected, self._is_verified = True, not self._confirmed
+
+    # -- repair ------------------------------------------------------------------------------------------------
+
+    async def _repairing(self, method: Callable[[Any], Awaitable[T]], items: Sequence[Any]) -> T:
+        while True:
+            try:
+                if self._lost_rows or self._lost_requests:
+                    await self._repair()
+                result = await method(items)
+            except WritesLostError as loss:
+                self._note(loss)
+            else:
+                for key in self._released:
+                    if key not in self._held:
+                        self._live.pop(key, None)
+                self._released.clear()
+                return result
+
+    def _note(self, loss: WritesLostError) -> None:
+        vanished = set(loss.keys)
+        rows = [row for row in self._live.values() if row.written > loss.number or row.key in vanished]
+        for row in rows:
+            row.is_claim_lost = row.is_claim_lost or row.claimed > loss.number
+            self._lost_rows[row.key] = row
+            self._chunks.pop(row.key, None)
+        requests = self._journal.take_after(loss.number, time.monotonic())
+        self._lost_requests.extendleft(reversed(requests or []))
+        self._confirmed = loss.number
+        logger.warning(
+            "%s has lost committed writes, as when a lagging replica takes over or keys are evicted. Rewriting the"
+            " states of %s live agents, unless they were forgotten or replaced: %s%s",
+            self._name,
+            f"{len(rows):,}",
+            printable(", ".join(row.key for row in rows[:5])) or "none",
+            "" if requests is not None else ". The other writes can't be repeated: calls and jobs may run twice",
+        )
+
+    async def _repair(self) -> None:
+        """Resumes where it was if it is interrupted."""
+        rows = list(self._lost_rows.values())
+        ours = await self._send(self._send_reinstate, self._ticket(), rows)
+        for row, is_ours in zip(rows, ours, strict=True):
+            if not is_ours:
+                del self._lost_rows[row.key], self._live[row.key]
+            elif row.is_claim_lost:
+                row.claimed, row.is_claim_lost = self._confirmed, False
+        while self._lost_requests:
+            await self._repeat(self._lost_requests[0])
+            self._lost_requests.popleft()
+        self._diverged.clear()
+        while rows := list(itertools.islice(self._lost_rows.values(), _REPAIR_ROWS)):
+            await self._transact([Transaction((), [Change(row.key, row.version, row.value)]) for row in rows])
+            for row in rows:
+                row.written = self._confirmed
+                del self._lost_rows[row.key]
+
+    async def _repeat(self, lost: list[Transaction]) -> None:
+        """Apply transactions again, under their own conditions. The states of live agents follow afterwards."""
+
+        def adapted(change: Change) -> Change:
+            row = self._lost_rows.get(change.key)
+            return change if row is None else change._replace(version=row.version, value=None)
+
+        transactions = [
+            Transaction(writes, [adapted(change) for change in changes])
+            for writes, changes in lost
+            if self._diverged.isdisjoint(change.key for change in changes)
+        ]
+        for transaction, is_applied in zip(transactions, await self._transact(transactions), strict=True):
+            if not is_applied:
+                self._diverged.update(one.key for one in transaction.changes if one.key not in self._lost_rows)
+
+    # -- what each server does in its own way; all of it raises StoreError alone -------------------------------
+
+    @abstractmethod
+    async def _connect(self) -> str:
+        """Connect to the primary, create what is missing, and return the identity of the data."""
+
+    @abstractmethod
+    async def _disconnect(self) -> None: ...
+
+    @abstractmethod
+    async def _within(self, timeout_s: float, request: Awaitable[T]) -> T:
+        """Raises UnavailableError if the request takes longer."""
+
+    @abstractmethod
+    async def _outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]: ...
+
+    @abstractmethod
+    async def _send_claim(self, ticket: Ticket, keys: Sequence[str]) -> list[Row]: ...
+
+    @abstractmethod
+    async def _send_forget(self, ticket: Ticket, keys: Sequence[str]) -> None: ...
+
+    @abstractmethod
+    async def _send_transactions(self, ticket: Ticket, transactions: Sequence[Transaction]) -> str:
+        """Returns "1" for each that was applied, and "0" for each that was refused."""
+
+    @abstractmethod
+    async def _send_reinstate(self, ticket: Ticket, rows: Sequence[ConfirmedRow]) -> list[bool]:
+        """Give rows their versions back, unless they were claimed or forgotten since. Returns which have them now."""
+
+
+def _writes(transaction: Transaction) -> bool:
+    return bool(transaction.writes) or any(one.value is not None or one.outcomes for one in transaction.changes)

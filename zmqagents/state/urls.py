@@ -1,0 +1,144 @@
+"""Reads the setting ``state`` as people mean it, and names a store without revealing a password.
+
+In a malformed URL a password can be anywhere. So only a well-formed one is ever shown, or passed to a database client,
+whose errors quote what it was given.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from pathlib import Path
+from urllib.parse import quote, unquote
+
+SQLITE_FORMS = "sqlite:///absolute/path.db or sqlite:relative/path.db"
+MALFORMED = (
+    "write scheme://user:password@host:port/database?option=value&option=value, and / ? # @ & % and spaces within a"
+    " password or name as %2F %3F %23 %40 %26 %25 and %20"
+)
+
+_HOST = r"(?:\[[\w:.%]+\]|(?:(?!%40|%3[Aa])[\w.%~+-])*)(?::\d{0,5})?"
+_URL = re.compile(
+    rf"(?P<scheme>[a-z][a-z0-9+]*)://(?P<user>[^/?#@]*@)?(?P<hosts>{_HOST}(?:,{_HOST})*)"
+    r"(?P<path>/[^?]*)?(?P<query>\?.*)?"
+)
+_KEYWORD = r"(?:pass(?:word|wd)?|pwd)\s*(?:=|%3D)"
+_SECRET_OPTION = re.compile(rf"[?&]\w*{_KEYWORD}.*", re.IGNORECASE | re.DOTALL)
+_MISPLACED_SECRET = re.compile(rf"{_KEYWORD}|:[^/\\].*@|://.*@", re.IGNORECASE | re.DOTALL)
+
+
+def normalize(text: str) -> str:
+    """Without the spaces and quotes that environment files leave, and without SQLAlchemy's name of a driver."""
+    text = text.strip()
+    if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'":
+        text = text[1:-1].strip()
+    scheme, colon, rest = text.partition(":")
+    return re.sub(r"^(postgres(?:ql)?|sqlite)\+\w+$", r"\1", scheme.lower()) + colon + rest
+
+
+def is_well_formed(url: str) -> bool:
+    """Whether a database client will take the password of a normalized URL for the password."""
+    parts = _URL.fullmatch(url)
+    if parts is None:
+        return False
+    scheme, user, hosts, path, query = parts.groups("")
+    if _MISPLACED_SECRET.search(path + _SECRET_OPTION.sub("", query)) or (scheme != "unix" and re.search("[@:]", path)):
+        return False
+    if "@" in query and not user and (":" in hosts or (not path and scheme.startswith("postgres"))):
+        return False
+    return ":" in user or "%3a" not in user.lower()
+
+
+def without_secrets(url: str) -> str | None:
+    """A normalized URL without user and password, and the options from a password on. None if those can't be found."""
+    if url.startswith("sqlite:"):
+        place = url.partition("?")[0]
+        return None if _MISPLACED_SECRET.search(place[7:]) or re.match(r"sqlite://[^/]*[:@][^/\\]", place) else place
+    parts = _URL.fullmatch(url)
+    if parts is None or not is_well_formed(url):
+        return None
+    scheme, user, hosts, path, query = parts.groups("")
+    if user and "@" in query:  # all up to there may be the password
+        return None
+    return f"{scheme}://{hosts}{path}{_SECRET_OPTION.sub('', query)}"
+
+
+def describe(text: str) -> str:
+    """The scheme, hosts and database; less if the URL is malformed."""
+    url = normalize(text)
+    if (public := without_secrets(url)) is not None:
+        return public.partition("?")[0]
+    scheme = re.match(r"[a-z][a-z0-9+]*://", url)
+    return f"{scheme[0] if scheme else ''}..."
+
+
+def take_option(url: str, name: str) -> tuple[str, str | None]:
+    """The URL without an option, and the option's value."""
+    place, _, query = url.partition("?")
+    options = query.split("&")
+    values = [option.partition("=")[2] for option in options if option.startswith(f"{name}=")]
+    others = "&".join(option for option in options if not option.startswith(f"{name}="))
+    return f"{place}?{others}" if others else place, values[-1] if values else None
+
+
+def replica_count(text: str) -> int:
+    """The value of the option ``replicas``. Raises ValueError."""
+    if not text.isdecimal():
+        raise ValueError("replicas= is the number of replicas that must acknowledge a write, such as 1")
+    return int(text)
+
+
+def default_url(cluster: str) -> str:
+    """The store that ``create_distributed_runtime`` uses for this user and cluster by default.
+
+    Creates the file's folder. Raises OSError or RuntimeError if that is impossible.
+    """
+    base = os.environ.get("XDG_STATE_HOME") or (sys.platform == "win32" and os.environ.get("LOCALAPPDATA"))
+    folder = Path(base or Path.home() / ".local/state").absolute() / "zmqagents"
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    return url_of(folder / f"{quote(cluster, safe='')}.db")
+
+
+def url_of(file: Path) -> str:
+    """The SQLite URL of an absolute path."""
+    return "sqlite" + file.as_uri().removeprefix("file")
+
+
+def file_of(text: str) -> Path | None:
+    """The file that an SQLite URL names; None for other stores. Raises ValueError if it names none."""
+    url = normalize(text)
+    return (misread_file(text) or _intended_file(url)) if url.startswith("sqlite:") else None
+
+
+def misread_file(text: str) -> Path | None:
+    """The file that release 0.1.0 took an SQLite URL for, if that exists and is not the intended one."""
+    literal = re.match(r"\s*sqlite:(?://(?=/)|(?!//))([^?]+)", re.sub("[\t\r\n]", "", text), re.IGNORECASE)
+    if literal is None:
+        return None
+    file = _absolute(unquote(literal[1]))
+    if not os.path.isfile(file):  # noqa: PTH113 - Path.is_file raises for a name that is too long or forbidden
+        return None
+    try:
+        return None if file == _intended_file(normalize(text)) else file
+    except ValueError:
+        return file
+
+
+def _intended_file(url: str) -> Path:
+    path = url.removeprefix("sqlite:").partition("?")[0].strip()
+    if path.lstrip("/") in {":memory:", "file::memory:"}:
+        raise ValueError("to keep states in memory, pass state=None or set ZMQAGENTS_STATE=memory")
+    path = re.sub(r"^/{2,3}\s*(?=(\.\.?|~)[/\\])", "", path)
+    if sys.platform == "win32":
+        path = re.sub(r"^/+(?=[A-Za-z](:|%3A))", "", path)
+    if not path or path.endswith("/") or re.match(r"//[^/]|/+\s", path) or without_secrets(url) is None:
+        raise ValueError(f"write {SQLITE_FORMS}")
+    return _absolute(unquote(path))
+
+
+def _absolute(path: str) -> Path:
+    try:
+        return Path(re.sub("^/+", "/", path)).expanduser().absolute()
+    except RuntimeError:
+        raise ValueError("the home folder that ~ stands for is unknown") from None
