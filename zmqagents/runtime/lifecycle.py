@@ -213,7 +213,7 @@ class Lifecycle:
         try:
             await stop_conflicting(self)
             config = replace(self.config, advertise=await resolved(self.config.advertise))
-            await self._registry.catalog.open_store()
+            await self._registry.catalog.open_store(config.cluster)
             running = self.running = Services(config, self._registry, self.startup_queue)
             self.dead_letters, self.stats = running.pubsub.dead_letters, running.stats
             if config.metrics:

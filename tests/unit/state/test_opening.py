@@ -49,7 +49,7 @@ def test_sqlite_url_names_a_file(url: str, path: str) -> None:
         ("sqlite:shop.db?synchronous=off", r"\?synchronous=full or \?synchronous=normal"),
         ("sqlite:shop.db?cache=shared", r"\?synchronous=full or \?synchronous=normal"),
         ("redis://:secret@db/0?retries=3", r"'redis://db/0': .*retries.*options are those of redis.asyncio.Connection"),
-        ("redis://db:port/0", "'redis://db:port/0': "),
+        ("redis://db:secret/0", r"'redis://\.\.\.': write scheme://user:password@host:port"),
         ("postgresql://me:secret@db/shop?color=red", r"'postgresql://db/shop': .*color"),
         (7, "pass a store of your own"),
         (dict, "pass a store of your own"),

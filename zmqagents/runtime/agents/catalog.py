@@ -35,7 +35,7 @@ from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.serialization.exceptions import cancelled_itself
 from zmqagents.runtime.serialization.state import decode_state
 from zmqagents.runtime.telemetry.event_log import EventLog
-from zmqagents.state.store import Store
+from zmqagents.state.group_commit import GroupCommit
 
 logger = logging.getLogger("autogen_core")
 
@@ -50,7 +50,7 @@ class Catalog:
     """The factories and instances; ``runtime`` is passed to the agents."""
 
     def __init__(
-        self, runtime: AgentRuntime, log: EventLog, store: Store | None = None, max_state_bytes: int = 1 << 27
+        self, runtime: AgentRuntime, log: EventLog, store: GroupCommit | None = None, max_state_bytes: int = 1 << 27
     ) -> None:
         """``store`` keeps the states of agents; without one, they live in memory alone."""
         self._runtime = runtime
@@ -392,10 +392,10 @@ class Catalog:
             if self.knows_type(parse_agent_id(key).type):
                 await self._restore(key, await self.get(key), agent_state)
 
-    async def open_store(self) -> None:
+    async def open_store(self, cluster: str) -> None:
         """Keep states from now on. Raises StoreError if the store can't be used."""
         if self.state_manager is not None:
-            await self.state_manager.open()
+            await self.state_manager.open(cluster)
             self._unloaded = {key for key, agent in self.instances.items() if self._keeps(agent, agent_type_of(key))}
 
     @property

@@ -18,20 +18,23 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice, takewhile
-from typing import NamedTuple
+from typing import Any
 
 from autogen_core import Agent
 
-from zmqagents._tasks import create_task
+from zmqagents._tasks import create_task, raise_if_interrupted
 from zmqagents._text import printable
-from zmqagents.errors import StateError, StoreError
+from zmqagents.errors import SerializationError, StateError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.serialization.state import decode_state, encode_state
-from zmqagents.state.store import Change, Store
+from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import Transaction, Write
+from zmqagents.state.store import Change, Row
 
 logger = logging.getLogger("zmqagents")
 
@@ -47,6 +50,15 @@ class _Request:
     """Handlers that answer once it is durable."""
     outcomes: dict[str, bytes] = field(default_factory=dict)
     """How calls ended that may come again; they are kept with the state."""
+    writes: dict[str, Write] = field(default_factory=dict)
+    """Records that change in the same transaction, by key."""
+
+    def add(self, write: Write) -> None:
+        """A second write of a record replaces the first, but keeps its condition and, by default, its body."""
+        earlier, record = self.writes.get(write.key, write), write.record
+        if record is not None and record.body is None and earlier.record is not None:
+            record = record._replace(body=earlier.record.body)
+        self.writes[write.key] = Write(write.key, earlier.expected, record)
 
 
 @dataclass(slots=True, eq=False)
@@ -74,13 +86,8 @@ class Activation:
     """Why this instance must not be used any more."""
     replaced: bool = False
     """Whether that is because another process has the agent."""
-
-
-class _Snapshot(NamedTuple):
-    activation: Activation
-    request: _Request
-    digest: int
-    change: Change
+    in_doubt: bool = False
+    """Whether its last commit failed, but may have been applied."""
 
 
 class StateManager:
@@ -90,7 +97,7 @@ class StateManager:
     instance must not handle another message.
     """
 
-    def __init__(self, store: Store, max_bytes: int, ended: Callable[[Activation], None]) -> None:
+    def __init__(self, store: GroupCommit, max_bytes: int, ended: Callable[[Activation], None]) -> None:
         """``max_bytes`` limits the size of a state."""
         self._store = store
         self._max_bytes = max_bytes
@@ -99,18 +106,20 @@ class StateManager:
         self.get = self._activations.get
         """Returns the activation of an agent, or None."""
         self._changed: deque[Activation] = deque()
-        self._snapshots: list[_Snapshot] = []
-        self._is_committing = self._is_starting = False
+        self._is_closing = self._is_starting = False
         self._workers: set[asyncio.Task[None]] = set()
         self._is_away = False
         self.identity: str | None = None
         """The store's, while it is open."""
+        self.all_hosts_read_chunks: Callable[[AgentKey], bool] = lambda _: False
+        """Whether every process that may load this agent can read a state in chunks. The cluster knows."""
 
     # -- its life ----------------------------------------------------------------------------------------------
 
-    async def open(self) -> None:
-        """Connect with the store. Raises StoreError."""
-        self.identity = await self._store.open()
+    async def open(self, cluster: str) -> None:
+        """Connect to the store. Raises StoreError, also if it is read-only."""
+        self.identity = await self._store.start(cluster)
+        self._is_closing = False
 
     @property
     def is_open(self) -> bool:
@@ -119,6 +128,7 @@ class StateManager:
 
     async def close(self) -> None:
         """Write what has not been written yet, and end all activations; their instances stay as they are."""
+        self._is_closing = True
         activations = list(self._activations.values())
         written = [self.keep(activation, at_once=True) for activation in activations]
         lost = [error for error in await asyncio.gather(*written, return_exceptions=True) if error is not None]
@@ -128,6 +138,7 @@ class StateManager:
         self.identity = None
         for activation in activations:
             activation.ended = "the runtime has stopped"
+            self._release(activation.key)
         self._activations.clear()
         await self._store.close()
 
@@ -140,18 +151,40 @@ class StateManager:
         store. Raises StateError if the store is away, or what ``load_state`` raises.
         """
         now_s = asyncio.get_running_loop().time()
+        if self._store.engine is not None:
+            self._store.engine.hold(key, self._may_chunk)
         try:
-            [row] = await self._store.claim([key])
-        except StoreError as error:
-            self._warn_of_store(error)
-            raise StateError(f"{key} can't be loaded, and its handler did not run: {error}") from error
-        state = row.value if moved is None else moved
-        if state is not None:
-            await agent.load_state(decode_state(state))
+            row = await self._claim(key)
+            state = row.value if moved is None else moved
+            if state is not None:
+                await agent.load_state(_decoded(key, state))
+        except BaseException:
+            self._release(key)
+            raise
         digest = None if row.value is None else hash(row.value)
         activation = self._activations[key] = Activation(key, agent, row.version, digest, every_s, now_s)
         if moved is not None:
             self.touch(activation)
+
+    async def _claim(self, key: AgentKey) -> Row:
+        try:
+            [row] = await self._store.claim([key])
+        except StoreError as error:
+            self._warn_of_store(error)
+            raise StateError(f"{key} can't be loaded, and its handler did not run: {error}", executed=False) from error
+        return row
+
+    def _may_chunk(self, key: AgentKey) -> bool:
+        """A process that stops leaves its agents' states whole: an older release may take its place."""
+        return not self._is_closing and self.all_hosts_read_chunks(key)
+
+    def _release(self, key: AgentKey) -> None:
+        if self._store.engine is not None:
+            self._store.engine.release(key)
+
+    def discard(self, activation: Activation, reason: str) -> None:
+        """Drop the instance without saving it. The next message loads the last committed state."""
+        self._end(activation, reason)
 
     def forget(self, key: AgentKey) -> None:
         """The agent's instance has gone from this process."""
@@ -164,7 +197,7 @@ class StateManager:
         try:
             await self._store.forget([key])
         except StoreError as error:
-            raise StateError(f"the state of {key} was not deleted: {error}") from error
+            raise StateError(f"deleting the state of {key} failed: {error}", committed=error.committed) from error
 
     def is_fresh(self, activation: Activation, at_s: float | None = None) -> bool:
         """Whether the store had confirmed within FRESH_S, now or at ``at_s``, that no other process has the agent."""
@@ -182,7 +215,8 @@ class StateManager:
             [is_latest] = await self._store.commit([Change(activation.key, activation.version, None)])
         except StoreError as error:
             self._warn_of_store(error)
-            raise StateError(f"{activation.key} can't be checked, and its handler did not run: {error}") from error
+            text = f"{activation.key} can't be checked, and its handler did not run: {error}"
+            raise StateError(text, executed=False) from error
         if is_latest:
             activation.checked_s = now_s
             self.used(activation)
@@ -191,8 +225,8 @@ class StateManager:
 
     def used(self, activation: Activation) -> None:
         """Put the activation behind all others in the order in which they leave memory."""
-        if self._activations.pop(activation.key, None) is not None:
-            self._activations[activation.key] = activation
+        if self._activations.get(activation.key) is activation:
+            self._activations[activation.key] = self._activations.pop(activation.key)
 
     def idle(self, idle_s: float) -> Iterator[list[Activation]]:
         """The activations that have not been used for so long, the longest first, some at a time.
@@ -210,21 +244,30 @@ class StateManager:
     # -- keeping -----------------------------------------------------------------------------------------------
 
     async def keep(
-        self, activation: Activation, message_id: str | None = None, outcome: bytes = b"", *, at_once: bool = False
+        self,
+        activation: Activation,
+        message_id: str | None = None,
+        outcome: bytes = b"",
+        *,
+        at_once: bool = False,
+        writes: Sequence[Write] = (),
     ) -> None:
         """Return once what the agent's handlers have left by now is durable. Raises StateError if it can't be.
 
         With ``message_id``, the outcome of that call is kept, too, and given to whoever sends it again. If the agent's
-        changes may wait, this doesn't, unless ``at_once`` is set.
+        changes may wait, this doesn't, unless ``at_once`` is set or there are ``writes``. Those share the state's
+        transaction: if one of their conditions fails, nothing is committed and the activation ends.
         """
         if activation.ended:
             raise _not_kept(activation)
-        if activation.every_s and not at_once:
+        if activation.every_s and not at_once and not writes:
             self.touch(activation)
             return
         request = self._request(activation)
         if message_id is not None:
             request.outcomes[message_id] = outcome
+        for write in writes:
+            request.add(write)
         if activation.in_turn:  # an interleaved or re-entrant handler, which that turn may be waiting for
             return
         kept: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -276,8 +319,8 @@ class StateManager:
         return request
 
     def _go_on(self) -> None:
-        """Start a task that saves and commits, unless one is about to, or waits for the store."""
-        if self._is_committing or self._is_starting or not (self._changed or self._snapshots):
+        """Start a task that takes snapshots, unless one is about to."""
+        if self._is_starting or not self._changed:
             return
         self._is_starting = True
         worker = create_task(self._work())
@@ -285,23 +328,14 @@ class StateManager:
         worker.add_done_callback(self._workers.discard)
 
     async def _work(self) -> None:
-        """Take the snapshots that are asked for, and commit them together."""
+        """Take the requested snapshots. The store commits them together, but each succeeds or fails alone."""
         self._is_starting = False
-        self._go_on()  # this other task goes on if one save_state() waits for something
+        if len(self._changed) > 1:  # another task goes on after SAVES, or if a save_state() waits for something
+            asyncio.get_running_loop().call_soon(self._go_on)
         for _ in range(SAVES):
-            if self._is_committing or not self._changed:
+            if not self._changed:
                 break
             await self._save(self._changed.popleft())
-        if self._is_committing:
-            return
-        self._is_committing = True
-        try:
-            while self._snapshots:
-                snapshots, self._snapshots = self._snapshots, []
-                await self._commit(snapshots)
-        finally:
-            self._is_committing = False
-            self._go_on()
 
     async def _save(self, activation: Activation) -> None:
         """Take a snapshot. What handlers do from now on needs another one."""
@@ -315,36 +349,53 @@ class StateManager:
             state = await state_of(activation.agent)
             if len(state) > self._max_bytes:
                 raise StateError(f"it has {len(state):,} bytes, over max_message_bytes={self._max_bytes:,}")
-        except Exception as error:
+        except BaseException as error:
+            raise_if_interrupted(error)
             logger.exception("the state of %s can't be kept", printable(activation.key))
             self._end(activation, f"save_state() failed: {error!r:.200}", request)
             return
-        digest = hash(state)
-        is_new = digest != activation.digest
-        if not is_new and not request.outcomes:
+        if activation.ended:  # while save_state() waited
+            self._end(activation, activation.ended, request)
+        else:
+            self._commit(activation, request, state)
+
+    def _commit(self, activation: Activation, request: _Request, state: bytes) -> None:
+        digest, engine = hash(state), self._store.engine
+        is_new = digest != activation.digest or (engine is not None and engine.needs_rewrite(activation.key))
+        if not (is_new or request.outcomes or request.writes):
             self._kept(activation, request)
             return
         change = Change(activation.key, activation.version, state if is_new else None, request.outcomes)
-        self._snapshots.append(_Snapshot(activation, request, digest, change))
-
-    async def _commit(self, snapshots: list[_Snapshot]) -> None:
-        now_s = asyncio.get_running_loop().time()
         try:
-            kept = await self._store.commit([snapshot.change for snapshot in snapshots])
+            result = self._store.submit([Transaction(tuple(request.writes.values()), (change,))])
+        except StoreError as error:
+            self._end(activation, str(error), request)
+        else:
+            result.add_done_callback(partial(self._committed, activation, request, digest, result.get_loop().time()))
+
+    def _committed(
+        self,
+        activation: Activation,
+        request: _Request,
+        digest: int,
+        sent_s: float,
+        result: asyncio.Future[Sequence[bool]],
+    ) -> None:
+        try:
+            [is_applied] = result.result()
         except StoreError as error:
             self._warn_of_store(error)
-            for snapshot in snapshots:
-                self._end(snapshot.activation, str(error), snapshot.request)
+            activation.in_doubt = error.committed is None
+            self._end(activation, str(error), request)
             return
         self._is_away = False
-        for (activation, request, digest, _), is_kept in zip(snapshots, kept, strict=True):
-            if is_kept:
-                activation.digest = digest
-                activation.checked_s = now_s
-                self.used(activation)
-                self._kept(activation, request)
-            else:
-                self._replaced(activation, request)
+        if is_applied:
+            activation.digest = digest
+            activation.checked_s = sent_s
+            self.used(activation)
+            self._kept(activation, request)
+        else:
+            self._replaced(activation, request)
 
     def _kept(self, activation: Activation, request: _Request) -> None:
         activation.saving = None
@@ -371,6 +422,7 @@ class StateManager:
         if is_first:
             if self._activations.get(activation.key) is activation:
                 del self._activations[activation.key]
+                self._release(activation.key)
             self._ended(activation)
 
     def _warn_of_store(self, error: StoreError) -> None:
@@ -381,10 +433,20 @@ class StateManager:
 
 
 def _not_kept(activation: Activation) -> StateError:
+    result = "whether its state was committed is unknown" if activation.in_doubt else "its state was not committed"
     return StateError(
-        f"the handler of {activation.key} ran, but the agent's state was not kept: {activation.ended}. The agent goes"
-        " on from what was kept before"
+        f"the handler of {activation.key} ran, but {result}: {activation.ended}. The agent continues from the state"
+        " in the store",
+        executed=True,
+        committed=None if activation.in_doubt else False,
     )
+
+
+def _decoded(key: AgentKey, state: bytes) -> Any:
+    try:
+        return decode_state(state)
+    except ValueError as error:
+        raise SerializationError(f"the stored state of {key} can't be read, and is left as it is: {error}") from error
 
 
 async def state_of(agent: Agent) -> bytes:

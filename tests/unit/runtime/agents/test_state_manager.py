@@ -133,8 +133,9 @@ class TestFaults:
         host = await wired.host(Counter, state=store)
         await within(host.send_message(Number(0), COUNTER))
         store.data.lost_answers = 1
-        with pytest.raises(StateError, match="ran, but the agent's state was not kept"):
+        with pytest.raises(StateError, match="ran, but whether its state was committed is unknown") as raised:
             await within(host.send_message(Number(1), COUNTER))
+        assert (raised.value.executed, raised.value.committed) == (True, None)
         assert await within(host.send_message(Number(0), COUNTER)) == Number(1)  # it was written all the same
 
     async def test_state_that_cannot_be_saved_ends_the_instance(
