@@ -1,4 +1,4 @@
-# Two forwarders, a store for states, three workers, and a caller that asks them something and ends. See README.md for
+# Two forwarders, a state store, three workers, and a caller that runs once. See docs/containers.md for
 # the key.
 #   docker compose -f examples/deploy/docker-compose.yml up --build
 name: zmqagents-example

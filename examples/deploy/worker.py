@@ -1,4 +1,4 @@
-"""A worker for a container: all that differs from place to place comes from the environment, see README.md."""
+"""A worker for a container, configured through the environment. See docs/containers.md."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.docs_program.sources import BrokenLinkError, SourceTree
+from tools.docs_program.sources import SourceTree
 
 pytestmark = pytest.mark.integration
 
@@ -27,16 +27,11 @@ def test_linked_source_file_becomes_a_page(tmp_path):
     assert "python\nprint(1)\n" in (tmp_path / "out/worker.py.md").read_text()
 
 
-def test_link_to_a_missing_file_names_its_page(tmp_path):
-    write_manual(tmp_path, calls="[gone](gone.md)")
-    with pytest.raises(BrokenLinkError, match=r"calls\.md: gone\.md"):
-        SourceTree(tmp_path).write(tmp_path / "out")
-
-
-def test_build_fails_on_a_missing_heading_and_an_unlisted_page(tmp_path):
-    write_manual(tmp_path, calls="[gone](index.md#no-such-heading)", unlisted="Text")
+def test_build_fails_on_broken_links_and_an_unlisted_page(tmp_path):
+    write_manual(tmp_path, calls="[file](no-such-file.md), [heading](index.md#no-such-heading)", unlisted="Text")
     program = f"from tools.docs_program.main import Path, build; raise SystemExit(build(Path({str(tmp_path)!r})))"
     built = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
     assert built.returncode == 1
     assert "no-such-heading" in built.stderr
+    assert "no-such-file" in built.stderr
     assert "unlisted.md" in built.stderr

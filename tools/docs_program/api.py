@@ -8,7 +8,17 @@ import zmqagents
 
 _MODULE_ROW = re.compile(r"^\| `(zmqagents[\w.]*)` \|(.*)", re.MULTILINE)
 
-_STATS_FIELDS = """
+# Continues the package's automodule directive, and puts the constructors first.
+_PACKAGE = """\
+   :exclude-members: ZmqAgentRuntime, create_distributed_runtime, {excluded}
+
+   Also exported here: {links}.
+
+   .. autoclass:: ZmqAgentRuntime
+      :members:
+
+   .. autofunction:: create_distributed_runtime
+
 Types used in Stats
 -------------------
 
@@ -32,9 +42,7 @@ def api_pages(overview: str) -> dict[str, str]:
     homes = {name: getattr(getattr(zmqagents, name), "__module__", None) for name in zmqagents.__all__}
     elsewhere = [name for name, home in homes.items() if home in modules]
     links = ", ".join(f":obj:`~{homes[name]}.{name}`" for name in elsewhere)
-    pages["api/zmqagents.rst"] += (
-        f"   :exclude-members: {', '.join(elsewhere)}\n\n   Also exported here: {links}.\n{_STATS_FIELDS}"
-    )
+    pages["api/zmqagents.rst"] += _PACKAGE.format(excluded=", ".join(elsewhere), links=links)
     entries = "\n".join(pages)
     linked = _MODULE_ROW.sub(r"| [`\1`](api/\1.rst) |\2", overview)
     return {**pages, "api.md": f"{linked}\n```{{toctree}}\n:hidden:\n\n{entries}\n```\n"}

@@ -2,6 +2,8 @@
 
 from importlib.util import find_spec
 
+from sphinx.application import Sphinx
+
 from zmqagents import __version__
 
 project = "zmqagents"
@@ -25,3 +27,16 @@ html_theme = "furo"
 html_title = f"{project} {release}"
 html_copy_source = False
 html_show_copyright = False
+html_static_path = ["static"]
+html_css_files = ["tables.css"]
+
+
+def _replace_factories(*event: object) -> tuple[str, object] | None:
+    """Sphinx can't parse a signature with ``<factory>``, which is how dataclasses show a computed default."""
+    *_, signature, returns = event
+    return (signature.replace("<factory>", "..."), returns) if isinstance(signature, str) else None
+
+
+def setup(app: Sphinx) -> None:
+    """Called by Sphinx."""
+    app.connect("autodoc-process-signature", _replace_factories)

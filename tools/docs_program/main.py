@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import shutil
-import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -14,7 +13,7 @@ import furo  # noqa: F401
 import myst_parser  # noqa: F401
 from sphinx.cmd.build import build_main
 
-from .sources import BrokenLinkError, SourceTree
+from .sources import SourceTree
 
 HERE = Path(__file__).resolve().parent
 
@@ -23,16 +22,13 @@ def build(root: Path) -> int:
     """Build the manual of the repository at ``root`` in its build/docs, and return the exit status."""
     site = root / "build" / "docs"
     with TemporaryDirectory() as sources:
-        try:
-            SourceTree(root).write(Path(sources))
-        except BrokenLinkError as error:
-            print(error, file=sys.stderr)
-            return 1
+        SourceTree(root).write(Path(sources))
         shutil.rmtree(site, ignore_errors=True)
         options = ["--quiet", "--fail-on-warning", "--conf-dir", str(HERE), "--doctree-dir", f"{sources}/.doctrees"]
         if build_main([*options, sources, str(site)]):
             return 1
     print(f"Open {(site / 'index.html').as_uri()}")
+    print("For excerpts in search results, serve it: python3 -m http.server -b 127.0.0.1 -d build/docs")
     return 0
 
 

@@ -20,10 +20,6 @@ _IMAGES = {".png", ".svg"}
 _LANGUAGES = {".py": "python", ".cs": "csharp", ".json": "json", ".yaml": "yaml", ".yml": "yaml", ".proto": "proto"}
 
 
-class BrokenLinkError(Exception):
-    """A page links to something that is not a file of the repository."""
-
-
 class SourceTree:
     """The pages in docs/, and every file that can be reached from them."""
 
@@ -33,7 +29,7 @@ class SourceTree:
         self._files = sorted(self._docs.glob("*.md"))
 
     def write(self, folder: Path) -> None:
-        """Write the sources into ``folder``. Raises BrokenLinkError."""
+        """Write the sources into ``folder``."""
         for file in self._files:  # grows as links are followed
             if file.suffix in _IMAGES:
                 shutil.copy(file, _with_parents(folder / self._name(file)))
@@ -64,7 +60,7 @@ class SourceTree:
             return match[0]
         target = (page.parent / match["path"]).resolve()
         if not (target.is_file() and target.is_relative_to(self._root)):
-            raise BrokenLinkError(f"{page.relative_to(self._root)}: {match['path']} is not a file of the repository")
+            return match[0]  # Sphinx reports it, with its page and line
         if target not in self._files:
             self._files.append(target)
         return f"](/{self._name(target)}"

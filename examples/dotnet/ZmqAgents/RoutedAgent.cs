@@ -38,7 +38,7 @@ namespace ZmqAgents
 
         /// <summary>
         /// Lets the runtime make agents of this class under that type name, here and now. All processes that host the
-        /// type name the same <paramref name="policy"/>; README.md tells which there are.
+        /// type name the same <paramref name="policy"/>; docs/dotnet.md lists them.
         /// </summary>
         public static Task RegisterAsync<TAgent>(
             DistributedRuntime runtime, string type, Func<TAgent> factory, string policy = "by_key")
