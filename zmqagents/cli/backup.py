@@ -6,23 +6,23 @@ The line of a state that JSON alone would change also has ``types``, its type tr
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import os
 import sys
-from collections.abc import AsyncIterator
-from concurrent.futures import Future
+import tempfile
+from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
-from threading import Thread
-from typing import Any, BinaryIO
+from typing import IO, Any, BinaryIO
 
 import msgspec
 import typer
 
+from zmqagents._text import printable
 from zmqagents.admin.raw import parse_agent
+from zmqagents.cli.backup_file import Marks, marked, read_lines
 from zmqagents.cli.kept import Place, agents_of, reminders_of
-from zmqagents.cli.output import print_json, progress
+from zmqagents.cli.output import print_json, print_note, progress
 from zmqagents.cli.session import FAILED, CommandError
 from zmqagents.errors import StoreError
 from zmqagents.runtime.agents import reminders
@@ -31,39 +31,55 @@ from zmqagents.state.store import Change, Store
 
 BATCH = 500  # rows written at a time
 BATCH_BYTES = 8 << 20
-READ_BYTES = 1 << 20
 MAX_TRIES = 20  # to write an agent that others activate meanwhile
 
 
 async def export_states(place: Place, beginning: str) -> None:
-    """Print the lines. Raises typer.Exit if that fails."""
+    """Print the lines. Raises CommandError afterwards if damaged rows had to be skipped."""
+    damaged: list[str] = []
     try:
         with progress("exported", shown=not sys.stdout.isatty()) as done:
             async with place.opened() as (store, _):
-                async for key, value in agents_of(store, beginning):
-                    state, types = split_state(value)
-                    done(_write({"agent": key, "state": state} | ({"types": types} if types else {})))
-                async for row in reminders_of(store, beginning):
-                    done(_write({"reminder": msgspec.to_builtins(msgspec.structs.asdict(row))}))
+                async for line in marked(_documents(store, beginning, damaged)):
+                    sys.stdout.write(line)
+                    done(1)
                 sys.stdout.flush()
-    except BrokenPipeError:  # whoever read has seen enough, as `head` does
+    except BrokenPipeError:  # the reader has seen enough, as `head` does
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         raise typer.Exit(FAILED) from None
+    if damaged:
+        raise CommandError(f"exported all but these damaged rows: {printable(', '.join(damaged))}")
 
 
-def _write(document: dict[str, object]) -> int:
-    sys.stdout.write(json.dumps(document) + "\n")
-    return 1
+async def _documents(store: Store, beginning: str, damaged: list[str]) -> AsyncIterator[dict[str, Any]]:
+    """What the lines hold. The keys of rows that can't be read are added to ``damaged``."""
+    async for key, value in agents_of(store, beginning):
+        try:
+            state, types = split_state(value)
+        except (ValueError, RecursionError):
+            state = types = None
+        if isinstance(state, dict):
+            yield {"agent": key, "state": state} | ({"types": types} if types else {})
+        else:
+            damaged.append(key)
+    async for row in reminders_of(store, beginning, damaged.append):
+        yield {"reminder": msgspec.to_builtins(msgspec.structs.asdict(row))}
 
 
-async def import_states(place: Place, path: str, *, as_json: bool) -> None:
-    """Write the lines of a file to the store. Raises typer.Exit if that fails."""
+async def import_states(place: Place, path: str, *, partial: bool, max_line_chars: int, as_json: bool) -> None:
+    """Check all lines of a file, then write them to the store. Raises CommandError or StoreError."""
     counts = {"agents": 0, "reminders": 0}
     with contextlib.ExitStack() as stack:
         file = sys.stdin.buffer if path == "-" else stack.enter_context(_open(path))
-        done = stack.enter_context(progress("imported"))
+        checked = stack.enter_context(tempfile.TemporaryFile())  # a pipe can be read only once
         async with place.opened(new=True) as (store, name):
-            async for rows in _batches(file):
+            try:
+                await _check(file, checked, partial=partial, max_line_chars=max_line_chars)
+            except CommandError as error:
+                raise CommandError(f"{error}; nothing was imported") from None
+            checked.seek(0)
+            done = stack.enter_context(progress("imported"))
+            for rows in _batches(checked):
                 await _put(store, rows)
                 done(len(rows))
                 reminded = sum(key.startswith("@") for key in rows)
@@ -82,20 +98,30 @@ def _open(path: str) -> BinaryIO:
         raise CommandError(f"{path} can't be read: {error.strerror}") from None
 
 
-async def _batches(file: BinaryIO) -> AsyncIterator[dict[str, bytes]]:
-    """The rows of a file, many at a time. Raises CommandError for a line that is no row; those before it come first."""
+async def _check(file: BinaryIO, checked: IO[bytes], *, partial: bool, max_line_chars: int) -> None:
+    """Copy the lines that hold a row. Raises CommandError if one is wrong or, unless ``partial``, missing."""
+    marks, number = Marks(), 0
+    with progress("checked") as done:
+        async for number, line in read_lines(file, max_line_chars):
+            try:
+                if (document := marks.read(line)) is not None:
+                    _row(document)[0].encode()  # fails for a lone surrogate, as the store would
+                    checked.write(f"{line}\n".encode())
+            except (ValueError, TypeError, KeyError, RecursionError) as error:
+                raise CommandError(f"line {number} is not a line of an export: {error!r:.200}") from None
+            done(1)
+    if not number:
+        print_note("the input is empty: check that the export succeeded")
+    if marks.missing and not partial:
+        raise CommandError(f"the export is incomplete: it lacks {marks.missing} (--partial imports what is there)")
+
+
+def _batches(lines: Iterable[bytes]) -> Iterator[dict[str, bytes]]:
+    """The rows of checked lines, many at a time."""
     rows: dict[str, bytes] = {}
-    size_bytes = number = 0
-    async for line in _lines(file):
-        number += 1
-        if not line.strip():
-            continue
-        try:
-            key, value = _row(json.loads(line))
-        except (ValueError, TypeError, KeyError, RecursionError) as error:
-            if rows:
-                yield rows
-            raise CommandError(f"line {number} is none that `export` has printed: {error!r:.200}") from None
+    size_bytes = 0
+    for line in lines:
+        key, value = _row(json.loads(line))
         rows[key] = value
         size_bytes += len(value)
         if len(rows) >= BATCH or size_bytes >= BATCH_BYTES:
@@ -115,32 +141,6 @@ def _row(document: Any) -> tuple[str, bytes]:
     if not isinstance(document["state"], dict):
         raise TypeError("a state is an object")
     return str(parse_agent(str(document["agent"]))), join_state(document["state"], document.get("types"))
-
-
-async def _lines(file: BinaryIO) -> AsyncIterator[bytes]:
-    parts: list[bytes] = []
-    while chunk := await _read(file.fileno()):
-        first, *others = chunk.split(b"\n")
-        parts.append(first)
-        for other in others:
-            yield b"".join(parts)
-            parts = [other]
-    yield b"".join(parts)
-
-
-async def _read(descriptor: int) -> bytes:
-    """The next chunk. Not every event loop can poll files and pipes, and an executor would block the exit at Ctrl-C."""
-    chunk: Future[bytes] = Future()
-    chunk.set_running_or_notify_cancel()
-
-    def read() -> None:
-        try:
-            chunk.set_result(os.read(descriptor, READ_BYTES))
-        except OSError as error:
-            chunk.set_exception(error)
-
-    Thread(target=read, name="zmqagents-import", daemon=True).start()
-    return await asyncio.wrap_future(chunk)
 
 
 async def _put(store: Store, rows: dict[str, bytes]) -> None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import datetime, timezone
 
+import msgspec
 import typer
 
 from zmqagents.admin.raw import parse_agent
@@ -78,10 +79,19 @@ async def agents_of(store: Store, beginning: str) -> AsyncIterator[tuple[str, by
             yield key, value
 
 
-async def reminders_of(store: Store, beginning: str) -> AsyncIterator[reminders.Row]:
-    """The reminders of agents whose ids begin so."""
-    async for _, value in rows_of(store, reminders.PREFIX + beginning):
-        yield reminders.decode(value)
+def _note_damage(key: str) -> None:
+    print_note(f"skipped the damaged row {key!r}")
+
+
+async def reminders_of(
+    store: Store, beginning: str, damaged: Callable[[str], None] = _note_damage
+) -> AsyncIterator[reminders.Row]:
+    """The reminders of agents whose ids begin so. ``damaged`` is called with the key of each unreadable one."""
+    async for key, value in rows_of(store, reminders.PREFIX + beginning):
+        try:
+            yield reminders.decode(value)
+        except (ValueError, msgspec.DecodeError):
+            damaged(key)
 
 
 async def list_agents(place: Place, beginning: str, *, as_json: bool) -> None:
@@ -138,7 +148,10 @@ async def show_agent(place: Place, agent: str, *, as_json: bool) -> None:
         found = [row.value for row in await store.rows(key, "", 1) if row.key == key and row.value]
     if not found:
         raise CommandError(f"{name} has no state of {key}")
-    state = json.loads(found[0])
+    try:
+        state = json.loads(found[0])
+    except ValueError as error:
+        raise CommandError(f"the state of {key} is damaged ({error}): import a backup, or forget the agent") from None
     if as_json:
         print_json({"agent": key, "state": state})
     else:

@@ -133,6 +133,8 @@ def export(
 def import_(
     *,
     file: Annotated[str, typer.Argument(metavar="FILE", help="What `export` has printed; - reads the standard input.")],
+    partial: Annotated[bool, typer.Option("--partial", help="Accept an export that lacks some of its lines.")] = False,
+    max_line: Annotated[int, typer.Option(metavar="MIB", min=1, help="The longest line to accept.")] = 256,
     place: Place = None,
     cluster: Cluster = None,
     as_json: AsJson = False,
@@ -140,9 +142,13 @@ def import_(
 ) -> None:
     """Put exported states and reminders into a store.
 
+    Nothing is written unless all lines are valid and the export is complete.
+
     They replace those that it has of the same agents. Can be repeated if it fails half-way. Reminders that are due are
     sent once a process that hosts their agents starts.
     """
     from zmqagents.cli import backup, kept
 
-    run(backup.import_states(kept.Place(place, cluster), file, as_json=as_json), as_json=as_json, verbose=verbose)
+    store = kept.Place(place, cluster)
+    work = backup.import_states(store, file, partial=partial, max_line_chars=max_line << 20, as_json=as_json)
+    run(work, as_json=as_json, verbose=verbose)

@@ -56,7 +56,9 @@ def document(*arguments: str | Path) -> Any:
 def test_what_is_exported_can_be_imported_elsewhere(lines: Path, tmp_path: Path) -> None:
     assert document("import", lines)["agents"] == 1_203
     exported = state("export")
-    assert sorted(exported.stdout.splitlines()) == sorted(lines.read_text().splitlines())
+    documents = list(map(json.loads, exported.stdout.splitlines()))
+    assert (documents[0].pop("begin"), documents[-1].pop("end")) == ({"format": 2}, {"lines": 1_204})
+    assert sorted(map(json.dumps, documents)) == sorted(lines.read_text().splitlines())
     other, again = f"sqlite://{tmp_path}/other.db", tmp_path / "again.jsonl"
     again.write_text(exported.stdout)
     assert "imported 1,203 agents and 1 reminders" in state("import", again, "--state", other).stdout
@@ -130,13 +132,13 @@ def test_file_that_does_not_exist_is_told_and_not_made(command: list[str], tmp_p
     + [json.dumps({"reminder": {**REMINDER, **wrong}}) for wrong in ({"due_ms": "x"}, {"payload": "?"})]
     + ['{"reminder": {}}'],
 )
-def test_import_names_a_line_that_is_wrong_and_keeps_those_before(line: str, tmp_path: Path) -> None:
+def test_import_names_a_line_that_is_wrong_and_writes_nothing(line: str, tmp_path: Path) -> None:
     path = tmp_path / "wrong.jsonl"
     path.write_text(f'{{"agent": "a/1", "state": {{}}}}\n\n{line}\n{{"agent": "a/2", "state": {{}}}}\n')
     done = state("import", path)
     assert done.exit_code == 1
-    assert done.stderr.startswith("line 3 is none that `export` has printed: ")
-    assert [row["agent"] for row in document("list")["agents"]] == ["a/1"]
+    assert done.stderr.startswith("line 3 is not a line of an export: ")
+    assert "does not exist" in state("list").stderr
 
 
 @pytest.mark.parametrize(
@@ -172,3 +174,46 @@ def test_agent_that_was_loaded_but_never_kept_is_not_listed(lines: Path) -> None
     assert len(document("list", "cart/")["agents"]) == 3
     assert state("show", "cart/9").exit_code == 1
     assert state("forget", "cart/9").exit_code == 0
+
+
+@pytest.mark.parametrize(("lost", "said"), [(-1, "its last line"), (0, "its first line"), (1, "1 of its 4 lines")])
+def test_incomplete_export_is_imported_only_on_request(lines, lost, said):
+    state("import", lines)
+    exported = state("export", "cart/").stdout.splitlines()
+    del exported[lost]
+    lines.write_text("\n".join(exported))
+    refused = state("import", lines, "--cluster", "other")
+    assert (refused.exit_code, f"it lacks {said}" in refused.stderr) == (1, True)
+    assert "does not exist" in state("list", "--cluster", "other").stderr
+    counts = document("import", lines, "--cluster", "other", "--partial")
+    assert counts["agents"] + counts["reminders"] == 3
+
+
+def test_exports_can_be_empty_and_concatenated(lines):
+    state("import", lines)
+    lines.write_text("".join(state("export", beginning).stdout for beginning in ("cart/", "none/", "row/0001")))
+    assert document("import", lines, "--cluster", "other")["agents"] == 4
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-16-le"])
+def test_import_reads_what_windows_has_redirected(encoding, tmp_path):
+    text = "".join(f'{{"agent": "a/{n}", "state": {{"text": "ü\u010a\u2028"}}}}\r\n' for n in range(2))
+    (tmp_path / "file").write_bytes(text.encode(encoding))
+    assert document("import", tmp_path / "file")["agents"] == 2
+    assert document("show", "a/1")["state"] == {"text": "ü\u010a\u2028"}
+
+
+def test_import_refuses_a_line_that_is_too_long(tmp_path):
+    (tmp_path / "file").write_text("\n" + "x" * (2 << 20))
+    assert "line 2 is longer than 1,048,576" in state("import", tmp_path / "file", "--max-line", "1").stderr
+
+
+def test_export_names_a_damaged_row_and_has_all_others(lines):
+    state("import", lines)
+    with sqlite3.connect(file_of(default_url("default"))) as db:
+        db.execute("UPDATE agents SET value = 'rubbish' WHERE key = 'cart/0'")
+    db.close()
+    exported = state("export")
+    assert (exported.exit_code, len(exported.stdout.splitlines())) == (1, 1_203)
+    assert "damaged rows: cart/0" in exported.stderr
+    assert "is damaged" in state("show", "cart/0").stderr

@@ -1,0 +1,108 @@
+"""The file format of a backup: one JSON object a line, and marks that show whether any line is missing.
+
+The first line also has ``"begin": {"format": 2}``, and the last one ``"end": {"lines": N}``. They are members rather
+than lines of their own, so that release 0.1.0 and scripts written for its exports can read ours. Its exports have no
+marks. An empty export is one line with only the marks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import json
+import os
+from collections.abc import AsyncIterator
+from concurrent.futures import Future
+from threading import Thread
+from typing import Any, BinaryIO
+
+from zmqagents.cli.session import CommandError
+
+FORMAT = 2
+_READ_BYTES = 1 << 20
+
+
+async def marked(documents: AsyncIterator[dict[str, Any]]) -> AsyncIterator[str]:
+    """The lines of an export."""
+    first = await anext(documents, None)
+    latest, count = {**(first or {}), "begin": {"format": FORMAT}}, 1
+    async for document in documents:
+        yield json.dumps(latest) + "\n"
+        latest, count = document, count + 1
+    yield json.dumps({**latest, "end": {"lines": count}}) + "\n"
+
+
+class Marks:
+    """Counts the lines and marks of a file, which may be sorted, or consist of several exports."""
+
+    def __init__(self) -> None:
+        self._lines = self._announced = self._unfinished = 0
+
+    def read(self, line: str) -> dict[str, Any] | None:
+        """The line's object; None if it has only marks. Raises ValueError, TypeError or KeyError."""
+        document = json.loads(line)
+        if not isinstance(document, dict) or not document:
+            raise TypeError("a line is an object with an agent or a record")
+        self._lines += 1
+        if "begin" in document:
+            self._unfinished += 1
+            if document.pop("begin")["format"] > FORMAT:
+                raise CommandError("a newer zmqagents made this export: install that here")
+        if "end" in document:
+            self._unfinished -= 1
+            self._announced += document.pop("end")["lines"]
+        return document or None
+
+    @property
+    def missing(self) -> str:
+        """What the file lacks; empty if nothing, or if it has no marks."""
+        if self._unfinished:
+            return "its last line" if self._unfinished > 0 else "its first line"
+        lacking = self._announced - self._lines
+        return f"{lacking:,} of its {self._announced:,} lines" if lacking > 0 else ""
+
+
+async def read_lines(file: BinaryIO, max_chars: int) -> AsyncIterator[tuple[int, str]]:
+    """The numbered lines that aren't blank. Raises CommandError for one that is too long, before it fills memory."""
+    parts: list[str] = []
+    number, length = 1, 0
+    async for text in _decoded(file):
+        for index, part in enumerate(text.split("\n")):
+            if index:
+                if line := "".join(parts).lstrip("\ufeff").strip():
+                    yield number, line
+                parts, number, length = [], number + 1, 0
+            parts.append(part)
+            length += len(part)
+            if length > max_chars:
+                raise CommandError(f"line {number} is longer than {max_chars:,} characters (see --max-line)")
+
+
+async def _decoded(file: BinaryIO) -> AsyncIterator[str]:
+    """The text, and a final newline. Windows PowerShell redirects output as UTF-16, or with a byte order mark."""
+    chunk = b""
+    while len(chunk) < len(codecs.BOM_UTF32) and (more := await _read(file.fileno())):
+        chunk += more
+    decoder = codecs.getincrementaldecoder(json.detect_encoding(chunk))()
+    try:
+        while chunk:
+            yield decoder.decode(chunk)
+            chunk = await _read(file.fileno())
+        yield decoder.decode(b"", final=True) + "\n"
+    except UnicodeDecodeError as error:
+        raise CommandError(f"the file is damaged or compressed: it is not {error.encoding} ({error.reason})") from None
+
+
+async def _read(descriptor: int) -> bytes:
+    """The next chunk. Not every event loop can poll files and pipes, and an executor would block the exit at Ctrl-C."""
+    chunk: Future[bytes] = Future()
+    chunk.set_running_or_notify_cancel()
+
+    def read() -> None:
+        try:
+            chunk.set_result(os.read(descriptor, _READ_BYTES))
+        except OSError as error:
+            chunk.set_exception(error)
+
+    Thread(target=read, name="zmqagents-import", daemon=True).start()
+    return await asyncio.wrap_future(chunk)
