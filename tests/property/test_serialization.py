@@ -1,11 +1,13 @@
 """Payloads of generated message classes come back as they were, and any bytes at all give one of three things."""
 
 from __future__ import annotations
+from hypothesis import seed
 
 import contextlib
 import dataclasses
 import datetime as dt
 import enum
+import json
 import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, field, make_dataclass
@@ -15,18 +17,20 @@ from types import NoneType
 from typing import Any, Literal, Optional, Union
 
 import pytest
-from autogen_core import UnknownPayload
+from autogen_core import AgentId, UnknownPayload
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from pydantic import BaseModel, create_model
+from pydantic import BaseModel, ConfigDict, Field, SecretBytes, SecretStr, create_model
 
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization import CborSerializer, MsgpackSerializer
 from zmqagents.runtime.serialization.content_types import JSON, TAGGED_JSON
 from zmqagents.runtime.serialization.json_codecs import StructuredSerializer
 from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.serialization.state import decode_state, encode_state, join_state, split_state
 
 NUMBERS = count()
+MODEL_CONFIG = ConfigDict(arbitrary_types_allowed=True, serialize_by_alias=True)
 
 # What makes a type of types is called with types that only exist at run time.
 LIST: Any = list
@@ -84,7 +88,10 @@ LEAVES: list[Typed] = [
     (Level, st.sampled_from(Level)),
     (Odd, st.sampled_from(Odd)),
     (Literal["a", "b"], st.sampled_from(["a", "b"])),
-    (Any, ANY_VALUES),
+    (Any, ANY_VALUES | st.builds(SecretStr, st.text(max_size=3))),
+    (SecretStr, st.builds(SecretStr, st.text(max_size=8))),
+    (SecretBytes, st.builds(SecretBytes, st.binary(max_size=8))),
+    (AgentId, st.builds(AgentId, st.just("worker"), st.text(max_size=3))),
 ]
 KEYS: list[Typed] = [
     (str, st.text(max_size=3)),
@@ -113,12 +120,18 @@ def containers(inner: st.SearchStrategy[Typed]) -> st.SearchStrategy[Typed]:
     )
 
 
+def count_up(self: Any) -> None:
+    self.more += 1
+
+
 def dataclass_of(members: Sequence[Typed]) -> Typed:
     """A new dataclass, and instances of it and of a class below it."""
     name = f"Generated{next(NUMBERS)}"
     fields = [(f"field{number}", member[0]) for number, member in enumerate(members)]
     base = make_dataclass(name, fields)
-    below = make_dataclass(f"{name}Below", [("more", int, field(default=0))], bases=(base,))
+    below = make_dataclass(
+        f"{name}Below", [("more", int, field(default=0))], bases=(base,), namespace={"__post_init__": count_up}
+    )
     values = [member[1] for member in members]
     return base, st.builds(base, *values) | st.builds(below, *values, INTEGERS)
 
@@ -127,10 +140,12 @@ def model_of(members: Sequence[Typed]) -> Typed:
     """A new pydantic model, and instances of it and of a class below it."""
     name = f"Generated{next(NUMBERS)}"
     fields: dict[str, Any] = {f"field{number}": (member[0], ...) for number, member in enumerate(members)}
-    base: type[BaseModel] = create_model(name, **fields)
+    base: type[BaseModel] = create_model(name, __config__=MODEL_CONFIG, **fields)
     below = create_model(f"{name}Below", __base__=base, more=(int, 0))
+    aliased = create_model(f"{name}Aliased", __base__=base, more=(int, Field(0, serialization_alias="More")))
     values = {f"field{number}": member[1] for number, member in enumerate(members)}
-    return base, st.builds(base, **values) | st.builds(below, **values, more=INTEGERS)
+    unset = [st.builds(cls, **values) for cls in (base, below)]
+    return base, st.one_of(*unset, *(st.builds(cls, **values, more=INTEGERS) for cls in (below, aliased)))
 
 
 TYPES = st.recursive(st.sampled_from(LEAVES), containers, max_leaves=6)
@@ -150,10 +165,11 @@ def same(one: Any, other: Any) -> bool:
     if dataclasses.is_dataclass(one):
         return all(same(getattr(one, f.name), getattr(other, f.name)) for f in dataclasses.fields(one))
     if isinstance(one, BaseModel):
-        return same(one.__dict__, other.__dict__)
+        return same(one.__dict__, other.__dict__) and one.model_fields_set == other.model_fields_set
     return bool(one == other)
 
 
+@seed(1)
 @settings(max_examples=250)
 @given(message=MESSAGES)
 def test_generated_message_arrives_as_it_was(message: Any) -> None:
@@ -165,6 +181,7 @@ def test_generated_message_arrives_as_it_was(message: Any) -> None:
 
 
 @pytest.mark.parametrize("serializer", [MsgpackSerializer, CborSerializer])
+@seed(1)
 @settings(max_examples=80)
 @given(message=MESSAGES)
 def test_generated_message_arrives_as_it_was_in_a_binary_format(
@@ -175,6 +192,7 @@ def test_generated_message_arrives_as_it_was_in_a_binary_format(
     assert same(made.deserialize(payload), message), payload
 
 
+@seed(1)
 @settings(max_examples=80)
 @given(message=MESSAGES)
 def test_generated_message_is_written_as_plain_json_for_who_reads_nothing_else(message: Any) -> None:
@@ -188,6 +206,24 @@ def test_generated_message_is_written_as_plain_json_for_who_reads_nothing_else(m
         registry.decode(type(message).__name__, JSON, payload)
     except SerializationError:
         assert payload  # it may have lost what its class insists on, and says so
+
+
+STATE_SCALARS = st.one_of(*(values for cls, values in LEAVES if cls is not Any), st.times(), st.just("cut \ud83d"))
+STATE_KEYS = st.sampled_from([1, "1", None, "null", "$types"]) | STATE_SCALARS | st.tuples(STATE_SCALARS, INTEGERS)
+STATE_VALUES = st.recursive(
+    STATE_SCALARS | st.sets(STATE_KEYS, max_size=3) | st.frozensets(STATE_KEYS, max_size=3),
+    lambda inner: st.lists(inner, max_size=3) | st.tuples(inner) | st.dictionaries(STATE_KEYS, inner, max_size=3),
+    max_leaves=6,
+)
+
+
+@seed(1)
+@settings(max_examples=150)
+@given(state=st.dictionaries(STATE_KEYS, STATE_VALUES, max_size=3))
+def test_generated_state_is_restored_as_it_was_also_from_an_export(state: Any) -> None:
+    payload = encode_state(state)
+    assert same(decode_state(payload), state), payload
+    assert join_state(*json.loads(json.dumps(split_state(payload)))) == payload
 
 
 @dataclass
@@ -235,6 +271,7 @@ def check(name: str, content_type: str, payload: bytes) -> None:
         REGISTRY.decode(name, content_type, payload)
 
 
+@seed(1)
 @settings(max_examples=300)
 @given(
     name=st.sampled_from(TYPE_NAMES) | st.text(max_size=20),
@@ -249,6 +286,7 @@ def test_any_bytes_give_a_value_an_unknown_payload_or_a_serialization_error(
     check(name, content_type, payload)
 
 
+@seed(1)
 @settings(max_examples=300)
 @given(data=st.data(), content_type=st.sampled_from(CONTENT_TYPES))
 def test_damaged_payload_gives_a_value_or_a_serialization_error(data: st.DataObject, content_type: str) -> None:
@@ -278,6 +316,7 @@ TABLES = st.recursive(
 )
 
 
+@seed(1)
 @settings(max_examples=300)
 @given(value=JSON_VALUES | st.fixed_dictionaries({"child": JSON_VALUES, "anything": JSON_VALUES}), table=TABLES)
 def test_any_type_table_gives_a_value_or_a_serialization_error(value: Any, table: Any) -> None:

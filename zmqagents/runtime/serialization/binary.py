@@ -1,27 +1,34 @@
 """MessagePack and CBOR for dataclasses and pydantic models. Users choose them with ``add_message_serializer``.
 
 The payload is a map of the message's fields, with bytes and non-finite floats in the format's own representation. If
-the annotations don't determine all classes, it is ``{"$value": <that map>, "$types": <type table>}``.
+the annotations don't determine all classes, it is ``{"$value": <that map>, "$types": <type table>}``. The map has
+the unset tree under ``$unset``, if its class ignores unknown fields; otherwise, release 0.1.0 could not read it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 import cbor2
-from msgspec import msgpack
+import msgpack
+from pydantic import RootModel
 
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.json_codecs import StructuredSerializer
 from zmqagents.runtime.serialization.tagged.compiler import instance_of
-from zmqagents.runtime.serialization.tagged.instances import Instance
+from zmqagents.runtime.serialization.tagged.instances import restoring
+from zmqagents.runtime.serialization.unset import restore_unset, unset_tree
 
 T = TypeVar("T")
 
 _VALUE = "$value"
 _TYPES = "$types"
+_UNSET = "$unset"
+
+_unpack = partial(msgpack.unpackb, strict_map_key=False, timestamp=3)  # 3: a timestamp becomes a datetime
 
 
 class MsgpackSerializer(StructuredSerializer[T]):
@@ -31,8 +38,8 @@ class MsgpackSerializer(StructuredSerializer[T]):
 
     def __init__(self, cls: type[T], *, type_name: str | None = None) -> None:
         super().__init__(cls, type_name=type_name)
-        self.write = _writer(instance_of(cls), msgpack.encode)
-        self.read = _reader(instance_of(cls), msgpack.decode)
+        self.write = _writer(cls, msgpack.packb)
+        self.read = _reader(cls, _unpack)
 
 
 class CborSerializer(StructuredSerializer[T]):
@@ -42,23 +49,37 @@ class CborSerializer(StructuredSerializer[T]):
 
     def __init__(self, cls: type[T], *, type_name: str | None = None) -> None:
         super().__init__(cls, type_name=type_name)
-        self.write = _writer(instance_of(cls), cbor2.dumps)
-        self.read = _reader(instance_of(cls), cbor2.loads)
+        self.write = _writer(cls, cbor2.dumps)
+        self.read = _reader(cls, cbor2.loads)
 
 
-def _writer(instance: Instance, pack: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
+def _ignores_unknown_fields(cls: type[Any]) -> bool:
+    return not issubclass(cls, RootModel) and getattr(cls, "model_config", {}).get("extra") in {None, "ignore"}
+
+
+def _writer(cls: type[Any], pack: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
+    instance, carries_unset = instance_of(cls), _ignores_unknown_fields(cls)
+
     def write(message: Any) -> bytes:
         data, tables = instance.dump(message, binary=True)
+        if carries_unset and (unset := unset_tree(message)):
+            data[_UNSET] = unset
         return pack({_VALUE: data, _TYPES: tables} if tables else data)
 
     return write
 
 
-def _reader(instance: Instance, unpack: Callable[[Part], Any]) -> Callable[[Part], Any]:
+def _reader(cls: type[Any], unpack: Callable[[Part], Any]) -> Callable[[Part], Any]:
+    instance, carries_unset = instance_of(cls), _ignores_unknown_fields(cls)
+
     def read(payload: Part) -> Any:
-        data = unpack(payload)
+        data, tables = unpack(payload), {}
         if isinstance(data, dict) and data.keys() == {_VALUE, _TYPES} and isinstance(data[_TYPES], dict):
-            return instance.load(data[_VALUE], data[_TYPES])
-        return instance.load(data, {})
+            data, tables = data[_VALUE], data[_TYPES]
+        unset = data.pop(_UNSET, None) if carries_unset and isinstance(data, dict) else None
+        with restoring():
+            message = instance.load(data, tables)
+        restore_unset(message, unset)
+        return message
 
     return read

@@ -1,7 +1,8 @@
 """Exceptions as ERROR frames and back (SPEC.md section 8.3), and the exceptions that calls end with.
 
 A remote exception is raised under its own class only if that is registered: Python's own, AutoGen's, and those that the
-user adds. Its name on the wire is only a key of this table; it never causes an import.
+user adds. Any other is raised as a RemoteCallError that also derives from its nearest registered base classes. A name
+on the wire is only a key of this table; it never causes an import.
 """
 
 from __future__ import annotations
@@ -9,9 +10,9 @@ from __future__ import annotations
 import asyncio
 import base64
 import builtins
+import contextlib
 import inspect
 import json
-import sys
 import traceback
 from collections.abc import Iterable
 from itertools import chain
@@ -20,11 +21,19 @@ from typing import Any
 
 import autogen_core.exceptions
 from autogen_core.exceptions import MessageDroppedException, UndeliverableException
+from pydantic import ValidationError
 
 from zmqagents import errors
 from zmqagents._text import printable, traceback_of
 from zmqagents.errors import CallTimeoutError, ConfigError, PeerLost, RemoteCallError, SerializationError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
+from zmqagents.runtime.serialization.remote_errors import (
+    Bases,
+    combined_class,
+    nearest,
+    validation_args,
+    validation_error,
+)
 
 MAX_TEXT_CHARS = 4_000  # of the text in the ERROR frame; the detail's args hold all of it
 MAX_TRACEBACK_CHARS = 64_000  # the last ones, where the error is: a deep recursion prints a thousand frames
@@ -43,6 +52,19 @@ loop or task. They arrive as RemoteCallError."""
 _MAX_NESTING = 64  # of arguments and attributes; printing or pickling deeper ones may exhaust the stack
 _MAX_COLUMN = 10_000  # of a SyntaxError: Python prints as many carets
 _SYNTAX_FIELDS = 6  # of a SyntaxError's second argument; Python 3.14 compiles a seventh
+
+_MAX_CLASSES = 32  # of an exception's ancestry
+_MAX_MEMBERS = 64  # of an exception group
+_MAX_GROUP_DEPTH = 4
+_GROUP: Any = getattr(builtins, "BaseExceptionGroup", ())  # since Python 3.11
+
+_NOT_EXECUTED = (UndeliverableException, errors.BackpressureError)
+"""Never used as base classes: they say that the call did not run, and a handler that raised has run."""
+
+_BASES_ONLY = (json.JSONDecodeError, ValidationError)
+"""Known without registration, but only as base classes, so that they still match ``except RemoteCallError``."""
+
+_ORIGIN = "__origin_detail__"  # the attribute of a RemoteCallError that describes the original exception
 
 _CANCELLED = "the handler, or something that it awaited, was cancelled, and not by its caller"
 
@@ -99,10 +121,12 @@ class ExceptionRegistry:
         detail = _read_detail(frame.payload)
         trace = detail.get("traceback")
         remote_traceback = printable(trace, lines=True) if isinstance(trace, str) else None
-        error = self._rebuild(frame, detail)
+        error = self._rebuild(frame.exception, frame.text, detail)
         if error is None:
             name, text = printable(frame.exception), printable(frame.text, lines=True)
             error = RemoteCallError(name, text, remote_traceback=remote_traceback, peer=peer)
+        if type(error) is RemoteCallError:
+            error = self._with_bases(error, detail.get("origin", detail), _MAX_GROUP_DEPTH)
         notes = detail.get("notes")
         for note in notes if isinstance(notes, list) else ():
             if isinstance(note, str):
@@ -111,31 +135,88 @@ class ExceptionRegistry:
             _attach(error, f"Remote traceback, on {peer}:\n{remote_traceback}")
         return error
 
-    def _rebuild(self, frame: Error, detail: dict[str, Any]) -> BaseException | None:
-        if frame.exception.startswith(_TOOLS) and not self._knows_tools:
+    def _find(self, name: str) -> type[BaseException] | None:
+        if name.startswith(_TOOLS) and not self._knows_tools:
             self._add_tools()
-        cls = self._classes.get(frame.exception)
-        if cls is None:
-            return None
-        args, attributes = detail.get("args"), detail.get("attributes")
-        values = [_from_json(value) for value in args] if isinstance(args, list) and _is_shallow(args) else [frame.text]
-        try:
-            # Not cls(*values): the constructor may take other arguments than ``args`` holds. Python's own classes take
-            # exactly those, and some of them (OSError, UnicodeError, SyntaxError) have no text without their __init__.
-            error: BaseException = cls.__new__(cls, *values)
-            builtin = next(base for base in cls.__mro__ if base.__module__ == "builtins")
-            builtin.__init__(error, *values)  # type: ignore[misc]  # ``error`` is one of it
-            _check_figures(error, values)
-            if isinstance(attributes, dict) and _is_shallow(attributes):
-                vars(error).update({name: value for name, value in attributes.items() if _is_free(cls, name)})
-            repr(error)
-            traceback.format_exception_only(cls, error)
-        except Exception:  # noqa: BLE001 - a class may refuse in any way; then RemoteCallError takes its place
-            return None
-        return error
+        return self._classes.get(name)
+
+    def _rebuild(self, name: str, text: str, detail: dict[str, Any]) -> BaseException | None:
+        """The exception under its own class; None if that is unknown, or refuses to be built."""
+        cls = self._find(name)
+        if cls is not None and not issubclass(cls, ValidationError):
+            with contextlib.suppress(Exception):  # a class may refuse in any way
+                return _checked(_build(cls, _values_of(detail, text), detail))
+        return None
+
+    def _with_bases(self, plain: RemoteCallError, detail: Any, depth: int) -> BaseException:
+        """``plain`` as an instance of the nearest known base classes that can be built."""
+        names = detail.get("classes") if isinstance(detail, dict) else None
+        if not isinstance(names, list):
+            return plain
+        origin = {name: detail[name] for name in ("classes", "args", "attributes", "members") if name in detail}
+        if _is_shallow(origin):
+            vars(plain)[_ORIGIN] = origin
+        extra = {_name_of(cls): cls for cls in _BASES_ONLY}
+        found = (self._find(name) or extra.get(name) for name in names[:_MAX_CLASSES] if isinstance(name, str))
+        known = [cls for cls in found if cls is not None and not issubclass(cls, _NOT_EXECUTED)]
+        while bases := nearest(known):
+            with contextlib.suppress(Exception):  # a class may refuse in any way; then the next one is tried
+                values = _values_of(detail, plain.message)
+                if any(issubclass(base, _GROUP) for base in bases):
+                    members = detail["members"][:_MAX_MEMBERS] if depth else ()
+                    values = [values[0], [self._member(member, plain.peer, depth - 1) for member in members]]
+                return _checked(_build_combined(bases, values, detail, vars(plain)))
+            known.remove(bases[0])
+        return plain
+
+    def _member(self, detail: dict[str, Any], peer: str | None, depth: int) -> BaseException:
+        """A member of an exception group."""
+        name, text = printable(detail["name"]), printable(detail["text"], lines=True)
+        error = self._rebuild(name, text, detail) or RemoteCallError(name, text, peer=peer)
+        return self._with_bases(error, detail.get("origin", detail), depth) if type(error) is RemoteCallError else error
 
 
-def _check_figures(error: BaseException, values: list[Any]) -> None:
+def _values_of(detail: dict[str, Any], text: str) -> list[Any]:
+    args = detail.get("args")
+    return [_from_json(value) for value in args] if isinstance(args, list) and _is_shallow(args) else [text]
+
+
+def _build(cls: type[BaseException], values: list[Any], detail: dict[str, Any]) -> BaseException:
+    if issubclass(cls, ValidationError):
+        return validation_error(cls, values)
+    # Not cls(*values): the constructor may take other arguments than ``args`` holds. Python's own classes take
+    # exactly those, and some of them (OSError, UnicodeError, SyntaxError) have no text without their __init__.
+    error: BaseException = cls.__new__(cls, *values)
+    builtin = next(base for base in cls.__mro__ if base.__module__ == "builtins")
+    builtin.__init__(error, *values)  # type: ignore[misc]  # ``error`` is one of it
+    _check_positions(error, values)
+    attributes = detail.get("attributes")
+    if isinstance(attributes, dict) and _is_shallow(attributes):
+        vars(error).update({name: value for name, value in attributes.items() if _is_free(cls, name)})
+    return error
+
+
+def _build_combined(bases: Bases, values: list[Any], detail: dict[str, Any], own: dict[str, Any]) -> BaseException:
+    """``own`` are the attributes of a RemoteCallError."""
+    error = _build(combined_class(bases, _reduce_combined), values, detail)
+    vars(error).update(own)
+    return error
+
+
+def _reduce_combined(error: BaseException) -> tuple[Any, ...]:
+    """For ``copy``, and for process pools, which could not find the class by its name."""
+    values = error.args if isinstance(error, _GROUP) else _args_of(error)
+    return _build_combined, (type(error).__bases__[1:], list(values), {}, vars(error))
+
+
+def _checked(error: BaseException) -> BaseException:
+    """The exception. Raises whatever printing it would raise."""
+    repr(error)
+    traceback.format_exception_only(type(error), error)
+    return error
+
+
+def _check_positions(error: BaseException, values: list[Any]) -> None:
     """Raises ValueError for numbers that would make Python crash when it formats the exception.
 
     It reads memory at the positions of a UnicodeError, even if they are outside of its object.
@@ -223,19 +304,38 @@ def wire_text(subject: object) -> str:
 
 
 def _detail_of(error: BaseException) -> dict[str, Any]:
-    detail: dict[str, Any] = {"traceback": traceback_of(error)[-MAX_TRACEBACK_CHARS:]}
+    notes = [str(note) for note in getattr(error, "__notes__", ())]
+    return {
+        "traceback": traceback_of(error)[-MAX_TRACEBACK_CHARS:],
+        **_description_of(error, _MAX_GROUP_DEPTH),
+        "notes": notes if _is_json(notes) else [],
+    }
+
+
+def _description_of(error: BaseException, depth: int) -> dict[str, Any]:
+    """What a reader needs to build the exception. A relayed RemoteCallError also describes the original one."""
+    attributes = {name: value for name, value in vars(error).items() if not name.startswith("__") and _is_json(value)}
+    if _ORIGIN in vars(error):
+        return {"args": [str(error)], "attributes": attributes, "origin": dict(vars(error)[_ORIGIN])}
+    classes = [cls for cls in type(error).__mro__ if issubclass(cls, BaseException) and not issubclass(Exception, cls)]
+    detail: dict[str, Any] = {"classes": list(map(_name_of, classes)), "attributes": attributes}
     args = [_to_json(argument) for argument in _args_of(error)]
+    if isinstance(error, _GROUP):
+        args = args[:1]
+        members = error.exceptions[:_MAX_MEMBERS] if depth else ()
+        detail["members"] = [
+            {"name": _name_of(type(member)), "text": wire_text(member), **_description_of(member, depth - 1)}
+            for member in members
+        ]
     if all(map(_is_json, args)):
         detail["args"] = args
-    attributes = {name: value for name, value in vars(error).items() if not name.startswith("__")}
-    detail["attributes"] = {name: value for name, value in attributes.items() if _is_json(value)}
-    notes = [str(note) for note in getattr(error, "__notes__", ())]
-    detail["notes"] = notes if _is_json(notes) else []
     return detail
 
 
 def _args_of(error: BaseException) -> tuple[Any, ...]:
     """The constructor's arguments. OSError keeps file names outside of ``args``, and only pickling reveals them."""
+    if isinstance(error, ValidationError):
+        return tuple(validation_args(error))
     args: Any = OSError.__reduce__(error)[1] if isinstance(error, OSError) else error.args
     return tuple(args)
 
@@ -282,12 +382,15 @@ def _room_left(value: Any, room: int) -> int:
 
 def _fitting(detail: dict[str, Any], max_bytes: int) -> bytes:
     """The detail as JSON, shortened to fit; the end of the traceback is dropped last."""
-    for name in ("notes", "attributes", "args"):
+    origin = detail.get("origin", {})
+    optional = [(part, name) for part in (origin, detail) for name in ("notes", "members", "attributes", "args")]
+    for part, name in optional:
         payload = json.dumps(detail).encode()
         if len(payload) <= max_bytes:
             return payload
-        detail.pop(name, None)
-    detail["traceback"] = detail["traceback"][-max(max_bytes // _BYTES_OF_CHAR - 2, 1) :]
+        part.pop(name, None)
+    free_bytes = max_bytes - len(json.dumps(detail | {"traceback": ""}))
+    detail["traceback"] = detail["traceback"][-max(free_bytes // _BYTES_OF_CHAR, 1) :]
     payload = json.dumps(detail).encode()
     return payload if len(payload) <= max_bytes else b""
 
@@ -309,12 +412,9 @@ def _attach(error: BaseException, text: str) -> None:
     if isinstance(error, RemoteCallError):
         _add_note(error, text)
     else:
-        error.__cause__ = RemoteTraceback("\n" + text)
+        BaseException.__setattr__(error, "__cause__", RemoteTraceback("\n" + text))  # it may be a frozen dataclass
 
 
 def _add_note(error: BaseException, note: str) -> None:
     """As ``BaseException.add_note``, which Python has since 3.11."""
-    if sys.version_info >= (3, 11):
-        error.add_note(note)
-    else:
-        vars(error)["__notes__"] = [*getattr(error, "__notes__", ()), note]
+    vars(error)["__notes__"] = [*getattr(error, "__notes__", ()), note]

@@ -70,6 +70,8 @@ def _is_plain_dataclass(cls: Any) -> bool:
         return False
     if initvars(cls) or not cls.__dataclass_params__.init:
         return False
+    if hasattr(cls, "__post_init__") and not all(field.init for field in dataclasses.fields(cls)):
+        return False  # it would overwrite the fields that were sent
     hints = field_annotations(cls)
     return all(field.default is not None or admits_none(hints[field.name]) for field in dataclasses.fields(cls))
 

@@ -5,12 +5,15 @@ nothing; ``JsonSerializer.fits`` tells whether that is true of a message.
 
 ``application/vnd.zmqagents.tagged+json`` is ``{"value": <the plain JSON>, "types": <type table>}`` and never loses
 anything. The type table (see ``shape``) names the classes that the annotations don't determine, such as those of the
-messages in AgentChat's teams. ``types`` is omitted if it would be empty.
+messages in AgentChat's teams. ``unset`` lists the fields of models that were never set. Both are omitted if empty.
 """
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 from msgspec import json
@@ -19,14 +22,19 @@ from pydantic import BaseModel
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization import content_types, large_json, names
 from zmqagents.runtime.serialization.fast import msgspec_reads
+from zmqagents.runtime.serialization.long_text import LongText
+from zmqagents.runtime.serialization.secret_values import MASK, REPLACED_SURROGATE, declares_secret, dump_revealed
 from zmqagents.runtime.serialization.serializer import Serializer
 from zmqagents.runtime.serialization.shape import UnfitError, split
+from zmqagents.runtime.serialization.tagged import document
 from zmqagents.runtime.serialization.tagged.compiler import instance_of
-from zmqagents.runtime.serialization.tagged.instances import Instance
+from zmqagents.runtime.serialization.tagged.instances import plain_value
+from zmqagents.runtime.serialization.unset import unset_tree
+from zmqagents.runtime.serialization.walk import children, mentions
 
 T = TypeVar("T")
 
-_encode = json.Encoder().encode
+_encode = json.Encoder(enc_hook=plain_value).encode
 
 
 class StructuredSerializer(Serializer[T]):
@@ -47,56 +55,79 @@ class JsonSerializer(StructuredSerializer[T]):
 
     data_content_type = content_types.JSON
 
+    write_fitting: Callable[[Any], bytes | LongText]
+    """A faster ``write`` for messages that fit."""
+
     def __init__(self, cls: type[T], *, type_name: str | None = None) -> None:
         super().__init__(cls, type_name=type_name)
         instance = instance_of(cls)
-        self.fits = None if instance.closed else instance.exact
+        self.fits = instance.exact
+        if mentions(cls, _has_optional_fields):
+            self.fits = lambda message: not unset_tree(message) and instance.exact(message)
         if issubclass(cls, BaseModel):
-            self.write = _model_writer
+            self.write = self.write_fitting = _model_writer(cls)
             self.read = _model_reader(cls)
         elif msgspec_reads(cls):
-            self.write = large_json.writer(cls, _encode)
+            self.write = lambda message: _encode(_with_all_fields(message))
+            self.write_fitting = large_json.writer(cls, _encode)
             self.read = large_json.reader(cls, json.Decoder(cls).decode)
         else:
-            self.write = lambda message: _encode(instance.dump(message, binary=False)[0])
+            self.write = self.write_fitting = lambda message: _encode(instance.dump(message, binary=False)[0])
             self.read = lambda payload: instance.load(json.decode(payload), {})
 
 
 class TaggedJsonSerializer(StructuredSerializer[T]):
-    """Plain JSON with a type table for the classes that it doesn't tell."""
+    """Plain JSON, together with what it would lose."""
 
     data_content_type = content_types.TAGGED_JSON
 
     def __init__(self, cls: type[T], *, type_name: str | None = None) -> None:
         super().__init__(cls, type_name=type_name)
-        instance = instance_of(cls)
-        self.write = lambda message: _encode(_document(instance, message))
-        self.read = lambda payload: _from_document(instance, json.decode(payload))
+        self._instance = instance_of(cls)
+        self._plain = JsonSerializer(cls) if issubclass(cls, BaseModel) else None
+        self.write = self._write
+        self.read = partial(document.read, load=self._load, read_plain=self._plain.read if self._plain else None)
+
+    def _write(self, message: Any) -> bytes:
+        if self._plain is not None and self._instance.exact(message):
+            with contextlib.suppress(ValueError):  # a lone surrogate, or an error that the shapes explain better
+                return document.wrap_plain(message, bytes(self._plain.write(message)))
+        return document.write(message, *self._instance.dump(message, binary=False))
+
+    def _load(self, data: Any, table: Any) -> Any:
+        key, tables = split(table)
+        if key is not None:
+            raise UnfitError("the class of the message itself is no part of the type table")
+        return self._instance.load(data, tables)
 
 
-def _document(instance: Instance, message: Any) -> dict[str, Any]:
-    data, tables = instance.dump(message, binary=False)
-    return {"value": data, "types": tables} if tables else {"value": data}
+def _has_optional_fields(cls: type[Any]) -> bool:
+    return issubclass(cls, BaseModel) and not all(info.is_required() for info in cls.model_fields.values())
 
 
-def _from_document(instance: Instance, document: Any) -> Any:
-    value, table = open_document(document)
-    key, tables = split(table)
-    if key is not None:
-        raise UnfitError("the class of the message itself is no part of the type table")
-    return instance.load(value, tables)
+def _with_all_fields(value: Any) -> Any:
+    """Dataclasses as dictionaries, because msgspec skips the fields whose value is an attribute of the class."""
+    if isinstance(value, (list, tuple, set, frozenset)):
+        return list(map(_with_all_fields, value))
+    if isinstance(value, dict):
+        return {key: _with_all_fields(item) for key, item in value.items()}
+    if dataclasses.is_dataclass(value):
+        return {name: _with_all_fields(item) for name, item in children(value) if hasattr(value, name)}
+    return value
 
 
-def open_document(document: Any) -> tuple[Any, Any]:
-    """The value and the type table of a tagged document. Raises UnfitError."""
-    if type(document) is not dict or "value" not in document:
-        raise UnfitError('expected {"value": ..., "types": ...}')
-    return document["value"], document.get("types")
+def _model_writer(cls: type[Any]) -> Callable[[Any], bytes]:
+    has_secrets = declares_secret(cls)
 
+    def write(message: Any) -> bytes:
+        if not has_secrets:
+            text: str = message.model_dump_json(warnings=False, fallback=plain_value)
+            if MASK not in text and REPLACED_SURROGATE not in text:  # a field of type Any may hold a secret
+                return text.encode()
+        dump = partial(message.model_dump, warnings=False, fallback=plain_value)
+        return _encode(dump_revealed(dump, has_secrets=True))
 
-def _model_writer(message: Any) -> bytes:
-    text: str = message.model_dump_json(warnings=False)
-    return text.encode("utf-8")
+    return write
 
 
 def _model_reader(cls: type[Any]) -> Callable[[Part], Any]:

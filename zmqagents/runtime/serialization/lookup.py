@@ -1,16 +1,42 @@
-"""Finds a message class by its type name among the classes that are already loaded. Nothing is ever imported."""
+"""Finds a message class by its type name among the classes that are already loaded. No name is ever imported."""
 
 from __future__ import annotations
 
+import importlib
 import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 from zmqagents.errors import SerializationError
+from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.names import describe, is_class, is_current, is_message_class, type_name
 
 # No real class name is longer.
 _NAME_LIMIT = 512
+
+_SERIALIZER_NAMES = {
+    content_types.JSON: "zmqagents.JsonSerializer",
+    content_types.TAGGED_JSON: "zmqagents.JsonSerializer",
+    content_types.MSGPACK: "zmqagents.MsgpackSerializer",
+    content_types.CBOR: "zmqagents.CborSerializer",
+    content_types.PROTOBUF: "autogen_core.try_get_known_serializers_for_type",
+}
+
+_MODELS = "autogen_core.models"
+_AUTOGEN_MODULES = (
+    "autogen_core",
+    _MODELS,
+    "autogen_core.code_executor",
+    "autogen_core.memory",
+    "autogen_core.tools",
+    "autogen_agentchat.base",
+    "autogen_agentchat.messages",
+)
+# Their module is imported when the first one arrives: a caller of a ToolAgent may never have imported it.
+_MODEL_MESSAGES = frozenset({
+    "AssistantMessage", "CreateResult", "FunctionExecutionResult", "FunctionExecutionResultMessage",
+    "RequestUsage", "SystemMessage", "UserMessage",
+})  # fmt: skip
 
 
 def loaded_class(name: str, modules: Iterable[str]) -> type[Any] | None:
@@ -28,13 +54,28 @@ def loaded_class(name: str, modules: Iterable[str]) -> type[Any] | None:
     return next(iter(found), None)
 
 
+def autogen_class(name: str) -> type[Any] | None:
+    """The public message class of AutoGen with this type name; None if there is none."""
+    if name in _MODEL_MESSAGES and _MODELS not in sys.modules:
+        importlib.import_module(_MODELS)
+    return None if name == "UnknownPayload" else loaded_class(name, _AUTOGEN_MODULES)
+
+
+def how_to_register(name: str, content_type: str = content_types.JSON) -> str:
+    """Advice for a process that can't read messages of this type name and content type."""
+    serializer = _SERIALIZER_NAMES.get(content_type)
+    if serializer is None:
+        return f"pass a serializer for {content_type} to runtime.add_message_serializer(...)"
+    return f"import the class and call runtime.add_message_serializer({serializer}({name.rpartition('.')[2]}))"
+
+
 def namesakes(name: str, classes: Iterable[type[Any]]) -> str:
     """Why several classes with one type name are a problem, and what to do."""
     names = sorted(map(describe, classes))
     which = " and ".join(names) if len(set(names)) > 1 else f"two definitions of {names[0]}"
     return (
         f"several message classes have the type name {name!r}: {which}; rename one, or give one a type name of its own "
-        f"on every process: runtime.add_message_serializer(JsonSerializer({names[-1]}, type_name=...))"
+        f"on every process: runtime.add_message_serializer(zmqagents.JsonSerializer({names[-1]}, type_name=...))"
     )
 
 

@@ -81,6 +81,13 @@ def is_current(cls: type[Any]) -> bool:
     return loaded_by_key(f"{cls.__module__}:{cls.__qualname__}") is cls
 
 
+def latest(cls: type[Any]) -> type[Any]:
+    """The newest definition of a class, which a notebook or Streamlit may have executed again."""
+    key = class_key(cls)
+    found = loaded_by_key(key)
+    return found if found is not cls and is_class(found) and class_key(found) == key else cls
+
+
 def loaded_by_key(key: str) -> object:
     """What ``module:qualname`` refers to now, or None. Avoids ``getattr``, with which a lazy module would import."""
     module, _, qualname = key.partition(":")
@@ -112,7 +119,7 @@ def loaded_subclass(declared: type[Any], key: str) -> type[Any] | None:
     Raises UnfitError if ``key`` could mean several.
     """
     found = _memo.get((declared, key))
-    if found is None:
+    if found is None or (found is not declared and latest(found) is not found):
         found = choose(_structured_below(declared), key)
         if found is not None:
             if len(_memo) >= _MEMO_LIMIT:

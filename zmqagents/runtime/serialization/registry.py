@@ -6,9 +6,9 @@ As in AutoGen's registry, serializers are found by type name and content type, a
 - The receiver's record lists the content types that it reads for a type. The first of ours that is among them is used.
   A serializer added by the user comes before the built-in ones.
 - Plain JSON is used only for messages that it represents without loss. Others use a content type of our own (see
-  ``codecs.json_codecs``), which every Python process of the cluster reads.
+  ``json_codecs``), which every Python process of the cluster reads.
 - An unregistered type name is looked up among the classes that are already loaded, in ``__main__`` and in the modules
-  that define this process's message classes. A payload never causes an import.
+  that define this process's message classes; then among AutoGen's public ones. No name from a payload is imported.
 - An UnknownPayload is passed on unchanged: type name, content type and bytes. Tools without the cluster's classes use
   it.
 - Two classes with the same type name are an error that names both. AutoGen's type names are bare class names, so a
@@ -20,6 +20,7 @@ is prepared when a class is first seen.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -30,6 +31,7 @@ from typing import Any, NamedTuple, NoReturn
 from autogen_core import Agent, MessageSerializer, UnknownPayload
 from google.protobuf.message import Message
 from pydantic import BaseModel
+from pydantic_core import to_json
 
 from zmqagents._text import check_text
 from zmqagents.errors import SerializationError
@@ -37,14 +39,26 @@ from zmqagents.protocol.link.pieces import Dividable, Gathering, in_memory
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.frames import MessagePayload, Part
 from zmqagents.runtime.autogen_compat import extra_handled_types
-from zmqagents.runtime.serialization import content_types
+from zmqagents.runtime.serialization import content_types, json_text
+from zmqagents.runtime.serialization.json_codecs import StructuredSerializer
 from zmqagents.runtime.serialization.large_json import LARGE, TextReader
 from zmqagents.runtime.serialization.long_text import LongText, TextGathering
-from zmqagents.runtime.serialization.lookup import loaded_class, namesakes
-from zmqagents.runtime.serialization.names import class_key, describe, is_class, is_current, is_message_class, type_name
+from zmqagents.runtime.serialization.lookup import autogen_class, loaded_class, namesakes
+from zmqagents.runtime.serialization.names import (
+    class_key,
+    describe,
+    is_class,
+    is_current,
+    is_message_class,
+    latest,
+    type_name,
+)
+from zmqagents.runtime.serialization.numpy_scalars import python_scalar
+from zmqagents.runtime.serialization.secret_values import holds_secret
 from zmqagents.runtime.serialization.selection import Codec, as_bytes, builtin_codecs, is_builtin
 from zmqagents.runtime.serialization.serializer import unreadable, unwritable
 from zmqagents.runtime.serialization.shape import bounded
+from zmqagents.runtime.serialization.tagged.document import simplified
 from zmqagents.runtime.serialization.values import NULL_NAME, VALUE_NAMES, VALUE_SERIALIZERS
 from zmqagents.runtime.validation import check_serializers
 
@@ -162,19 +176,30 @@ class PayloadRegistry:
         if entry is None:
             if cls is UnknownPayload:
                 return _passed_on(message, accepts)
+            if (scalar := python_scalar(message)) is not message:
+                return self.encode(scalar, accepts)
             entry = self._prepare(cls)
         name, codecs = entry
         readable = content_types.read_as(accepts, name)
         try:
-            for content_type, write, _, fits, _ in codecs:
+            for content_type, write, _, fits in codecs:
                 if (not readable or content_type in readable) and (fits is None or fits(message)):
-                    return name, content_type, write(message)
+                    try:
+                        return name, content_type, write(message)
+                    except (ValueError, TypeError):
+                        if fits is None:  # else the next codec writes the value, or names its field
+                            raise
         except Exception as error:  # noqa: BLE001 - the class, or the user's serializer, may raise anything
-            raise unwritable(cls, error) from bounded(error)
+            raise unwritable(message, error) from bounded(error)
         raise SerializationError(
             f"the receiver reads {name!r} as {', '.join(readable)}; this process writes it as "
             f"{', '.join(dict.fromkeys(codec.content_type for codec in codecs))}: add a serializer that both have"
         )
+
+    def fingerprint(self, message: Any) -> tuple[str, bytes]:
+        """Type name and bytes that identify a message in stored outcomes, including those of release 0.1.0."""
+        name, content_type, payload = self.encode(message, {})
+        return name, simplified(content_type, bytes(payload))[1]
 
     def gather(self, frame: Dividable, size_bytes: int) -> Gathering:
         """Returns what assembles a payload that arrives in pieces. ``decode`` accepts its result."""
@@ -191,9 +216,11 @@ class PayloadRegistry:
         Raises SerializationError if the payload can't be read, or if the type name could mean several loaded
         classes.
         """
+        if content_type == content_types.TAGGED_JSON and content_types.JSON in self._custom.get(type_name, ()):
+            content_type, payload = simplified(content_type, bytes(payload))  # the user's serializer has priority
         read = self._readers.get((type_name, content_type)) or self._find_reader(type_name, content_type)
         if read is None:
-            return UnknownPayload(type_name, content_type, bytes(payload))
+            return self._decode_unregistered(type_name, content_type, bytes(payload))
         try:
             if type(read) is TextReader:
                 if len(payload) < LARGE:
@@ -204,10 +231,42 @@ class PayloadRegistry:
         except Exception as error:  # noqa: BLE001 - the class, or the user's serializer, may raise anything
             raise unreadable(type_name, content_type, payload, error) from bounded(error)
 
+    def decode_response(self, type_name: str, content_type: str, payload: MessagePayload, request: Any = None) -> Any:
+        """As ``decode``, but with the newest definition of the class. Handlers keep the one that they declare.
+
+        If ``request`` is an UnknownPayload, the caller works without classes, so AutoGen's are not used either.
+        """
+        cls = self._classes.get(type_name)
+        if cls is None:
+            message = self.decode(type_name, content_type, payload)
+            if type(request) is UnknownPayload and type_name not in self._readable and _is_autogens(message, type_name):
+                return UnknownPayload(type_name, *simplified(content_type, bytes(payload)))
+            return message
+        newest = latest(cls)
+        if newest is not cls and is_message_class(newest):
+            custom = self._custom.get(type_name, {}).get(content_type)
+            if isinstance(custom, StructuredSerializer):
+                return type(custom)(newest, type_name=type_name).deserialize(bytes(payload))
+            if custom is None:
+                return _decode_as(newest, type_name, content_type, bytes(payload))
+        return self.decode(type_name, content_type, payload)
+
+    def _decode_unregistered(self, name: str, content_type: str, payload: bytes) -> Any:
+        """AutoGen's classes are never registered implicitly, so that their names stay free for the user's."""
+        cls = None if name in self._readable else autogen_class(name)
+        if cls is not None and _has_fields_of(cls, content_type, payload):
+            with contextlib.suppress(SerializationError):
+                return _decode_as(cls, name, content_type, payload)
+        return UnknownPayload(name, *simplified(content_type, payload))
+
     def to_log_text(self, message: Any) -> str:
-        """The message as JSON, as AutoGen's log records have it. Never raises."""
+        """The message as JSON, as AutoGen's log records have it, with secrets masked. Never raises."""
         cls: Any = type(message)
         try:
+            if isinstance(message, UnknownPayload):  # nothing tells which of its values are secrets
+                return NOT_SERIALIZABLE
+            if holds_secret(message):
+                return to_json(message, by_alias=False, bytes_mode="base64", serialize_unknown=True).decode()
             custom = self._custom.get(self._own_names.get(cls) or type_name(cls), {}).get(content_types.JSON)
             if custom is not None:
                 return custom.serialize(message).decode("utf-8")
@@ -215,7 +274,9 @@ class PayloadRegistry:
                 return NOT_SERIALIZABLE
             if isinstance(message, BaseModel):
                 return message.model_dump_json(warnings=False)
-            return _autogen_text(message) or bytes(_plain_writer(cls)(message)).decode("utf-8")
+            return _autogen_text(message) or bytes(_unregistered_codecs(cls)[content_types.JSON].write(message)).decode(
+                "utf-8"
+            )
         except Exception:  # noqa: BLE001 - logging must not make the message fail
             return NOT_SERIALIZABLE
 
@@ -291,7 +352,7 @@ class PayloadRegistry:
         """Update what depends on the serializers registered under a name."""
         self._entries = {cls: entry for cls, entry in self._entries.items() if entry.type_name != name}
         custom = self._custom.get(name, {})
-        builtin = (codec.content_type for codec in self._builtin.get(name, ()) if codec.published)
+        builtin = (codec.content_type for codec in self._builtin.get(name, ()))
         readable = tuple(dict.fromkeys([*custom, *builtin]))
         if readable != self._readable.get(name, ()):
             if readable:
@@ -311,10 +372,34 @@ class PayloadRegistry:
         return self._readers.get((name, content_type))
 
 
-@lru_cache(maxsize=256)  # only classes that AutoGen has no text for
-def _plain_writer(cls: Any) -> Callable[[Any], bytes | LongText]:
-    """Returns what writes a class as plain JSON, registered or not. Raises StopIteration if nothing does."""
-    return next(codec.write for codec in builtin_codecs(cls) if codec.content_type == content_types.JSON)
+@lru_cache(maxsize=256)
+def _unregistered_codecs(cls: Any) -> dict[str, Codec]:
+    return {codec.content_type: codec for codec in builtin_codecs(cls)}
+
+
+def _decode_as(cls: Any, name: str, content_type: str, payload: bytes) -> Any:
+    """Decode with a class that isn't registered. Raises SerializationError."""
+    codec = _unregistered_codecs(cls).get(content_type)
+    try:
+        return UnknownPayload(name, content_type, payload) if codec is None else codec.read(payload)
+    except Exception as error:  # noqa: BLE001 - the class may raise anything
+        raise unreadable(name, content_type, payload, error) from bounded(error)
+
+
+def _has_fields_of(cls: type[Any], content_type: str, payload: bytes) -> bool:
+    """Whether the payload has exactly the fields of ``cls``, unlike that of a user's class with the same name."""
+    try:
+        data = json_text.decode(payload)
+        names = set(data["value"] if content_type == content_types.TAGGED_JSON else data)
+    except (ValueError, TypeError, KeyError, RecursionError):
+        return False
+    if issubclass(cls, BaseModel):
+        return names - cls.model_computed_fields.keys() == cls.model_fields.keys()
+    return names == {field.name for field in dataclasses.fields(cls)}
+
+
+def _is_autogens(message: Any, name: str) -> bool:
+    return type(message) is autogen_class(name)
 
 
 def _nothing() -> None:

@@ -29,8 +29,6 @@ class Codec(NamedTuple):
     read: Callable[[Part], Any]
     fits: Callable[[Any], bool] | None = None
     """Whether a message is represented without loss; None if that is always so."""
-    published: bool = True
-    """Whether the process's record lists the content type."""
 
     @classmethod
     def of(cls, serializer: Any) -> Codec:
@@ -67,11 +65,13 @@ def builtin_codecs(cls: type[Any]) -> tuple[Codec, ...]:
         return ()
     if issubclass(cls, Message):
         return (Codec.of(ProtobufMessageSerializer(cls)),)
-    plain = Codec.of(JsonSerializer(cls))
-    tagged = Codec.of(TaggedJsonSerializer(cls))
-    if plain.fits is None:
-        return (plain, tagged._replace(published=False))
-    return (plain, tagged, plain._replace(fits=None))
+    serializer = JsonSerializer(cls)
+    plain = Codec.of(serializer)
+    return (
+        plain._replace(write=serializer.write_fitting),
+        Codec.of(TaggedJsonSerializer(cls)),
+        plain._replace(fits=None),
+    )
 
 
 def is_builtin(serializer: Any) -> bool:

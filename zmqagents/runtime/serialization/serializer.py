@@ -6,6 +6,8 @@ registry calls those directly and converts errors itself, which saves a call on 
 
 from __future__ import annotations
 
+import contextlib
+import re
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
@@ -14,8 +16,11 @@ from zmqagents.protocol.wire.frames import MessagePayload, Part
 from zmqagents.runtime.serialization.long_text import LongText
 from zmqagents.runtime.serialization.names import describe
 from zmqagents.runtime.serialization.shape import bounded
+from zmqagents.runtime.serialization.walk import find
 
 T = TypeVar("T")
+
+_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class Serializer(Generic[T]):
@@ -39,7 +44,7 @@ class Serializer(Generic[T]):
         try:
             return bytes(self.write(message))
         except Exception as error:  # noqa: BLE001 - the message class may raise anything
-            raise unwritable(type(message), error) from bounded(error)
+            raise unwritable(message, error) from bounded(error)
 
     def deserialize(self, payload: bytes) -> T:
         """The message. Raises SerializationError."""
@@ -53,9 +58,16 @@ class Serializer(Generic[T]):
         return f"{type(self).__name__}({describe(self.cls)}, type_name={self.type_name!r})"
 
 
-def unwritable(cls: type[Any], error: Exception) -> SerializationError:
-    """The error for a message that can't be written."""
-    return SerializationError(f"a message of class {describe(cls)} can't be serialized: {bounded(error)}")
+def unwritable(message: Any, error: Exception) -> SerializationError:
+    """The error for a message that can't be written. It names the field where the format's library doesn't."""
+    reason, path = str(bounded(error)), None
+    with contextlib.suppress(RecursionError):
+        if isinstance(error, OverflowError):
+            path = find(message, lambda value: isinstance(value, int) and not -(2**63) <= value < 2**64)
+        elif "surrogates not allowed" in reason:  # pydantic wraps the UnicodeEncodeError
+            path = find(message, lambda value: isinstance(value, str) and _SURROGATE.search(value))
+    place = f"{'.'.join(path)}: " if path else ""
+    return SerializationError(f"a message of class {describe(type(message))} can't be serialized: {place}{reason}")
 
 
 def unreadable(type_name: str, content_type: str, payload: MessagePayload, error: Exception) -> SerializationError:

@@ -49,7 +49,7 @@ class Shape(ABC):
     """How the values at one place are written and read."""
 
     closed: bool = False
-    """Whether plain data is always enough, for any value, so that nobody needs to call ``exact``."""
+    """Whether plain data is always enough, for any value that matches the annotation."""
 
     key: str = ""
     """The key of the values here, if they all have the same."""
@@ -142,9 +142,12 @@ def kind_of(value: Any) -> str:
 
 
 def bounded(error: Exception) -> Exception:
-    """The error, or a shorter one if its text is too long to be logged."""
-    if isinstance(error, ValidationError) and error.error_count() > _MANY_ERRORS:
-        return UnfitError(f"{error.error_count():,} validation errors for {error.title[:_TEXT_LIMIT]}")
+    """The error in a form that can be logged: short, and without pydantic's input values, which may be secrets."""
+    if isinstance(error, ValidationError):
+        if error.error_count() > _MANY_ERRORS:
+            return UnfitError(f"{error.error_count():,} validation errors for {error.title[:_TEXT_LIMIT]}")
+        lines = (f"{'.'.join(map(str, line['loc'])) or 'value'}: {line['msg']}" for line in error.errors())
+        error = UnfitError(f"validation error for {error.title}: {'; '.join(lines)}")
     text = str(error)
     if len(text) > _TEXT_LIMIT:
         return UnfitError(f"{text[:_TEXT_LIMIT]} [...]")

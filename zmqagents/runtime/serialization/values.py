@@ -13,10 +13,10 @@ from typing import Any
 from msgspec import json
 
 from zmqagents.protocol.wire.frames import Part
-from zmqagents.runtime.serialization import content_types
-from zmqagents.runtime.serialization.json_codecs import open_document
+from zmqagents.runtime.serialization import content_types, json_text
 from zmqagents.runtime.serialization.serializer import Serializer
 from zmqagents.runtime.serialization.shape import UnfitError, kind_of
+from zmqagents.runtime.serialization.tagged import document
 from zmqagents.runtime.serialization.tagged.compiler import shape_of
 
 NULL_NAME = "null"
@@ -49,6 +49,8 @@ class ValueSerializer(Serializer[Any]):
             self.write, self.read = _write_tagged, self._read_tagged
         elif cls is float:
             self.write, self.read = _write_float, _read_float
+        elif cls is str:
+            self.write, self.read = json_text.encode, _read_str
         elif cls is bytes:
             self.data_content_type = content_types.OCTETS
             self.write, self.read = bytes, bytes
@@ -56,10 +58,17 @@ class ValueSerializer(Serializer[Any]):
             self.fits = _ANYTHING.exact
 
     def _read_tagged(self, payload: Part) -> Any:
-        value = _ANYTHING.load(*open_document(json.decode(payload)))
+        value = document.read(payload, _ANYTHING.load)
         if type(value) is not self.cls:
             raise UnfitError(f"expected {self.type_name}, got {kind_of(value)}")
         return value
+
+
+def _read_str(payload: Part) -> str:
+    value = json_text.decode(payload)
+    if type(value) is not str:
+        raise UnfitError(f"expected str, got {kind_of(value)}")
+    return value
 
 
 def _write_float(value: float) -> bytes:
@@ -74,8 +83,7 @@ def _read_float(payload: Part) -> float:
 
 
 def _write_tagged(value: Any) -> bytes:
-    data, table = _ANYTHING.dump(value, binary=False)
-    return _encode({"value": data, "types": table} if table is not None else {"value": data})
+    return document.write(value, *_ANYTHING.dump(value, binary=False))
 
 
 VALUE_SERIALIZERS: dict[type, tuple[ValueSerializer, ...]] = {

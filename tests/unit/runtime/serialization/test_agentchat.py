@@ -155,8 +155,8 @@ def test_these_are_all_the_messages_that_agentchat_has() -> None:
     assert defined - tested == {agentchat.StructureMessageConfig}  # the configuration of a component, never sent
 
 
-def test_flat_agentchat_message_travels_as_plain_json() -> None:
-    _, content_type, payload = PayloadRegistry().encode(TEXT, {})
+def test_flat_agentchat_message_is_autogens_json_for_a_reader_of_plain_json() -> None:
+    _, content_type, payload = PayloadRegistry().encode(TEXT, {"*": [content_types.JSON]})
     assert content_type == content_types.JSON
     assert payload == TEXT.model_dump_json().encode()
 

@@ -296,7 +296,6 @@ PLAIN = [
     SaysStrMeansNone("x", [Child("a")]),
     Slotted("a", Child("b")),
     Validated(1, Child("a")),
-    Late("x"),
     WithFloats(1.5, [2.5], {"a": 3.5}),
     Aliases(Number(1), 2, {"a": [1]}),
     Mixed(
@@ -318,6 +317,7 @@ TAGGED = [
     Ambiguous(str(uuid.UUID(int=1)), "2026-01-01", "text", "red", [1, 2], {"a": 1}),
     Ambiguous("x", dt.datetime(2026, 1, 1), b"", Colour.GREEN, [], 5),  # noqa: DTZ001
     Exotic(Odd.PAIR, Right.READ | Right.WRITE),
+    Late("x"),
     Drawing(Square(2), [Square(3)]),
     Boxes(Box(1), Box(Child("in a box"))),
     Frozen(text="x", owner=Pet("p")),

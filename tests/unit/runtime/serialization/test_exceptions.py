@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import builtins
 import json
+import pickle
 import sys
 import tracemalloc
 from typing import Any
@@ -18,6 +19,7 @@ from autogen_core.tool_agent import (
     ToolExecutionException,
     ToolNotFoundException,
 )
+from pydantic import TypeAdapter, ValidationError
 from typing_extensions import Self
 
 from zmqagents import errors
@@ -192,6 +194,62 @@ def test_attribute_that_is_too_large_is_left_out_and_the_rest_kept(value: Any) -
     assert vars(there_and_back(error, ShopError)) == {"order": 7}
 
 
+class SoldOutError(ShopError, KeyError):
+    """Unknown to every reader."""
+
+
+class MissingFileError(FileNotFoundError):
+    """Unknown to every reader."""
+
+
+def relayed(error, relays, *registered):
+    """The exception behind processes that have registered nothing."""
+    for _ in range(relays):
+        error = there_and_back(error)
+    return there_and_back(error, *registered)
+
+
+@pytest.mark.parametrize("relays", [0, 2])
+class TestBaseClasses:
+    def test_unknown_exception_matches_all_its_known_bases(self, relays):
+        sent = SoldOutError("tea")
+        sent.order = 7
+        error = relayed(sent, relays, ShopError)
+        for each in (error, pickle.loads(pickle.dumps(error))):
+            assert all(isinstance(each, cls) for cls in (ShopError, KeyError, RemoteCallError))
+            assert (each.args, each.order, str(each)) == (("tea",), 7, f"{__name__}.SoldOutError: 'tea'")
+
+    def test_os_error_keeps_its_number_and_file(self, relays):
+        error = relayed(MissingFileError(2, "gone", "a.txt"), relays)
+        assert isinstance(error, FileNotFoundError)
+        assert (error.errno, error.filename) == (2, "a.txt")
+
+    def test_validation_error_keeps_its_errors(self, relays):
+        with pytest.raises(ValidationError) as caught:
+            TypeAdapter(list[int]).validate_python(["many"])
+        error = relayed(caught.value, relays)
+        assert isinstance(error, ValidationError)
+        assert isinstance(error, RemoteCallError)
+        assert [(line["type"], line["loc"]) for line in error.errors()] == [("int_parsing", (0,))]
+
+    def test_base_that_cannot_be_built_gives_way_to_the_next(self, relays):
+        sent = type("Fussy", (PickyError, ValueError), {})()
+        sent.args = ("x",)
+        assert isinstance(relayed(sent, relays, PickyError), ValueError)
+
+    @pytest.mark.skipif(sys.version_info < (3, 11), reason="ExceptionGroup is Python 3.11's")
+    def test_group_keeps_its_members(self, relays):
+        group = vars(builtins)["ExceptionGroup"]
+        error = relayed(group("several", [ValueError("one"), group("inner", [SoldOutError("two")])]), relays)
+        matching, others = error.split(KeyError)
+        assert matching.exceptions[0].exceptions[0].args == ("two",)
+        assert list(map(repr, others.exceptions)) == ["ValueError('one')"]
+
+
+def test_base_classes_survive_when_the_detail_is_shortened():
+    assert isinstance(there_and_back(SoldOutError("x" * 100_000), max_bytes=1_000), KeyError)
+
+
 # -- hostile ---------------------------------------------------------------------------------------------------------
 
 
@@ -222,9 +280,11 @@ def test_exception_that_would_steer_this_program_is_not_raised(cls: type[BaseExc
         {"notes": "no list"},
         {"notes": [{"a": 1}]},
         {"traceback": 5},
+        {"classes": ["SystemExit", 5, "OSError", "SyntaxError", "ExceptionGroup"], "members": [5]},
+        {"origin": 5},
     ],
 )
-@pytest.mark.parametrize("name", ["ValueError", "OSError", "UnicodeDecodeError", "ImportError", "KeyError"])
+@pytest.mark.parametrize("name", ["ValueError", "OSError", "UnicodeDecodeError", "ImportError", "KeyError", "a.B"])
 def test_detail_that_makes_no_sense_still_gives_an_exception(name: str, detail: dict[str, Any]) -> None:
     error = hostile(name, **detail)
     assert isinstance(error, Exception)

@@ -106,9 +106,9 @@ def outcome(registry: PayloadRegistry, payload: MessagePayload) -> object:
         return str(error)
 
 
-def test_long_text_that_json_cannot_hold_is_refused(registry: PayloadRegistry) -> None:
-    with pytest.raises(SerializationError, match="surrogates"):
-        registry.encode(Bare(long("a") + "\ud800"), {})
+def test_long_text_with_a_lone_surrogate_arrives(registry: PayloadRegistry) -> None:
+    message = Bare(long("a") + "\ud800")
+    assert registry.decode(*registry.encode(message, {})) == message
 
 
 def test_class_that_is_read_by_other_means_gets_the_bytes(registry: PayloadRegistry) -> None:

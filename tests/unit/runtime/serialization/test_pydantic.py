@@ -234,7 +234,13 @@ TAGGED = [
 
 @pytest.mark.parametrize("message", PLAIN, ids=lambda message: type(message).__name__)
 def test_model_travels_as_plain_json_when_that_loses_nothing(message: BaseModel) -> None:
-    assert round_trip(message) == (message, content_types.JSON)
+    all_set = type(message).model_validate(message.model_dump())
+    assert round_trip(all_set) == (message, content_types.JSON)
+
+
+@pytest.mark.parametrize("message", PLAIN + TAGGED, ids=lambda message: type(message).__name__)
+def test_unset_fields_stay_unset(message: BaseModel) -> None:
+    assert round_trip(message)[0].model_dump(exclude_unset=True) == message.model_dump(exclude_unset=True)
 
 
 @pytest.mark.parametrize("message", TAGGED, ids=lambda message: type(message).__name__)
@@ -250,7 +256,7 @@ def test_model_keeps_its_classes_when_the_annotations_leave_them_open(message: B
 
 def test_model_is_written_as_the_text_that_autogen_writes() -> None:
     message = Simple(text="hällo", key=UUID(int=1))
-    _, _, payload = PayloadRegistry().encode(message, {})
+    _, _, payload = PayloadRegistry().encode(message, {"*": [content_types.JSON]})
     assert payload == message.model_dump_json().encode()
 
 
@@ -292,6 +298,7 @@ def test_tagged_json_is_the_plain_json_and_a_table_of_classes() -> None:
             "either": f"{module}:Point",
             "mood": "builtins:str",
         },
+        "unset": {"": ["anything", "mood"], "either": {"": ["y"]}},
     }
 
 

@@ -180,7 +180,7 @@ class TestCustomSerializers:
         registry.add(VersionedSerializer(1))
         registry.add(Shouting(1))
         assert b"HI" in bytes(registry.encode(Message("hi"), {})[2])
-        assert registry.readable() == {"Message": ("application/json; version=1", JSON)}
+        assert registry.readable() == {"Message": ("application/json; version=1", JSON, TAGGED_JSON)}
 
     def test_custom_json_replaces_the_classs_own(self) -> None:
         class OwnJson(VersionedSerializer):
@@ -235,7 +235,7 @@ class TestCustomSerializers:
         # With postponed annotations AutoGen can't see that this one is nested: it would read the parts as dictionaries.
         registry.add(try_get_known_serializers_for_type(Whole))
         both = (JSON, TAGGED_JSON)
-        assert registry.readable() == {"Message": (JSON,), "Reply": both, "Whole": both}
+        assert registry.readable() == {"Message": (JSON, TAGGED_JSON), "Reply": both, "Whole": both}
         message = Reply(whole=Whole(SpecialPart(1, "x")))
         assert registry.decode(*registry.encode(message, registry.readable())) == message
 
@@ -245,7 +245,7 @@ class TestRecord:
         registry = PayloadRegistry()
         registry.add_class(Message)
         registry.add_class(Whole)
-        assert registry.readable() == {"Message": (JSON,), "Whole": (JSON, TAGGED_JSON)}
+        assert registry.readable() == {"Message": (JSON, TAGGED_JSON), "Whole": (JSON, TAGGED_JSON)}
 
     def test_change_is_told_when_readable_changes_and_only_then(self) -> None:
         registry = PayloadRegistry()
@@ -304,11 +304,11 @@ class TestRefusals:
     def test_message_that_holds_something_unserializable_is_refused_with_its_class_and_cause(self) -> None:
         with pytest.raises(SerializationError, match=r"Message.*object") as caught:
             PayloadRegistry().encode(Message(object()), {})  # type: ignore[arg-type]
-        assert isinstance(caught.value.__cause__, TypeError)
+        assert str(caught.value.__cause__) == "text: declared str, holds object"
 
-    def test_text_that_is_no_unicode_is_refused(self) -> None:
-        with pytest.raises(SerializationError, match=r"Message.*surrogates"):
-            PayloadRegistry().encode(Message("\ud800"), {})
+    def test_lone_surrogate_is_refused_for_a_reader_of_plain_json(self) -> None:
+        with pytest.raises(SerializationError, match=r"Message.*: text: .*surrogates"):
+            PayloadRegistry().encode(Message("\ud800"), {"*": [JSON]})
 
     def test_class_that_can_not_be_sent_may_still_be_registered(self) -> None:
         @dataclass

@@ -155,7 +155,7 @@ def test_what_the_extension_finds_registers_the_class_with_our_registry() -> Non
     registry = PayloadRegistry()
     for cls in (Nested, Flat, str, list):
         registry.add(autogen_core.try_get_known_serializers_for_type(cls))
-    assert registry.readable() == {"Nested": (JSON, TAGGED_JSON), "Flat": (JSON,)}
+    assert registry.readable() == {"Nested": (JSON, TAGGED_JSON), "Flat": (JSON, TAGGED_JSON)}
 
 
 def test_autogen_is_left_alone_until_the_extension_is_installed() -> None:

@@ -14,7 +14,7 @@ from pydantic import BaseModel
 
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization import CborSerializer, JsonSerializer
-from zmqagents.runtime.serialization.content_types import CBOR, JSON
+from zmqagents.runtime.serialization.content_types import CBOR, JSON, TAGGED_JSON
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 T = TypeVar("T")
@@ -63,7 +63,7 @@ def test_class_registered_twice_is_one(new_module: NewModule) -> None:
     for _ in range(2):
         registry.add_class(Greeting)
         registry.add(try_get_known_serializers_for_type(Greeting))
-    assert registry.readable() == {"Greeting": (JSON,)}
+    assert registry.readable() == {"Greeting": (JSON, TAGGED_JSON)}
     assert len(told) == 1
 
 
@@ -113,7 +113,7 @@ def test_explicit_type_name_keeps_two_classes_apart(new_module: NewModule) -> No
     registry.add_class(one)
     registry.add(try_get_known_serializers_for_type(two))  # as the registration of an agent does
     assert registry.encode(two("x"), {})[0] == "bank.Order"
-    assert registry.readable() == {"Order": (JSON,), "bank.Order": (JSON,)}
+    assert registry.readable() == {"Order": (JSON, TAGGED_JSON), "bank.Order": (JSON, TAGGED_JSON)}
     for message in (one("x"), two("y")):
         assert registry.decode(*registry.encode(message, {})) == message
 
@@ -124,7 +124,7 @@ def test_explicit_type_name_given_late_frees_the_default_one(new_module: NewModu
     registry.add_class(two)
     registry.add(JsonSerializer(two, type_name="bank.Order"))
     registry.add_class(one)
-    assert registry.readable() == {"Order": (JSON,), "bank.Order": (JSON,)}
+    assert registry.readable() == {"Order": (JSON, TAGGED_JSON), "bank.Order": (JSON, TAGGED_JSON)}
     for message in (one("x"), two("y")):
         assert registry.decode(*registry.encode(message, {})) == message
 
@@ -134,7 +134,7 @@ def test_other_serializers_of_a_renamed_class_go_under_its_name(new_module: NewM
     registry = PayloadRegistry()
     registry.add(JsonSerializer(two, type_name="bank.Order"))
     registry.add(CborSerializer(two))
-    assert registry.readable() == {"bank.Order": (CBOR, JSON)}
+    assert registry.readable() == {"bank.Order": (CBOR, JSON, TAGGED_JSON)}
 
 
 def test_explicit_type_name_that_another_class_has_is_refused() -> None:

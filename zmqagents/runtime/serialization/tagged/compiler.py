@@ -9,14 +9,16 @@ from __future__ import annotations
 import collections.abc
 import enum
 import inspect
+import pathlib
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import cache, lru_cache, partial
 from types import NoneType
-from typing import Any, ForwardRef, cast, get_args, get_origin
+from typing import Annotated, Any, ForwardRef, cast, get_args, get_origin
 
+from autogen_core import AgentId
 from google.protobuf.message import Message
-from pydantic import BaseModel, JsonValue, PydanticUserError, RootModel
+from pydantic import BaseModel, JsonValue, PydanticUserError, RootModel, SecretBytes, SecretStr
 from typing_extensions import is_typeddict
 
 from zmqagents.runtime.serialization.annotations import (
@@ -27,8 +29,10 @@ from zmqagents.runtime.serialization.annotations import (
     union_members,
     unwrap,
 )
-from zmqagents.runtime.serialization.names import choose, class_key, is_class, is_structured
+from zmqagents.runtime.serialization.lookup import autogen_class, how_to_register
+from zmqagents.runtime.serialization.names import choose, class_key, is_class, is_structured, latest, short_key
 from zmqagents.runtime.serialization.shape import Shape, UnfitError
+from zmqagents.runtime.serialization.tagged import model_fields
 from zmqagents.runtime.serialization.tagged.containers import ArrayShape, DictShape
 from zmqagents.runtime.serialization.tagged.instances import DataclassInstance, Instance, ModelInstance, RootInstance
 from zmqagents.runtime.serialization.tagged.polymorphic import (
@@ -45,8 +49,10 @@ from zmqagents.runtime.serialization.tagged.scalars import (
     EnumShape,
     FloatShape,
     LeafShape,
+    LenientStrShape,
     NativeShape,
 )
+from zmqagents.runtime.serialization.tagged.special import AgentIdShape, AnnotatedShape, CheckedShape, SecretBytesShape
 
 _SEQUENCES: dict[Any, tuple[type, bool]] = {
     list: (list, False),
@@ -66,7 +72,11 @@ _MAPPINGS: dict[Any, type] = {
     collections.abc.MutableMapping: dict,
 }
 
-_STANDARD: dict[str, type[Any]] = {class_key(cls): cls for cls in (*NATIVE, float, bytes, *STANDARD)}
+_FIXED: dict[type, Shape] = {float: FloatShape(), AgentId: AgentIdShape(), SecretBytes: SecretBytesShape()}
+
+_PATHS = (type(pathlib.Path()), pathlib.PurePosixPath, pathlib.PureWindowsPath)
+_OTHERS = (AgentId, SecretStr, SecretBytes, complex, collections.deque, *_PATHS)
+_STANDARD: dict[str, type[Any]] = {class_key(cls): cls for cls in (*NATIVE, float, bytes, *STANDARD, *_OTHERS)}
 # By key, so that a class that is defined again replaces its old version.
 _known: dict[str, type[Any]] = {}
 _instances: dict[tuple[type[Any], bool], Instance] = {}
@@ -94,7 +104,7 @@ def shape_of(annotation: Any, *, in_model: bool) -> Shape:
     """The shape for an annotation."""
     bare, special = unwrap(annotation)
     if special and in_model:
-        return _leaf_or_class(annotation, in_model=in_model)
+        return _annotated(annotation) or _leaf_or_class(annotation, in_model=in_model)
     if bare is JsonValue or isinstance(bare, (str, ForwardRef)):  # a string is a name that could not be resolved
         return _any_shape()
     alias = alias_value(bare)
@@ -110,17 +120,19 @@ def shape_of(annotation: Any, *, in_model: bool) -> Shape:
 
 def known_class(key: str) -> type[Any]:
     """The class with this key among those that this process's messages refer to. Raises UnfitError."""
-    return _STANDARD.get(key) or _known.get(key) or _known_elsewhere(key)
+    return _STANDARD.get(key) or latest(_known.get(key) or _known_elsewhere(key))
 
 
 # The keys come from peers, hence the limit. Failures are not cached, as the class may be loaded later.
 @lru_cache(maxsize=1024)
 def _known_elsewhere(key: str) -> type[Any]:
     """The class with this name in another module. Raises UnfitError."""
-    found = choose(_known.values(), key)
+    found = autogen_class(short_key(key)) if key.startswith("autogen_") else None
+    found = found or choose(_known.values(), key)
     if found is None:
         raise UnfitError(
-            f"{key!r} is no class that a message here is made of: register it, or name it in an annotation"
+            f"{key!r} is no class that a message here is made of: declare it as the type of its field, or, for a "
+            f"dataclass or model, {how_to_register(short_key(key))}"
         )
     return found
 
@@ -128,26 +140,44 @@ def _known_elsewhere(key: str) -> type[Any]:
 def _open_fields(cls: type[BaseModel]) -> dict[str, Shape]:
     """The fields whose plain JSON may be ambiguous, except those that the model serializes in its own way."""
     cls.model_rebuild(raise_errors=False)  # what it refers to may have been defined after it
-    decorators = cls.__pydantic_decorators__
-    if decorators.model_serializers:
+    if cls.__pydantic_decorators__.model_serializers:
         return {}
-    written = {name for item in decorators.field_serializers.values() for name in item.info.fields}
-    # Reading undoes what writing did only where both are custom; a serializer alone would lose the class.
-    read = {
-        name
-        for item in decorators.field_validators.values()
-        if item.info.mode in {"before", "wrap", "plain"}
-        for name in item.info.fields
-    }
-    found: dict[str, Shape] = {}
-    for name, info in cls.model_fields.items():
-        own_way = name in written & read or any(map(is_special, info.metadata))
-        if info.exclude or own_way:
-            continue
+    return {name: shape for name in cls.model_fields if (shape := _open_field(cls, name))}
+
+
+def _open_field(cls: type[BaseModel], name: str) -> Shape | None:
+    info = cls.model_fields[name]
+    has_serializer = model_fields.has_serializer(cls, name)
+    # Reading undoes what writing did only where both are custom; a serializer alone would change the value.
+    if info.exclude or (has_serializer and model_fields.has_parser(cls, name)):
+        return None
+    is_annotated = any(map(is_special, info.metadata))
+    if is_annotated:
+        shape = _annotated(Annotated[(info.annotation, *filter(is_special, info.metadata))])
+    else:
         shape = shape_of(info.annotation, in_model=True)
-        if not shape.closed:
-            found[name] = shape
-    return found
+    if shape is None or (has_serializer and (is_annotated or shape.closed) and model_fields.has_model_parser(cls)):
+        return None
+    return shape if has_serializer or not shape.closed else None
+
+
+def _annotated(annotation: Any) -> Shape | None:
+    """The shape for a type with custom validators or a custom serializer; None if it is left to pydantic."""
+    if get_origin(annotation) is not Annotated:
+        return None
+    bare, *metadata = get_args(annotation)
+    has_serializer = model_fields.only_serializes(metadata)
+    if not has_serializer and not model_fields.only_validates(metadata):
+        return None
+    shape = shape_of(bare, in_model=True)
+    if shape.closed and not has_serializer:
+        return None
+    try:
+        annotated, leaf = LeafShape(annotation), LeafShape(bare)
+    except (PydanticUserError, NameError):
+        return None
+    # Release 0.1.0 accepts no type table here, so there is one only if the value would change without it.
+    return AnnotatedShape(annotated, CheckedShape(leaf, shape), has_serializer=has_serializer)
 
 
 def _union(annotation: Any, *, in_model: bool) -> Shape:
@@ -184,9 +214,9 @@ def _scalar(annotation: Any, *, in_model: bool) -> Shape:
     if not is_class(annotation):
         return _leaf_or_class(annotation, in_model=in_model)
     if annotation in NATIVE:
-        return NativeShape(annotation)
-    if annotation is float:
-        return FloatShape()
+        return LenientStrShape(_any_shape()) if annotation is str and not in_model else NativeShape(annotation)
+    if annotation in _FIXED:
+        return _FIXED[annotation]
     if annotation is bytes:
         return BytesShape(keyed=in_model)
     if issubclass(annotation, enum.Enum) and list(annotation):
@@ -211,6 +241,9 @@ def _leaf_or_class(annotation: Any, *, in_model: bool) -> Shape:
         return _any_shape()
     if is_class(annotation):
         _known[class_key(annotation)] = annotation
+    origin = get_origin(annotation) or annotation
+    if is_class(origin) and issubclass(origin, (dict, tuple, collections.deque)):
+        return CheckedShape(leaf, _any_shape() if issubclass(origin, dict) else None)
     return leaf
 
 

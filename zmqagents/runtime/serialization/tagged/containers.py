@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from itertools import count, repeat
 from typing import Any
 
@@ -47,11 +47,11 @@ class ArrayShape(Shape):
         if type(value) is not self.kind:
             return False
         if not isinstance(self._items, tuple):
-            return self._items.closed or all(map(self._items.exact, items))
+            return _all_exact(self._items, items)
         return self._has_length(items) and all(map(_exact, self._items, items))
 
     def key_of(self, value: Any) -> str:
-        return KIND_KEYS.get(type(value), self.key)
+        return next((key for key, cls in KINDS.items() if isinstance(value, cls)), self.key)
 
     def claims(self, key: str) -> bool:
         return key in KINDS if self._abstract else key == self.key
@@ -113,7 +113,7 @@ class DictShape(Shape):
         items: Any = value
         if type(value) is not self._kind or not self._has_plain_keys(items):
             return False
-        return self._value.closed or all(map(self._value.exact, items.values()))
+        return _all_exact(self._value, items.values())
 
     def accepts(self, value: Any) -> bool:
         return isinstance(value, Mapping)
@@ -140,7 +140,7 @@ class DictShape(Shape):
         return loaded if self._kind is dict else self._kind(loaded)
 
     def _has_plain_keys(self, value: Mapping[Any, Any]) -> bool:
-        return all(type(name) is self._plain_keys for name in value)
+        return {self._plain_keys}.issuperset(map(type, value))
 
     def _load_name(self, name: Any) -> Any:
         if self._plain_keys is str and type(name) is not str:  # JSON has no others; MessagePack and CBOR do
@@ -151,7 +151,13 @@ class DictShape(Shape):
 
 
 def _is_array(value: Any) -> bool:
-    return isinstance(value, Collection) and not isinstance(value, (str, bytes, bytearray, Mapping))
+    return isinstance(value, (list, tuple, set, frozenset))
+
+
+def _all_exact(shape: Shape, items: Iterable[Any]) -> bool:
+    if isinstance(shape, NativeShape):  # without a call for each item
+        return {shape.cls}.issuperset(map(type, items))
+    return all(map(shape.exact, items))
 
 
 def _exact(shape: Shape, item: Any) -> bool:

@@ -3,21 +3,63 @@
 The type tables here are those of the fields; the shape of the place adds the class itself if needed.
 
 A dataclass is built by calling it, so that its ``__init__`` and ``__post_init__`` run; fields outside of ``__init__``
-are set afterwards. A pydantic model is written by pydantic, including custom serializers and excluded fields. Only its
-*open* fields, whose plain data may be ambiguous, are written here. It is built by ``model_validate``, which gets the
-open fields as finished instances, so that every value is still validated.
+are set afterwards, and so are all others while ``restoring``. A pydantic model is written by pydantic, which leaves out
+excluded fields. Only its *open* fields, whose plain data may be ambiguous, are written here. It is built by
+``model_validate``, which gets the open fields as finished instances, so that every value is still validated.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import inspect
+from collections.abc import Iterator
+from contextvars import ContextVar
+from functools import partial
 from typing import Any, TypeAlias
 
+from autogen_core import AgentId, TopicId
 from pydantic import BaseModel, RootModel
 
 from zmqagents.runtime.serialization.annotations import initvars
 from zmqagents.runtime.serialization.names import describe
+from zmqagents.runtime.serialization.numpy_scalars import python_scalar
+from zmqagents.runtime.serialization.secret_values import SECRETS, declares_secret, dump_revealed
 from zmqagents.runtime.serialization.shape import Shape, UnfitError, dump_parts, kind_of, load_parts
+from zmqagents.runtime.serialization.tagged.model_fields import has_serializer, has_shadowing_alias, reads_own_json
+from zmqagents.runtime.serialization.tagged.scalars import NativeShape
+from zmqagents.runtime.serialization.walk import mentions
+
+_MISSING = object()
+_restoring = ContextVar("restoring", default=False)
+
+
+@contextlib.contextmanager
+def restoring() -> Iterator[None]:
+    """Load data that was dumped from finished instances, whose fields must keep their values.
+
+    Plain JSON is different: it may come from the command line or from C#, and rely on ``__post_init__`` to complete it.
+    """
+    token = _restoring.set(True)
+    try:
+        yield
+    finally:
+        _restoring.reset(token)
+
+
+def changes_fields(cls: type[Any]) -> bool:
+    """Whether building an instance from its own fields may give them other values."""
+    if issubclass(cls, BaseModel):
+        return has_shadowing_alias(cls)
+    if not dataclasses.is_dataclass(cls) or issubclass(cls, TopicId):  # which only validates
+        return False
+    return hasattr(cls, "__post_init__") or _has_own_init(cls)
+
+
+def _has_own_init(cls: type[Any]) -> bool:
+    """The ``__init__`` that ``@dataclass`` generates is compiled from a string."""
+    code = getattr(cls.__init__, "__code__", None)
+    return not hasattr(cls, "__pydantic_validator__") and (code is None or code.co_filename != "<string>")
 
 
 class DataclassInstance:
@@ -26,13 +68,25 @@ class DataclassInstance:
     def __init__(self, cls: type[Any], shapes: dict[str, Shape]) -> None:
         self._cls = cls
         self._fields = shapes
-        self._open = [(name, shape) for name, shape in shapes.items() if not shape.closed]
-        self.closed = not self._open
+        self._changes_fields = changes_fields(cls)
+        self._checks = [
+            (name, shape.cls if isinstance(shape, NativeShape) else None, shape) for name, shape in shapes.items()
+        ]
+        # msgspec skips a field whose value is only an attribute of the class, as defaults are after it has decoded.
+        self._in_class = {
+            name for name in shapes if hasattr(cls, name) and not inspect.ismemberdescriptor(getattr(cls, name))
+        }
         self._late = [field.name for field in dataclasses.fields(cls) if not field.init]
         self._required_initvars = [field.name for field in initvars(cls) if field.default is dataclasses.MISSING]
 
     def exact(self, value: Any) -> bool:
-        return all(shape.exact(getattr(value, name, None)) for name, shape in self._open)
+        for name, cls, shape in self._checks:
+            item = getattr(value, name, None)
+            if type(item) is not cls and not shape.exact(item):
+                return False
+        if self._in_class and not self._in_class <= getattr(value, "__dict__", {}).keys():
+            return False
+        return not self._changes_fields
 
     def dump(self, value: Any, *, binary: bool) -> tuple[Any, dict[str, Any]]:
         if self._required_initvars:
@@ -44,10 +98,28 @@ class DataclassInstance:
         _check_fields(self._cls, data)
         values = load_parts(self._fields, data, tables)
         late = {name: values.pop(name) for name in self._late if name in values}
-        instance = self._cls(**values)
+        if self._changes_fields and _restoring.get():
+            late |= values
+            instance = self._rebuild({name: _copy_containers(item) for name, item in values.items()})
+            # An equal value stays, as __post_init__ may have stored a reference to it.
+            late = {name: item for name, item in late.items() if getattr(instance, name, _MISSING) != item}
+        else:
+            instance = self._cls(**values)
         for name, item in late.items():
             object.__setattr__(instance, name, item)  # the only way for a frozen dataclass
         return instance
+
+    def _rebuild(self, values: dict[str, Any]) -> Any:
+        """Call the class, unless it has an ``__init__`` that takes other arguments than its fields."""
+        if _has_own_init(self._cls):
+            try:
+                inspect.signature(self._cls).bind(**values)
+            except TypeError:
+                instance = object.__new__(self._cls)
+                for name, item in values.items():
+                    object.__setattr__(instance, name, item)
+                return instance
+        return self._cls(**values)
 
 
 class ModelInstance:
@@ -57,27 +129,36 @@ class ModelInstance:
         self._cls = cls
         self._open = open_fields
         self._extra = extra
-        self.closed = not open_fields and extra is None
+        self._has_secrets = declares_secret(cls)
+        self._by_name = has_shadowing_alias(cls)
+        self._reads_own_json = reads_own_json(cls) and not any(has_serializer(cls, name) for name in open_fields)
+        self._built_here = [name for name in open_fields if mentions(cls.model_fields[name].annotation, changes_fields)]
 
     def exact(self, value: Any) -> bool:
-        return all(shape.exact(getattr(value, name, None)) for name, shape in self._shapes(value).items())
+        for name, shape in self._shapes(value).items():
+            if not shape.exact(getattr(value, name, None)):
+                return False
+        return self._reads_own_json
 
     def dump(self, value: Any, *, binary: bool) -> tuple[Any, dict[str, Any]]:
         shapes = self._shapes(value)
         data, tables = _dump_fields(shapes, value, binary=binary)
-        return dump_model(value, leaving_out=set(shapes)) | data, tables
+        return dump_model(value, leaving_out=set(shapes), has_secrets=self._has_secrets) | data, tables
 
     def load(self, data: Any, tables: dict[str, Any]) -> Any:
-        if not tables:
-            return build_model(self._cls, data)
-        _check_fields(self._cls, data)
-        shapes: dict[str, Shape] = {}
-        for name in tables:
-            shape = self._open.get(name) or (None if name in self._cls.model_fields else self._extra)
-            if shape is None or name not in data:
-                raise UnfitError(f"{describe(self._cls)} has no open field {name!r}")
-            shapes[name] = shape
-        return build_model(self._cls, data | load_parts(shapes, data, tables))
+        is_restoring = _restoring.get()
+        shapes = {name: self._open[name] for name in self._built_here} if is_restoring else {}
+        if tables or shapes:
+            _check_fields(self._cls, data)
+            for name in tables:
+                is_declared = name in self._cls.model_fields
+                if name not in data or (is_declared and name not in self._open):
+                    raise UnfitError(f"the sender's {describe(self._cls)} declares {name!r} with another type")
+                # A field that only the sender's version of the class has is left to pydantic's `extra` setting.
+                if shape := self._open.get(name, self._extra):
+                    shapes[name] = shape
+            data = data | load_parts(shapes, data, tables)
+        return build_model(self._cls, data, by_alias=not (self._by_name and is_restoring))
 
     def _shapes(self, value: Any) -> dict[str, Shape]:
         """The shapes of the open fields and of this instance's extra ones."""
@@ -92,39 +173,63 @@ class RootInstance:
     def __init__(self, cls: type[RootModel[Any]], root: Shape) -> None:
         self._cls = cls
         self._root = root
-        self.closed = root.closed
+        self._has_secrets = declares_secret(cls)
+        self._built_here = not root.closed and mentions(cls, changes_fields)
 
     def exact(self, value: Any) -> bool:
-        return self.closed or self._root.exact(value.root)
+        return self._root.closed or self._root.exact(value.root)
 
     def dump(self, value: Any, *, binary: bool) -> tuple[Any, dict[str, Any]]:
-        if self.closed:
-            return dump_model(value, leaving_out=None), {}
+        if self._root.closed:
+            return dump_model(value, leaving_out=None, has_secrets=self._has_secrets), {}
         data, table = self._root.dump(value.root, binary=binary)
         return data, {} if table is None else {"root": table}
 
     def load(self, data: Any, tables: dict[str, Any]) -> Any:
         table = tables.get("root")
-        return build_model(self._cls, data if table is None else self._root.load(data, table))
+        is_plain = table is None and not (self._built_here and _restoring.get())
+        return build_model(self._cls, data if is_plain else self._root.load(data, table))
 
 
 Instance: TypeAlias = DataclassInstance | ModelInstance | RootInstance
 
 
-def dump_model(value: BaseModel, *, leaving_out: set[str] | None) -> Any:
+def dump_model(value: BaseModel, *, leaving_out: set[str] | None, has_secrets: bool) -> Any:
     """A model as pydantic dumps it: by field name and without computed fields, so that it can be validated again."""
-    return value.model_dump(mode="json", round_trip=True, by_alias=False, exclude=leaving_out, warnings=False)
+    dump = partial(
+        value.model_dump, round_trip=True, by_alias=False, exclude=leaving_out, warnings=False, fallback=plain_value
+    )
+    return dump_revealed(dump, has_secrets=has_secrets)
 
 
-def build_model(cls: type[BaseModel], data: Any) -> BaseModel:
+def plain_value(value: Any) -> Any:
+    """Plain data for a value that pydantic and msgspec don't know. Raises TypeError if there is none."""
+    if isinstance(value, AgentId):
+        return {"type": value.type, "key": value.key}
+    if isinstance(value, SECRETS):
+        return value.get_secret_value()
+    scalar = python_scalar(value)
+    if scalar is value:
+        raise TypeError(f"{kind_of(value)} has no JSON representation")
+    return scalar
+
+
+def build_model(cls: type[BaseModel], data: Any, *, by_alias: bool = True) -> BaseModel:
     """A validated model. Never strict: JSON has a string where a strict field requires a datetime."""
-    return cls.model_validate(data, strict=False, by_alias=True, by_name=True)
+    return cls.model_validate(data, strict=False, by_alias=by_alias, by_name=True)
 
 
 def _dump_fields(shapes: dict[str, Shape], value: Any, *, binary: bool) -> tuple[dict[str, Any], dict[str, Any]]:
     """The fields that ``value`` has; one outside of ``__init__`` may be missing."""
     present = [(name, shape, getattr(value, name)) for name, shape in shapes.items() if hasattr(value, name)]
     return dump_parts(present, binary=binary)
+
+
+def _copy_containers(value: Any) -> Any:
+    """A copy that ``__post_init__`` may change in place."""
+    if type(value) is dict:
+        return {key: _copy_containers(item) for key, item in value.items()}
+    return type(value)(map(_copy_containers, value)) if type(value) in {list, set} else value
 
 
 def _check_fields(cls: type[Any], data: Any) -> None:

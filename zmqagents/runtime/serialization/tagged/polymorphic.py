@@ -9,7 +9,8 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from zmqagents.runtime.serialization.names import class_key, describe, is_structured, loaded_subclass
+from zmqagents.runtime.serialization.names import class_key, describe, is_structured, loaded_subclass, short_key
+from zmqagents.runtime.serialization.numpy_scalars import python_scalar
 from zmqagents.runtime.serialization.shape import Dumped, Shape, TypeTable, UnfitError, join, kind_of, split
 from zmqagents.runtime.serialization.tagged.containers import DICT_KEY, KIND_KEYS, KINDS, ArrayShape, DictShape
 from zmqagents.runtime.serialization.tagged.instances import Instance
@@ -38,7 +39,7 @@ class ClassShape(Shape):
     def exact(self, value: Any) -> bool:
         if type(value) is not self.cls or not self._structured:
             return False
-        return self._own.closed or self._own.exact(value)
+        return self._own.exact(value)
 
     @cached_property
     def _own(self) -> Instance:
@@ -65,7 +66,11 @@ class ClassShape(Shape):
         key, tables = split(table)
         cls = self.cls if key is None else loaded_subclass(self.cls, key)
         if cls is None:
-            what = "write it out once, as in the key" if "[" in str(key) else "import the module that defines it"
+            what = (
+                f"evaluate {short_key(str(key))} once in this process"
+                if "[" in str(key)
+                else "import the module that defines it"
+            )
             raise UnfitError(f"{key!r} is no loaded kind of {describe(self.cls)}: {what}")
         if not is_structured(cls):
             raise UnfitError(f"{describe(cls)} is neither a dataclass nor a pydantic model")
@@ -117,7 +122,7 @@ class UnionShape(Shape):
         if value is None:
             return True
         member = self._plain_member(value)
-        return member is not None and (member.closed or member.exact(value))
+        return member is not None and member.exact(value)
 
     def accepts(self, value: Any) -> bool:
         return value is None or any(member.accepts(value) for member in self._members)
@@ -125,6 +130,7 @@ class UnionShape(Shape):
     def dump(self, value: Any, *, binary: bool) -> Dumped:
         if value is None:
             return None, None
+        value = python_scalar(value)
         plain = self._plain_member(value)
         if plain is not None:
             return plain.dump(value, binary=binary)
@@ -247,8 +253,8 @@ class AnyShape(Shape):
             data, tables = self._instance(cls).dump(value, binary=binary)
             return data, join(class_key(cls), tables)
         if not isinstance(value, enum.Enum):
-            for base in (str, int, float):
-                if isinstance(value, base):  # a subclass, such as numpy.float64, is written as the equal base value
+            for base in (str, bool, int, float):
+                if isinstance(python_scalar(value), base):  # a subclass is written as the equal base value
                     return self.dump(base(value), binary=binary)
             cls = next((base for base in STANDARD if isinstance(value, base)), cls)
         leaf = self._leaf(cls)

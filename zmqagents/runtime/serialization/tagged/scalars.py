@@ -8,6 +8,7 @@ import decimal
 import enum
 import math
 import uuid
+from functools import partial
 from types import NoneType
 from typing import Annotated, Any, Literal, get_origin
 
@@ -15,6 +16,8 @@ from pydantic import ConfigDict, Field, PydanticUserError, TypeAdapter, Validati
 from typing_extensions import is_typeddict
 
 from zmqagents.runtime.serialization.names import class_key, is_class
+from zmqagents.runtime.serialization.numpy_scalars import python_scalar
+from zmqagents.runtime.serialization.secret_values import declares_secret, dump_revealed
 from zmqagents.runtime.serialization.shape import Dumped, Shape, TypeTable, UnfitError, bounded, kind_of, split
 
 NATIVE: frozenset[type] = frozenset({str, int, bool, NoneType})
@@ -22,6 +25,9 @@ NATIVE: frozenset[type] = frozenset({str, int, bool, NoneType})
 
 STANDARD = (datetime.datetime, datetime.date, datetime.time, datetime.timedelta, uuid.UUID, decimal.Decimal)
 """What may also stand where the annotation says Any."""
+
+_STANDARD_KEYS = tuple(map(class_key, STANDARD))
+_MAX_EXACT_INT = 2**53  # in a float
 
 FLOAT_KEY = "builtins:float"
 BYTES_KEY = "builtins:bytes"
@@ -36,7 +42,11 @@ class NativeShape(Shape):
         self.cls = cls
         self.key = class_key(cls)
 
+    def exact(self, value: Any) -> bool:
+        return type(value) is self.cls
+
     def accepts(self, value: Any) -> bool:
+        value = python_scalar(value)
         return isinstance(value, self.cls) and (self.cls is bool or not isinstance(value, bool))
 
     def dump(self, value: Any, *, binary: bool) -> Dumped:
@@ -55,30 +65,46 @@ class NativeShape(Shape):
         raise UnfitError(f"expected {self.cls.__name__}, got {kind_of(data)}")
 
 
+class LenientStrShape(NativeShape):
+    """``str`` in a dataclass, which validates nothing. A UUID or a date in its place is written by ``other``."""
+
+    def __init__(self, other: Shape) -> None:
+        super().__init__(str)
+        self._other = other
+
+    def dump(self, value: Any, *, binary: bool) -> Dumped:
+        if type(value) is not str and isinstance(value, STANDARD):
+            return self._other.dump(value, binary=binary)
+        return super().dump(value, binary=binary)
+
+    def load(self, data: Any, table: TypeTable | None) -> Any:
+        return self._other.load(data, table) if table in _STANDARD_KEYS else super().load(data, table)
+
+
 class FloatShape(Shape):
     """``float``. JSON has neither infinity nor NaN: they are written as strings, with a key."""
 
     key = FLOAT_KEY
 
     def exact(self, value: Any) -> bool:
-        try:
-            return math.isfinite(value)
-        except (TypeError, OverflowError):  # not a number, or an int too large for a float: other shapes handle it
-            return True
+        return math.isfinite(value) if type(value) is float else type(value) is int and abs(value) <= _MAX_EXACT_INT
 
     def accepts(self, value: Any) -> bool:
+        value = python_scalar(value)
         return isinstance(value, (int, float)) and not isinstance(value, bool)
 
     def dump(self, value: Any, *, binary: bool) -> Dumped:
         if not self.accepts(value):
             raise UnfitError(f"declared float, holds {kind_of(value)}")
-        if not isinstance(value, float):
+        if not isinstance(python_scalar(value), float):
             return int(value), None
         if binary or math.isfinite(value):
             return float(value), None
         return repr(float(value)), FLOAT_KEY
 
     def load(self, data: Any, table: TypeTable | None) -> Any:
+        if type(data) is int and abs(data) > _MAX_EXACT_INT:
+            return data
         if type(data) in {float, int} or (table is not None and data in ("inf", "-inf", "nan")):
             return float(data)
         raise UnfitError(f"expected float, got {kind_of(data)}")
@@ -95,6 +121,9 @@ class BytesShape(Shape):
     def __init__(self, *, keyed: bool) -> None:
         self.keyed = keyed
         self.closed = not keyed
+
+    def exact(self, value: Any) -> bool:
+        return self.closed and self.accepts(value)
 
     def accepts(self, value: Any) -> bool:
         return isinstance(value, (bytes, bytearray, memoryview))
@@ -126,12 +155,16 @@ class EnumShape(Shape):
         self._by_value = not issubclass(cls, enum.Flag) and all(type(member.value) in {str, int} for member in cls)
         self.closed = self._by_value
 
+    def exact(self, value: Any) -> bool:
+        return self.closed and (type(value) is self.cls or value in list(self.cls))
+
     def accepts(self, value: Any) -> bool:
         return isinstance(value, self.cls)
 
     def dump(self, value: Any, *, binary: bool) -> Dumped:
-        if not self.accepts(value):
+        if not self.accepts(value) and value not in list(self.cls):  # 1 equals a member of an IntEnum
             raise UnfitError(f"declared {self.cls.__name__}, holds {kind_of(value)}")
+        value = self.cls(value)
         if self._by_value:
             return value.value, None
         return (value.value if isinstance(value, enum.Flag) else value.name), self.key
@@ -158,6 +191,12 @@ class LeafShape(Shape):
         # A dataclass may contain Decimal("NaN"); a model that may not checks that itself.
         infinite = Annotated[decimal.Decimal, Field(allow_inf_nan=True)]
         self._adapter = adapter_for(infinite if annotation is decimal.Decimal else annotation)
+        self.has_secrets = declares_secret(annotation)
+
+    def exact(self, value: Any) -> bool:
+        if self._cls in STANDARD:
+            return type(value) is self._cls and not _has_odd_offset(value)
+        return not self._literal or self.accepts(value)
 
     def accepts(self, value: Any) -> bool:
         if self._cls is not None:
@@ -171,16 +210,26 @@ class LeafShape(Shape):
     def dump(self, value: Any, *, binary: bool) -> Dumped:
         if self._literal and not self.accepts(value):
             raise UnfitError(f"{value!r:.80} is none of {self.key}")
+        if _has_odd_offset(value):
+            value = value.astimezone(datetime.timezone.utc)
+        dump = partial(self._adapter.dump_python, value, round_trip=True, warnings="error")
         try:
-            return self._adapter.dump_python(value, mode="json", warnings="error"), None
+            return dump_revealed(dump, has_secrets=self.has_secrets), None
         except ValueError as error:
-            raise UnfitError(f"holds {kind_of(value)}: {error}") from error
+            reason = f"expected {self.key}" if self.has_secrets else error  # pydantic quotes the value
+            raise UnfitError(f"holds {kind_of(value)}: {reason}") from None
 
     def load(self, data: Any, table: TypeTable | None) -> Any:
         key, _ = split(table)
         if key is not None and key != self.key:
             raise UnfitError(f"a {key} can't stand here")
         return validated(self._adapter, data)
+
+
+def _has_odd_offset(value: Any) -> bool:
+    """Whether it is a datetime whose UTC offset has seconds, as before 1900. RFC 3339 has no place for them."""
+    offset = value.utcoffset() if isinstance(value, datetime.datetime) else None
+    return bool(offset and offset.seconds % 60)
 
 
 def adapter_for(annotation: Any) -> TypeAdapter[Any]:
