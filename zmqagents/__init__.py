@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from zmqagents.runtime.messaging.streaming import Stream, send_part
     from zmqagents.runtime.peer_info import PeerInfo
     from zmqagents.runtime.runtime import ZmqAgentRuntime, create_distributed_runtime
-    from zmqagents.runtime.serialization import CborSerializer, MsgpackSerializer
+    from zmqagents.runtime.serialization import CborSerializer, JsonSerializer, MsgpackSerializer
     from zmqagents.runtime.telemetry.stats import Figures, Stats
 
 # Where they are defined; what needs no AutoGen comes first.
@@ -66,6 +66,7 @@ __all__ = [
     "DeadlockError",
     "DeliveryError",
     "Figures",
+    "JsonSerializer",
     "MessageTooLargeError",
     "MsgpackSerializer",
     "PeerInfo",

@@ -22,12 +22,9 @@ from autogen_core import (
     CancellationToken,
     SingleThreadedAgentRuntime,
     TopicId,
-    try_get_known_serializers_for_type,
 )
 
 from tests.timeouts import DEADLINE_S
-
-from .messages import VOCABULARY
 
 Kind = Literal["autogen", "single", "pair"]
 LOCAL: tuple[Kind, ...] = ("autogen", "single")  # where the caller and the agent share a process
@@ -82,9 +79,6 @@ class Bench:
         self.kind = kind
         self.runtimes = _runtimes(kind, options)
         self.host, self.caller = self.runtimes[0], self.runtimes[-1]
-        for runtime in self.runtimes:
-            for message_type in VOCABULARY:
-                runtime.add_message_serializer(try_get_known_serializers_for_type(message_type))
 
     @property
     def is_remote(self) -> bool:

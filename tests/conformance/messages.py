@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from autogen_core import AgentId, FunctionCall, MessageContext
-from autogen_core.models import FunctionExecutionResult
+from autogen_core import AgentId, MessageContext
 from pydantic import BaseModel
 
 
@@ -32,9 +30,6 @@ class Order(BaseModel):
     """A nested Pydantic message."""
 
     lines: list[Line]
-
-
-VOCABULARY: Sequence[type[Any]] = (Text, Number, Order, FunctionCall, FunctionExecutionResult)
 
 
 @dataclass

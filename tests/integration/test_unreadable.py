@@ -133,7 +133,7 @@ async def test_reply_of_a_type_that_the_caller_does_not_know_is_an_error_that_sa
     host.add_message_serializer(JsonOf(Whatever, "OnlyTheHostKnows"))
     await within(host.start())
     caller = await cluster.host()
-    with pytest.raises(SerializationError, match=r"node-1.*'OnlyTheHostKnows'.*import its class.*register it"):
+    with pytest.raises(SerializationError, match=r"node-1.*'OnlyTheHostKnows'.*import the class.*JsonSerializer"):
         await within(caller.send_message(Text("?"), agent("answering")))
 
 

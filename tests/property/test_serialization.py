@@ -1,7 +1,6 @@
 """Payloads of generated message classes come back as they were, and any bytes at all give one of three things."""
 
 from __future__ import annotations
-from hypothesis import seed
 
 import contextlib
 import dataclasses
@@ -18,7 +17,7 @@ from typing import Any, Literal, Optional, Union
 
 import pytest
 from autogen_core import AgentId, UnknownPayload
-from hypothesis import example, given, settings
+from hypothesis import example, given, seed, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, SecretBytes, SecretStr, create_model
 

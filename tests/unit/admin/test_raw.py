@@ -120,7 +120,7 @@ async def test_peers_tell_what_is_hosted_read_and_spoken(wired: WiredCluster) ->
     _, caller = await wired.pair(Echo, weight=7, placements={"echo": "random"}, max_message_bytes=1 << 20)
     (peer,) = caller.peers()
     assert peer.hosted == (HostedAgents("echo", "random", 7),)
-    assert peer.reads["Text"] == (JSON,)
+    assert peer.reads["Text"] == (JSON, TAGGED_JSON)
     assert (peer.path, peer.connected) == ("direct", True)
     assert peer.endpoint in peer.endpoints
     assert peer.max_message_bytes == 1 << 20

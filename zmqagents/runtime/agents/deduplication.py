@@ -98,10 +98,10 @@ class Deduplicator:
         if is_made_here(message_id) and type(message) not in _idempotent_messages(type(agent)):
             return None
         try:
-            type_name, _, payload = self._payloads.encode(message, {})
+            type_name, payload = self._payloads.fingerprint(message)
         except SerializationError:  # it has not left this process, and can't be told from others
             return None
-        digest = hashlib.blake2b(bytes(payload), key=type_name.encode()[:64], digest_size=8).hexdigest()
+        digest = hashlib.blake2b(payload, key=type_name.encode()[:64], digest_size=8).hexdigest()
         return f"{message_id} {digest}"
 
     async def _kept(self, key: AgentKey, identity: str) -> bytes | None:

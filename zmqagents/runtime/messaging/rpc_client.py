@@ -42,6 +42,7 @@ from zmqagents.runtime.messaging.flow_control import Kind, SendQueues, check_siz
 from zmqagents.runtime.messaging.lineage import add_lineage
 from zmqagents.runtime.messaging.streaming import Answer, Inbox, PartsHere
 from zmqagents.runtime.serialization.exceptions import from_wire, peer_lost, undeliverable
+from zmqagents.runtime.serialization.lookup import how_to_register
 
 logger = logging.getLogger("zmqagents")
 
@@ -390,12 +391,11 @@ class RpcClient:
 
     def _read_reply(self, reply: f.Reply | f.AnswerPart, peer: Record, asked: Any) -> Any:
         """Decode the answer to ``asked``. Only who has sent an UnknownPayload may get one back."""
-        message = self._payloads.decode(reply.type_name, reply.content_type, reply.payload)
+        message = self._payloads.decode_response(reply.type_name, reply.content_type, reply.payload, asked)
         if type(message) is UnknownPayload and type(asked) is not UnknownPayload:
             raise SerializationError(
                 f"{_label(peer)} answered with a {reply.type_name!r} as {reply.content_type}, which this"
-                f" process can't read: import its class next to the message you sent, or register it with"
-                f" runtime.add_message_serializer(try_get_known_serializers_for_type({reply.type_name}))"
+                f" process can't read: {how_to_register(reply.type_name, reply.content_type)}"
             )
         return message
 

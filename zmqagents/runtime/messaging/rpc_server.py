@@ -36,6 +36,7 @@ from zmqagents.runtime.messaging.operations import Operations
 from zmqagents.runtime.messaging.pubsub import PubSub
 from zmqagents.runtime.messaging.streaming import Answer, PartsOut, PartsToPeer
 from zmqagents.runtime.serialization.exceptions import wire_text
+from zmqagents.runtime.serialization.lookup import how_to_register
 
 logger = logging.getLogger("zmqagents")
 
@@ -196,7 +197,7 @@ class RpcServer:
         if type(message) is UnknownPayload:
             text = (
                 f"message type {request.type_name!r} as {request.content_type} is not known to the process that hosts"
-                f" {request.agent}: register it there with runtime.add_message_serializer(...)"
+                f" {request.agent}: in that process, {how_to_register(request.type_name, request.content_type)}"
             )
             self._refuse(peer, request.call_id, f.ErrorCode.UNREADABLE, text)
             return

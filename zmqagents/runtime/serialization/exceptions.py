@@ -28,7 +28,6 @@ from zmqagents._text import printable, traceback_of
 from zmqagents.errors import CallTimeoutError, ConfigError, PeerLost, RemoteCallError, SerializationError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.runtime.serialization.remote_errors import (
-    Bases,
     combined_class,
     nearest,
     validation_args,
@@ -196,7 +195,7 @@ def _build(cls: type[BaseException], values: list[Any], detail: dict[str, Any]) 
     return error
 
 
-def _build_combined(bases: Bases, values: list[Any], detail: dict[str, Any], own: dict[str, Any]) -> BaseException:
+def _build_combined(bases: Any, values: list[Any], detail: dict[str, Any], own: dict[str, Any]) -> BaseException:
     """``own`` are the attributes of a RemoteCallError."""
     error = _build(combined_class(bases, _reduce_combined), values, detail)
     vars(error).update(own)

@@ -21,12 +21,12 @@ Bases = tuple[type[BaseException], ...]
 
 def nearest(classes: Sequence[type[BaseException]]) -> Bases:
     """The classes without those that RemoteCallError or another one of them already derives from."""
-    unique = list(dict.fromkeys([RemoteCallError, *classes]))
+    unique: list[Any] = list(dict.fromkeys([RemoteCallError, *classes]))
     return tuple(cls for cls in unique[1:] if not any(other is not cls and issubclass(other, cls) for other in unique))
 
 
 @lru_cache(maxsize=256)  # peers choose the combinations
-def combined_class(bases: Bases, reduce: Callable[[Any], Any]) -> Any:
+def combined_class(bases: tuple[Any, ...], reduce: Callable[[Any], Any]) -> Any:
     """A subclass of RemoteCallError and ``bases`` that prints as a RemoteCallError. Raises TypeError if none exists."""
     namespace = {
         "__module__": RemoteCallError.__module__,

@@ -230,7 +230,7 @@ def _dump_items(data: Any, items: Iterable[tuple[Any, Any]]) -> dict[str, Any]:
 def _load(data: Any, tree: Any) -> Any:
     if tree is None:
         return data
-    node = {"type": tree} if isinstance(tree, str) else tree
+    node: Any = {"type": tree} if isinstance(tree, str) else tree
     kind, trees = node.get("type"), node.get("items", {})
     if kind in _SCALARS:
         return _SCALARS[kind].load(data)

@@ -153,7 +153,8 @@ def _open_field(cls: type[BaseModel], name: str) -> Shape | None:
         return None
     is_annotated = any(map(is_special, info.metadata))
     if is_annotated:
-        shape = _annotated(Annotated[(info.annotation, *filter(is_special, info.metadata))])
+        arguments = info.annotation, *filter(is_special, info.metadata)
+        shape = _annotated(Annotated[arguments])
     else:
         shape = shape_of(info.annotation, in_model=True)
     if shape is None or (has_serializer and (is_annotated or shape.closed) and model_fields.has_model_parser(cls)):

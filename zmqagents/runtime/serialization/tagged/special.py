@@ -121,7 +121,8 @@ def _equal(sent: Any, received: Any) -> bool:
         return False
     inside, others = dict(children(sent)), dict(children(received))
     if not inside or isinstance(sent, (set, frozenset)):
-        return type(sent) is type(received) if type(sent).__eq__ is object.__eq__ else bool(sent == received)
+        cls: Any = type(sent)
+        return cls is type(received) if cls.__eq__ is object.__eq__ else bool(sent == received)
     if not (type(sent) is type(received) or sent == received) or inside.keys() != others.keys():
         return False
     return all(_equal(item, others[place]) for place, item in inside.items())
