@@ -9,7 +9,7 @@ from tests.simulation.network import Network
 from tests.simulation.process import Process, converged, start
 from zmqagents.protocol.effects import Fate
 from zmqagents.protocol.liveness.failure_detector import Standing
-from zmqagents.protocol.wire.codec import decode_envelope
+from zmqagents.protocol.wire.codec import Delta, decode_envelope, encode_gossip
 from zmqagents.protocol.wire.records import Phase
 
 KILL_KNOWN_S = 1.0
@@ -112,21 +112,25 @@ class TestSupersession:
         assert all(one.knows(other) for one in (a, b, c, new) for other in (a, b, c, new))
         assert c.node.record.version == version, "it is not accused again and again"
 
-    @pytest.mark.parametrize("seed", range(3))
+    @pytest.mark.parametrize("seed", range(8))
     def test_call_in_flight_ends_when_its_host_takes_the_caller_for_superseded(self, seed: int) -> None:
         network = Network(seed)
-        host, caller, _ = start(network, *"abc", handler_s=None)
+        caller, host, other = start(network, *"abc", handler_s=None)
         call = caller.call(host)
         network.run(1.0)
         self.restart(network, caller).sight(host, caller)
         receive = host.node.receive
 
-        def lose_refutation(path, parts, now_s):  # as on a connection that the host is closing; gossip still has it
+        def lose_refutation(path, parts, now_s):  # as on a connection that the host is closing
             if decode_envelope(parts).source != caller.node_id:
                 receive(path, parts, now_s)
 
         host.node.receive = lose_refutation
-        network.run(0.2)
+        network.run_until(lambda: host.lost(caller))
+        network.run(0.05)
+        relayed = Delta(other.node_id, [caller.node.membership.own_encoded])
+        host.do(lambda: host.receive_gossip([*encode_gossip(relayed)]))
+        assert host.knows(caller)
         host.node.receive = receive
         network.run_until(lambda: call.outcome is Fate.PEER_LOST, within_s=SILENCE_KNOWN_S)
 
