@@ -122,6 +122,8 @@ class BackpressureError(DeliveryError):
 class DeadlockError(DeliveryError):
     """Handlers waited for each other's turns (``@concurrency``), so this message was not executed."""
 
+    executed = False
+
 
 class StateError(DeliveryError):
     """An agent's state could not be loaded or persisted.

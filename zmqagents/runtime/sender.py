@@ -188,9 +188,8 @@ class Sender:
             if is_sent:
                 refuse(CallTimeoutError(f"{call.key} did not answer before the call's deadline"))
             else:
-                error = CallTimeoutError(f"the call to {call.key} had not left this process when its deadline passed")
-                error.executed = False
-                refuse(error)
+                text = f"the call to {call.key} had not left this process when its deadline passed"
+                refuse(CallTimeoutError(text, executed=False))
 
         await self._startup_queue.enter(admit, refuse)
         if call.token is not None:

@@ -125,7 +125,7 @@ class Route:
             if not hosted:
                 why = f"{nobody}. {self._clues.explain()}"
             waited_s = self._route.deadline_s - self._began_s
-            return CallTimeoutError(f"the call did not reach {key} within {waited_s:.3g} s: {why}")
+            return CallTimeoutError(f"the call did not reach {key} within {waited_s:.3g} s: {why}", executed=False)
         why = f"no process that hosts agent type {agent_type!r} takes calls for {key}" if hosted else nobody
         return AgentNotFound(
             f"{why}: waited {self._config.discovery_timeout_s:g} s. {self._clues.explain()}"

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, ClassVar, TypeAlias
 
 from autogen_core import AgentId, CancellationToken, MessageContext, UnknownPayload
+from autogen_core.exceptions import UndeliverableException
 from msgspec import Struct
 
 from zmqagents._tasks import Exit, result_or_exit
@@ -50,6 +51,7 @@ JSON = "application/json"
 NOT_KEPT = "zmqagents.errors.StateError"
 MAX_TIMEOUT_MS = 1 << 50  # 35,000 years: the wire needs a number for "no deadline"
 MAX_LOST = 4  # processes that an idempotent call may lose one after the other before its caller gets PeerLost
+_NOT_EXECUTED = frozenset({f.ErrorCode.UNDELIVERABLE, f.ErrorCode.DEADLINE, f.ErrorCode.UNREADABLE})
 
 
 class Call(Struct, eq=False):
@@ -287,7 +289,8 @@ class RpcClient:
 
     def _check_deadline(self, call: Call) -> None:
         if call.deadline_s is not None and call.deadline_s <= self._driver.now_s:
-            raise CallTimeoutError(f"the deadline of a call to {call.recipient} passed before its handler started")
+            text = f"the deadline of a call to {call.recipient} passed before its handler started"
+            raise CallTimeoutError(text, executed=False)
 
     def _request(self, call: Call, record: Record) -> f.Request:
         """The request frame for the node of ``record``."""
@@ -403,7 +406,12 @@ class RpcClient:
         """The exception for a call that ``peer`` did not respond to with a result."""
         label = _label(peer)
         if isinstance(outcome, f.Error):
-            return from_wire(self._exceptions, outcome, key, label)
+            error = from_wire(self._exceptions, outcome, key, label)
+            if outcome.code in _NOT_EXECUTED:
+                vars(error)["executed"] = False
+            elif isinstance(error, UndeliverableException):  # raised by an older host, a factory or an intervention
+                vars(error).setdefault("executed", None)
+            return error
         if outcome is Fate.DEADLINE:
             return CallTimeoutError(f"{key} on {label} did not answer before the call's deadline", peer=label)
         if outcome is Fate.UNDELIVERABLE:
