@@ -25,6 +25,7 @@ from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.agents.placement import idempotent_messages
 from zmqagents.runtime.agents.state_manager import Activation, StateManager
+from zmqagents.runtime.agents.tasks import STOPPED
 from zmqagents.runtime.identities import is_made_here
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.registry import PayloadRegistry
@@ -122,11 +123,11 @@ class Deduplicator:
             starting()
         try:
             answer = await run()
-        except Exception as error:
-            await self._state_manager.keep(activation, identity, b"" if identity is None else self._failure(error))
-            raise
-        except BaseException:  # nobody waits any more
+        except STOPPED:  # nobody waits any more
             self._state_manager.touch(activation)
+            raise
+        except BaseException as error:
+            await self._state_manager.keep(activation, identity, b"" if identity is None else self._failure(error))
             raise
         await self._state_manager.keep(activation, identity, b"" if identity is None else self._answer(answer))
         return answer
@@ -138,7 +139,7 @@ class Deduplicator:
             return self._failure(error)
         return msgspec.msgpack.encode(_Answer(type_name, content_type, bytes(payload)))
 
-    def _failure(self, error: Exception) -> bytes:
+    def _failure(self, error: BaseException) -> bytes:
         frame = self._exceptions.encode(0, ErrorCode.RAISED, error)
         return msgspec.msgpack.encode(_Failure(frame.exception, frame.text, frame.payload))
 

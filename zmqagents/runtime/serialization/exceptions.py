@@ -72,6 +72,7 @@ class AgentNotFound(UndeliverableException, LookupError):  # noqa: N818 - a kind
     """No process hosts the agent's type. A LookupError, too, as AutoGen's own runtime raises."""
 
     __module__ = "zmqagents.runtime.autogen.exceptions"  # part of its name on the wire, and in stored outcomes
+    executed: bool | None = False
 
 
 class ExceptionRegistry:
@@ -110,7 +111,7 @@ class ExceptionRegistry:
         """The ERROR frame for ``error``, with a payload of at most ``max_bytes``. Never raises."""
         try:
             payload = _fitting(_detail_of(error), min(max_bytes, MAX_DETAIL_BYTES))
-        except Exception:  # noqa: BLE001 - a user's exception may do anything here; the call must still end
+        except BaseException:  # noqa: BLE001 - a user's exception may do anything here; the call must still end
             payload = b""
         text = wire_text(error) or (_CANCELLED if isinstance(error, asyncio.CancelledError) else "")
         return Error(call_id, code, wire_text(_name_of(type(error))), text, payload)
@@ -248,7 +249,9 @@ def _is_shallow(value: Any, levels: int = _MAX_NESTING) -> bool:
 
 def undeliverable(text: str, agent: str, peer: str) -> UndeliverableException:
     """The agent is not there, as ``text`` explains; the call has certainly not run."""
-    return UndeliverableException(f"{agent} could not be reached: {peer} does not host it. {printable(text)}".rstrip())
+    error = UndeliverableException(f"{agent} could not be reached: {peer} does not host it. {printable(text)}".rstrip())
+    vars(error)["executed"] = False
+    return error
 
 
 def peer_lost(agent: str, peer: str) -> PeerLost:
@@ -297,7 +300,7 @@ def wire_text(subject: object) -> str:
     """The text, or that of an exception, as an ERROR frame may hold it."""
     try:
         text = str(subject)
-    except Exception as failure:  # noqa: BLE001 - a user's __str__ may raise anything; the call must still end
+    except BaseException as failure:  # noqa: BLE001 - a user's __str__ may raise anything; the call must still end
         text = f"(its text could not be made: {type(failure).__name__})"
     return text[:MAX_TEXT_CHARS].encode("utf-8", "backslashreplace").decode()
 

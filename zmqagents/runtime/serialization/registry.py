@@ -33,6 +33,7 @@ from google.protobuf.message import Message
 from pydantic import BaseModel
 from pydantic_core import to_json
 
+from zmqagents._tasks import raise_if_interrupted
 from zmqagents._text import check_text
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.link.pieces import Dividable, Gathering, in_memory
@@ -189,7 +190,8 @@ class PayloadRegistry:
                     except (ValueError, TypeError):
                         if fits is None:  # else the next codec writes the value, or names its field
                             raise
-        except Exception as error:  # noqa: BLE001 - the class, or the user's serializer, may raise anything
+        except BaseException as error:  # noqa: BLE001 - the class, or the user's serializer, may raise anything
+            raise_if_interrupted(error)
             raise unwritable(message, error) from bounded(error)
         raise SerializationError(
             f"the receiver reads {name!r} as {', '.join(readable)}; this process writes it as "
@@ -228,7 +230,8 @@ class PayloadRegistry:
                 if type(payload) is LongText:
                     return read.read_long(payload)
             return read(bytes(payload) if type(payload) is LongText else payload)  # type: ignore[arg-type]
-        except Exception as error:  # noqa: BLE001 - the class, or the user's serializer, may raise anything
+        except BaseException as error:  # noqa: BLE001 - the class, or the user's serializer, may raise anything
+            raise_if_interrupted(error)
             raise unreadable(type_name, content_type, payload, error) from bounded(error)
 
     def decode_response(self, type_name: str, content_type: str, payload: MessagePayload, request: Any = None) -> Any:
@@ -277,7 +280,8 @@ class PayloadRegistry:
             return _autogen_text(message) or bytes(_unregistered_codecs(cls)[content_types.JSON].write(message)).decode(
                 "utf-8"
             )
-        except Exception:  # noqa: BLE001 - logging must not make the message fail
+        except BaseException as error:  # noqa: BLE001 - logging must not make the message fail
+            raise_if_interrupted(error)
             return NOT_SERIALIZABLE
 
     def _add_types(self, types: Iterable[Any], *, required: bool) -> None:
@@ -382,7 +386,8 @@ def _decode_as(cls: Any, name: str, content_type: str, payload: bytes) -> Any:
     codec = _unregistered_codecs(cls).get(content_type)
     try:
         return UnknownPayload(name, content_type, payload) if codec is None else codec.read(payload)
-    except Exception as error:  # noqa: BLE001 - the class may raise anything
+    except BaseException as error:  # noqa: BLE001 - the class may raise anything
+        raise_if_interrupted(error)
         raise unreadable(name, content_type, payload, error) from bounded(error)
 
 
