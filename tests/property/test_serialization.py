@@ -21,6 +21,7 @@ from hypothesis import example, given, seed, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, SecretBytes, SecretStr, create_model
 
+from tests.effort import examples
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization import CborSerializer, MsgpackSerializer
 from zmqagents.runtime.serialization.content_types import JSON, TAGGED_JSON
@@ -169,7 +170,7 @@ def same(one: Any, other: Any) -> bool:
 
 
 @seed(1)
-@settings(max_examples=250)
+@settings(max_examples=examples(250))
 @given(message=MESSAGES)
 def test_generated_message_arrives_as_it_was(message: Any) -> None:
     sender, receiver = PayloadRegistry(), PayloadRegistry()
@@ -181,7 +182,7 @@ def test_generated_message_arrives_as_it_was(message: Any) -> None:
 
 @pytest.mark.parametrize("serializer", [MsgpackSerializer, CborSerializer])
 @seed(1)
-@settings(max_examples=80)
+@settings(max_examples=examples(80))
 @given(message=MESSAGES)
 def test_generated_message_arrives_as_it_was_in_a_binary_format(
     serializer: type[StructuredSerializer[Any]], message: Any
@@ -192,7 +193,7 @@ def test_generated_message_arrives_as_it_was_in_a_binary_format(
 
 
 @seed(1)
-@settings(max_examples=80)
+@settings(max_examples=examples(80))
 @given(message=MESSAGES)
 def test_generated_message_is_written_as_plain_json_for_who_reads_nothing_else(message: Any) -> None:
     registry = PayloadRegistry()
@@ -217,7 +218,7 @@ STATE_VALUES = st.recursive(
 
 
 @seed(1)
-@settings(max_examples=150)
+@settings(max_examples=examples(150))
 @given(state=st.dictionaries(STATE_KEYS, STATE_VALUES, max_size=3))
 def test_generated_state_is_restored_as_it_was_also_from_an_export(state: Any) -> None:
     payload = encode_state(state)
@@ -271,7 +272,7 @@ def check(name: str, content_type: str, payload: bytes) -> None:
 
 
 @seed(1)
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(
     name=st.sampled_from(TYPE_NAMES) | st.text(max_size=20),
     content_type=st.sampled_from(CONTENT_TYPES) | st.text(max_size=20),
@@ -286,7 +287,7 @@ def test_any_bytes_give_a_value_an_unknown_payload_or_a_serialization_error(
 
 
 @seed(1)
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(data=st.data(), content_type=st.sampled_from(CONTENT_TYPES))
 def test_damaged_payload_gives_a_value_or_a_serialization_error(data: st.DataObject, content_type: str) -> None:
     payload = bytearray(bytes(PAYLOADS[content_type]))
@@ -316,7 +317,7 @@ TABLES = st.recursive(
 
 
 @seed(1)
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(value=JSON_VALUES | st.fixed_dictionaries({"child": JSON_VALUES, "anything": JSON_VALUES}), table=TABLES)
 def test_any_type_table_gives_a_value_or_a_serialization_error(value: Any, table: Any) -> None:
     name, _, payload = REGISTRY.encode({"value": value, "types": table}, {})

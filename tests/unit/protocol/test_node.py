@@ -646,3 +646,16 @@ class TestBrokenRules:
         assert isinstance(hello, f.Hello)
         assert hello.known_session == 0
         assert wire.effects(e.Incoming) == []
+
+
+def test_stranger_whose_record_cannot_be_decoded_is_refused_as_an_incompatible_version():
+    wire = Wire()
+    wire.say(f.Hello(1, 1, "default", 0, b"\x91\x01"))
+    [bye], [refused] = wire.frames(), wire.effects(e.PeerRefused)
+    assert bye.code == refused.code == WireCode.VERSION_MISMATCH
+
+
+def test_garbage_is_not_taken_for_an_incompatible_version():
+    wire = Wire()
+    wire.node.receive(PEER, [b"\x91\x01"], wire.now_s)
+    assert wire.frames() == wire.effects(e.PeerRefused) == []
