@@ -111,7 +111,7 @@ class CascadingProcess(Process):
         if hearing in self.listening:
             caused.ended_s = self.network.now_s
             if len(caused.ancestors) < DEPTH and key == caused.recipients[0]:
-                cause = Ancestry(origin_of(self.node_id), key, event.cause, event.stamp).cause
+                cause = Ancestry(origin_of(self.node_id), key, event.cause, event.stamp).cause()
                 self._publish(key, cause, [*caused.ancestors, caused])
         self.node.activity.end(hearing, None)
         self._heard(peer, hearing)

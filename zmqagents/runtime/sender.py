@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from contextlib import ExitStack
 from contextvars import Context
 from typing import Any
@@ -75,7 +75,7 @@ class Sender:
             call.lineage = handler.lineage
             if handler.turn is not None:
                 work = await_call(handler.turn, work)
-        sent = self._began()
+        self._under_way += 1
         try:
             if telemetry.enabled:
                 is_here = self._is_here(call.key)
@@ -88,7 +88,7 @@ class Sender:
             else:
                 answer = await work
         finally:
-            self._ended(sent)
+            self._ended()
         if logged:
             log.message(answer, recipient, sender, MessageKind.RESPOND, DeliveryStage.DELIVER)
         if telemetry.acknowledges:
@@ -114,7 +114,7 @@ class Sender:
         running = self._direct()
         publish = running.pubsub.publish if running is not None else self._publish_queued
         work = publish(message, topic, sender, cancellation_token, message_id or self._message_ids.next())
-        sent = self._began()
+        self._under_way += 1
         try:
             if telemetry.enabled:
                 with telemetry.publishing(topic, message):
@@ -122,7 +122,7 @@ class Sender:
             else:
                 await work
         finally:
-            self._ended(sent)
+            self._ended()
 
     def _is_here(self, key: AgentKey) -> bool:
         """Whether an agent of this process will handle a call, as far as that is known before."""
@@ -144,15 +144,12 @@ class Sender:
         self._lifecycle.check_caller()
         return None if self._intervened or self._startup_queue.busy else self._lifecycle.joined
 
-    def _began(self) -> Callable[[], object] | None:
-        """Count a message as under way until ``_ended`` is called with the result."""
-        self._under_way += 1
-        handler, running = running_handler(), self._lifecycle.running
-        return None if handler is None or running is None else running.causality.begin_send(handler)
+    def _sending(self) -> ExitStack:
+        """See ``Causality.sending``."""
+        running = self._lifecycle.running
+        return ExitStack() if running is None else running.causality.sending()
 
-    def _ended(self, sent: Callable[[], object] | None) -> None:
-        if sent is not None:
-            sent()
+    def _ended(self) -> None:
         self._under_way -= 1
         if not self._under_way:
             self._lifecycle.changed()
@@ -196,7 +193,8 @@ class Sender:
             call.token.link_future(answer)
         timer = None if call.deadline_s is None else asyncio.get_running_loop().call_at(call.deadline_s, expire)
         try:
-            return result_or_exit(await answer)
+            with self._sending():
+                return result_or_exit(await answer)
         finally:
             if timer is not None:
                 timer.cancel()
@@ -227,10 +225,7 @@ class Sender:
     ) -> None:
         """Publish an event when its turn comes; its errors are logged, and passed to ``Lifecycle.unhandled``."""
         self._lifecycle.check_start_can_come(is_call=False)
-        handler, services = running_handler(), self._lifecycle.running
-        sent = ExitStack()  # the event outlives this call, and counts as its handler's work until it is published
-        if handler is not None and services is not None:
-            sent.callback(services.causality.begin_send(handler))
+        sent = self._sending()  # the event outlives this call
 
         async def admit(context: Context) -> None:
             outgoing = message

@@ -18,6 +18,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubs
 
 from tools.bench_program.serving import Command
 from tools.bench_program.wire import Json
+from zmqagents.protocol.causality.idle import Activity
 from zmqagents.runtime.messaging.causality import Causality
 
 from .agents import Answer, Ask
@@ -89,9 +90,8 @@ class CausalCaller(ZmqCaller):
     async def start(self, address: Address) -> Address:
         """See Side."""
         if not self.options["causality"]:
-            mock.patch.multiple(
-                Causality, cause=lambda _: None, begin_send=lambda *_: None, stamp=lambda *_: (None, None)
-            ).start()
+            mock.patch.multiple(Causality, cause=lambda _: None, stamp=lambda *_: (None, None)).start()
+            mock.patch.multiple(Activity, begin=lambda *_: None).start()
         await super().start(address)
         self._loader = Loader("Runs loads")
         await self._loader.register_instance(self._runtime, AgentId("loader", "default"))

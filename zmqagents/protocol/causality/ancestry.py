@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import lru_cache
 from zlib import crc32
 
 from zmqagents.protocol.wire.bounds import MAX_AUDIENCE, MAX_ORIGINS, MAX_PRECEDING, ORIGIN_BYTES
@@ -26,6 +27,7 @@ def split_origins(origins: bytes) -> list[bytes]:
     return [origins[start : start + ORIGIN_BYTES] for start in range(0, len(origins), ORIGIN_BYTES)]
 
 
+@lru_cache(maxsize=4_096)
 def fingerprint(key: AgentKey) -> bytes:
     """How an agent appears in a stamp."""
     return crc32(key.encode(errors="replace")).to_bytes(4, "big")
@@ -37,9 +39,9 @@ def audience_of(keys: Iterable[AgentKey]) -> bytes:
 
 
 class Ancestry:
-    """Computes ``cause`` for the messages of one handler."""
+    """Computes the causes of the messages of one handler."""
 
-    __slots__ = ("_inherited", "_published", "cause")
+    __slots__ = ("_cause", "_inherited", "_latest")
 
     def __init__(self, origin: bytes, key: AgentKey, cause: Cause | None, stamp: Stamp | None) -> None:
         """The agent ``key``, on the node ``origin``, handles a message with this ``cause`` and ``stamp``."""
@@ -49,21 +51,34 @@ class Ancestry:
                 origins = origins[:ORIGIN_BYTES] + origins[2 * ORIGIN_BYTES :]
             origins += origin
         if stamp is not None:
-            after = _append(after, stamp)
+            after = (*_not_implied(after, stamp), stamp)
         if after:
             own = fingerprint(key)  # events for this agent alone have arrived, so nothing can overtake them
             after = tuple([one for one in after if one.audience != own][-MAX_INHERITED:])
         self._inherited = after
-        self._published: tuple[Stamp, ...] = ()
-        self.cause = Cause(origins, after)
+        self._cause = Cause(origins, after)
+        self._latest: Stamp | None = None
+        """Of its last event. It is not in ``_cause``, which a series of events to the same agents can thus share."""
 
-    def published(self, stamp: Stamp) -> None:
-        """The handler has published an event, which its later messages must not overtake."""
-        self._published = _append(self._published, stamp)[-MAX_PUBLISHED:]
-        self.cause = Cause(self.cause.origins, self._inherited + self._published)
+    def cause(self) -> Cause:
+        """The cause of a call."""
+        cause = self._cause
+        return cause if self._latest is None else Cause(cause.origins, (*cause.after, self._latest))
+
+    def publish(self, stamp: Stamp) -> Cause:
+        """The cause of an event, which the handler's later messages must not overtake."""
+        latest = self._latest
+        if latest is not None and (latest.audience != stamp.audience or latest.sender != stamp.sender):
+            published = _not_implied(self.cause().after[len(self._inherited) :], stamp)
+            self._cause = Cause(self._cause.origins, (*self._inherited, *published[1 - MAX_PUBLISHED :]))
+        self._latest = stamp
+        return self._cause
 
 
-def _append(stamps: tuple[Stamp, ...], new: Stamp) -> tuple[Stamp, ...]:
-    """Add a stamp, and drop those that the publisher's own order makes redundant."""
-    others = [old for old in stamps if old.audience != new.audience or old.sender != new.sender or old.node != new.node]
-    return (*others, new)
+def _not_implied(stamps: tuple[Stamp, ...], new: Stamp) -> list[Stamp]:
+    """The stamps, without those that precede ``new`` by the publisher's own order, and those that nobody gets."""
+    return [
+        old
+        for old in stamps
+        if old.audience and (old.audience != new.audience or old.sender != new.sender or old.node != new.node)
+    ]

@@ -29,6 +29,7 @@ POLL_S = 0.025  # between queries to a busy node; bounds the latency after the l
 RETRY_S = 1.0  # a query or its report is lost if the link is reset
 MAX_TRAILS = 16_384  # twice the members of a cluster; beyond it, those of former members are dropped
 MAX_NAMED = 3  # busy agents in a report, for the waiter's log
+MAX_NAME_CHARS = 200
 
 
 @dataclass(slots=True)
@@ -125,7 +126,8 @@ class Activity:
 
     def _report(self, asker: NodeId, token: int) -> f.IdleReport:
         origin = origin_of(asker)
-        busy = list(dict.fromkeys(islice(self._busy_agents(origin), MAX_NAMED)))
+        keys = dict.fromkeys(islice(self._busy_agents(origin), MAX_NAMED))
+        busy = [key[:MAX_NAME_CHARS].encode(errors="replace").decode() for key in keys]  # local agents have any key
         if busy:
             self._periods.pop(origin, None)
         period = 0 if busy else self._periods.setdefault(origin, next(self._numbers))

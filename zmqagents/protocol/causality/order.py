@@ -115,9 +115,12 @@ class CausalOrder:
         if stamp is None:
             return not self._lanes or (key, after) not in self._lanes
         stream = key, stamp.node, stamp.sender
-        if self._lanes and stream in self._lanes:
-            return False
-        self._advance(stream, stamp.number)
+        if self._lanes:
+            if stream in self._lanes:
+                return False
+            self._advance(stream, stamp.number)
+        elif self._marks.get(stream, 0) < stamp.number:  # the usual case: nobody to wake
+            self._marks[stream] = stamp.number
         return True
 
     def hold(self, waiter: Waiter) -> None:

@@ -317,7 +317,7 @@ _CHECKS: dict[type[Any], Callable[[Any], bool]] = {
     f.Large: _is_large,
     f.EventQuery: lambda frame: _is_agent(frame.agent),
     f.EventSettled: lambda frame: _is_agent(frame.agent),
-    f.IdleReport: lambda frame: all(map(_is_agent, frame.agents)) and _are_nodes(frame.trail),
+    f.IdleReport: lambda frame: _are_nodes(frame.trail),
 }
 
 _WITH_PAYLOAD = frozenset(kind for kind in f.KINDS if "payload" in kind.__struct_fields__)

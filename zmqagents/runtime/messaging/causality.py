@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import TypeAlias
 
 from autogen_core import AgentId
@@ -43,7 +44,7 @@ class Causality:
 
     # -- sending -----------------------------------------------------------------------------------------------
 
-    def ancestry(self) -> Ancestry | None:
+    def _ancestry(self) -> Ancestry | None:
         """That of the handler that runs this task, or started it; None outside this runtime's handlers."""
         handler = running_handler()
         if handler is None or handler.chains is not self._node.agents.chains:
@@ -54,25 +55,22 @@ class Causality:
 
     def cause(self) -> Cause:
         """The cause of a message that is sent now."""
-        ancestry = self.ancestry()
-        return self._root if ancestry is None else ancestry.cause
+        ancestry = self._ancestry()
+        return self._root if ancestry is None else ancestry.cause()
 
     def stamp(self, sender: AgentId | None, audience: bytes) -> Stamped:
         """The cause and the stamp of an event that is published now."""
         stamp = self._order.stamp(None if sender is None else agent_key(sender), audience)
-        ancestry = self.ancestry()
-        if ancestry is None:
-            return self._root, stamp
-        cause = ancestry.cause
-        if audience:
-            ancestry.published(stamp)
-        return cause, stamp
+        ancestry = self._ancestry()
+        return self._root if ancestry is None else ancestry.publish(stamp), stamp
 
-    def begin_send(self, handler: RunningHandler) -> Callable[[], object]:
-        """Count a handler's message as work until the returned function is called: the handler may end first."""
-        work = object()
-        self._activity.begin(work, handler.key, self.cause())
-        return lambda: self._activity.end(work, None)
+    def sending(self) -> ExitStack:
+        """Count a message that has to wait as work until the result is closed: its handler may end first."""
+        work, handler = ExitStack(), running_handler()
+        if handler is not None:
+            self._activity.begin(work, handler.key, self.cause())
+            work.callback(self._activity.end, work, None)
+        return work
 
     # -- handling ----------------------------------------------------------------------------------------------
 

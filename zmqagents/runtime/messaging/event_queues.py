@@ -32,6 +32,7 @@ class EventQueues:
     """The waiting events of this process; ``deliver`` sends one."""
 
     def __init__(self, node: Node, queues: SendQueues, deliver: Callable[[Event], None]) -> None:
+        self._order = node.order
         self._queues = queues
         self._deliver = deliver
         self._all = Kind(partial(node.can_publish, small=True), self._send_or_set_aside)
@@ -51,7 +52,11 @@ class EventQueues:
                 self._queues.wait(node_id, self._all, _Waiting(event, unsent, []), last)
             else:
                 self._send_or_set_aside(node_id, _Waiting(event, unsent, []), last)
-        await last
+        self._order.unsent[last] = [event for _, event in events]  # messages that they caused must keep waiting
+        try:
+            await last
+        finally:
+            del self._order.unsent[last]
 
     def _goes_aside(self, node_id: NodeId, event: Event) -> bool:
         return self._queues.must_wait(node_id, self._aside) and (

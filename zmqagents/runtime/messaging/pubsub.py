@@ -32,7 +32,7 @@ from zmqagents.runtime.messaging.causality import Causality, Stamped
 from zmqagents.runtime.messaging.event_queues import EventQueues
 from zmqagents.runtime.messaging.flow_control import Kind, SendQueues
 from zmqagents.runtime.messaging.operations import Operations
-from zmqagents.runtime.messaging.recipients import Readers, RecipientFinder
+from zmqagents.runtime.messaging.recipients import Readers, RecipientFinder, Recipients
 
 logger = logging.getLogger("zmqagents")
 
@@ -90,7 +90,7 @@ class PubSub:
         receiver accepts no more.
         """
         self._refresh_record()
-        recipients = self._recipients.known(topic, sender) or await self._recipients.find(topic, sender)
+        recipients = self._recipients.known(topic, sender) or await self._find(topic, sender)
         if not recipients.keys:
             self.dead_letters.add_unheard(topic, message_id, type(message).__name__)
         for key, reason in recipients.dead:
@@ -119,12 +119,17 @@ class PubSub:
         if not self._driver.flush_scheduled:
             self._driver.schedule_flush()
         if late:
-            await self._event_queues.send_in_turn(late)
+            with self._causality.sending():
+                await self._event_queues.send_in_turn(late)
         self._burst += 1
         if self._burst >= BURST:
             self._burst = 0
             self._driver.send()
             await asyncio.sleep(0)
+
+    async def _find(self, topic: TopicId, sender: AgentId | None) -> Recipients:
+        with self._causality.sending():  # custom subscriptions may take a call to their owners
+            return await self._recipients.find(topic, sender)
 
     async def _publish_here(
         self, keys: list[AgentKey], message: Any, context: MessageContext, stamped: Stamped
@@ -135,7 +140,8 @@ class PubSub:
             start = partial(copy_context().run, self._start_here, keys, (message, context, carrier, stamped))
             started = asyncio.get_running_loop().create_future()
             self._queues.wait(self._node.node_id, self._own_in_turn, start, started)
-            await started
+            with self._causality.sending():
+                await started
         else:
             self._start_here(keys, (message, context, carrier, stamped))
 

@@ -159,6 +159,7 @@ class RpcClient:
             None if sender is None else sender.type, call.recipient.type, type(call.message), True
         ]
         tally.begun += 1
+        node.activity.begin(call, call.key, call.cause)  # the handler that makes it may end first
         try:
             record = None if node_id is None or node_id == node.node_id else node.membership.get(node_id)
             if node_id is None or record is None:
@@ -179,6 +180,7 @@ class RpcClient:
                 raise after_lost_attempt(call.lost, error, call.key) from error
             raise
         finally:
+            node.activity.end(call, None)
             if call.is_here:  # it is counted there
                 tally.begun -= 1
             else:

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from tests.integration.clusters import eventually, node_of, within
 from tests.unit.runtime.wired import delay
 from zmqagents import CallTimeoutError, ConfigError, ZmqAgentRuntime, call_timeout
+from zmqagents.protocol.link.events import EventLimits
 
 FOREVER_S = 3_600
 
@@ -188,6 +189,20 @@ async def test_message_waits_for_its_cause_until_the_publisher_is_lost(scene, tr
     scene.wired.kill(script)
     await eventually(lambda: ("b",) in scene.handled)
     assert "did not arrive" not in scene.log.text
+
+
+async def test_message_waits_for_a_cause_that_a_full_window_holds_back(scene, trio):
+    script, _, b = trio
+    node_of(script)._state.peers[node_of(b).node_id].outbox._limits = EventLimits(window_events=1)
+    await publish(script, "b", "model")
+    publishing = asyncio.create_task(publish(script, "both", "b"))
+    await eventually(lambda: node_of(script).order._scanned_number)  # b has asked for the event
+    await script.send_message(Route([]), AgentId("b", "other"))  # follows any response to that
+    assert len(node_of(b).order) == 1
+    scene.model.set()
+    await within(publishing)
+    await within(script.stop_when_idle())
+    assert scene.handled[-2:] == [("b", "b"), ("b",)]
 
 
 async def test_wait_for_a_cause_is_bounded(scene, trio, monkeypatch):
