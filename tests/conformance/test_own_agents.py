@@ -20,6 +20,8 @@ from autogen_core import (
 )
 from autogen_core.exceptions import CantHandleException
 
+from zmqagents import JsonSerializer
+
 from .bench import Bench
 from .messages import Number, Text
 
@@ -65,6 +67,13 @@ class Foreign:
 
     async def close(self) -> None:
         return None
+
+
+@pytest.fixture(autouse=True)
+def _declare_messages(bench: Bench) -> None:
+    """These agents have no handler signatures, so a remote host registers a message class, as the error advises."""
+    if bench.is_remote:
+        bench.host.add_message_serializer(JsonSerializer(Text))
 
 
 async def test_base_agent_takes_messages_by_itself(bench: Bench) -> None:

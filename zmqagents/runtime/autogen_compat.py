@@ -14,7 +14,14 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from autogen_core import AgentRuntime, MessageContext, MessageHandlerContext, MessageSerializer, RoutedAgent
+from autogen_core import (
+    AgentRuntime,
+    MessageContext,
+    MessageHandlerContext,
+    MessageSerializer,
+    RoutedAgent,
+    UnknownPayload,
+)
 from autogen_core._serialization import (
     DataclassJsonMessageSerializer,
     ProtobufMessageSerializer,
@@ -102,6 +109,8 @@ def _with_fallback(fallback: _Lookup, original: _Lookup) -> _Lookup:
 
 def _with_warning(original: Callable[..., Any]) -> Callable[..., Any]:
     async def on_unhandled_message(self: RoutedAgent, message: Any, ctx: MessageContext) -> Any:
+        if type(message) is UnknownPayload:  # AutoGen logs the message, and its bytes may contain secrets
+            message = UnknownPayload(message.type_name, message.data_content_type, b"...")
         response = await original(self, message, ctx)
         warned = _warned.get(self.runtime)
         pair = self.id.type, type(message)
