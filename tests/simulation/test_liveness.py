@@ -116,6 +116,7 @@ class TestSupersession:
     def test_call_in_flight_ends_when_its_host_takes_the_caller_for_superseded(self, seed: int) -> None:
         network = Network(seed)
         caller, host, other = start(network, *"abc", handler_s=None)
+        caller.change_record([])  # else a census would cross the link
         call = caller.call(host)
         network.run(1.0)
         self.restart(network, caller).sight(host, caller)
