@@ -110,6 +110,7 @@ class UnionShape(Shape):
         self._floats = any(isinstance(m, FloatShape) for m in members)
         self._arrays = [m for m in members if isinstance(m, ArrayShape)]
         self._objects = [m for m in members if isinstance(m, (DictShape, ClassShape))]
+        self._classes = {class_key(m.cls): m for m in members if isinstance(m, ClassShape)}
         dicts = [m for m in members if isinstance(m, DictShape)]
         self._indexed = [*self._arrays * (len(self._arrays) > 1), *dicts * (len(dicts) > 1)]
         known = (NativeShape, FloatShape, ArrayShape, DictShape, ClassShape)
@@ -162,6 +163,8 @@ class UnionShape(Shape):
 
     def _named(self, key: str) -> tuple[Shape, str]:
         """The member with this key, and the key without its index. Raises UnfitError."""
+        if key in self._classes:  # saves searching the subclasses of the members before it
+            return self._classes[key], key
         index, mark, rest = key.partition("#")
         for number, member in enumerate(self._members):
             if mark and member in self._indexed:
