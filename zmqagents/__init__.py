@@ -19,6 +19,11 @@ if TYPE_CHECKING:
         ConfigError,
         DeadlockError,
         DeliveryError,
+        JobCancelledError,
+        JobConflictError,
+        JobError,
+        JobFailedError,
+        JobNotFoundError,
         MessageTooLargeError,
         PeerLost,
         PolicyConflictError,
@@ -32,7 +37,8 @@ if TYPE_CHECKING:
     from zmqagents.runtime.agents.dead_letters import DeadLetter
     from zmqagents.runtime.agents.persistence import persistent
     from zmqagents.runtime.agents.placement import idempotent, placement
-    from zmqagents.runtime.messaging.reminders import Reminder
+    from zmqagents.runtime.durable.jobs import Job, JobPart, JobStatus, Retry
+    from zmqagents.runtime.durable.reminders import Reminder
     from zmqagents.runtime.messaging.streaming import Stream, send_part
     from zmqagents.runtime.peer_info import PeerInfo
     from zmqagents.runtime.runtime import ZmqAgentRuntime, create_distributed_runtime
@@ -50,7 +56,8 @@ _MODULES = (
     "runtime.agents.persistence",
     "runtime.agents.placement",
     "runtime.agents.concurrency",
-    "runtime.messaging.reminders",
+    "runtime.durable.jobs",
+    "runtime.durable.reminders",
     "runtime.telemetry.stats",
     "runtime.peer_info",
     "runtime.runtime",
@@ -66,6 +73,14 @@ __all__ = [
     "DeadlockError",
     "DeliveryError",
     "Figures",
+    "Job",
+    "JobCancelledError",
+    "JobConflictError",
+    "JobError",
+    "JobFailedError",
+    "JobNotFoundError",
+    "JobPart",
+    "JobStatus",
     "JsonSerializer",
     "MessageTooLargeError",
     "MsgpackSerializer",
@@ -75,6 +90,7 @@ __all__ = [
     "PolicyConflictError",
     "Reminder",
     "RemoteCallError",
+    "Retry",
     "RuntimeConfig",
     "SerializationError",
     "StateError",

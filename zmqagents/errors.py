@@ -10,6 +10,11 @@
         ├── RuntimeNotStartedError   (also RuntimeError) the operation needs a running runtime
         ├── ForkedProcessError       (also RuntimeError) a runtime was used in a child made by fork
         ├── StoreError               the store of agents' states failed; the text says why and what to do
+        ├── JobError                 base of the errors about a job
+        │   ├── JobNotFoundError     (also LookupError) the agent has no job with this id
+        │   ├── JobConflictError     (also ValueError) the id names a job with another message; nothing was stored
+        │   ├── JobCancelledError    the job was cancelled, and has no result
+        │   └── JobFailedError       the job is a dead letter; the text says why
         ├── DeliveryError            a message did not do what was asked
         │   ├── PeerLost             the target process went away; whether the handler ran is unknown
         │   ├── CallTimeoutError     (also TimeoutError) the deadline passed; whether the handler ran is unknown
@@ -88,6 +93,26 @@ class StoreError(ZmqAgentsError):
     def __init__(self, *args: object, committed: bool | None = None) -> None:
         super().__init__(*args)
         self.committed = committed
+
+
+class JobError(ZmqAgentsError):
+    """Base of the errors about a job."""
+
+
+class JobNotFoundError(JobError, LookupError):
+    """The agent has no job with this id: it was never submitted, has expired, or was deleted."""
+
+
+class JobConflictError(JobError, ValueError):
+    """The agent has a job with this id and another message. Nothing was stored."""
+
+
+class JobCancelledError(JobError):
+    """The job was cancelled, and has no result."""
+
+
+class JobFailedError(JobError):
+    """The job is a dead letter: it has crashed three processes, or its payload or its agent's state is unusable."""
 
 
 class DeliveryError(ZmqAgentsError):

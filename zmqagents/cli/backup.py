@@ -1,7 +1,8 @@
-"""``zmqagents state export`` and ``import``: states and reminders as lines of JSON.
+"""``zmqagents state export`` and ``import``: states, reminders and jobs as lines of JSON.
 
 A line is ``{"agent": "type/key", "state": {...}}``, or ``{"reminder": {...}}`` with the fields of ``reminders.Row``.
-The line of a state that JSON alone would change also has ``types``, its type tree.
+The line of a state that JSON alone would change also has ``types``, its type tree. Jobs, dead letters and all other
+records are ``{"record": {...}}``.
 """
 
 from __future__ import annotations
@@ -19,14 +20,17 @@ import msgspec
 import typer
 
 from zmqagents._text import printable
+from zmqagents.admin import durable
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.backup_file import Marks, marked, read_lines
 from zmqagents.cli.kept import Place, agents_of, reminders_of
 from zmqagents.cli.output import print_json, print_note, progress
 from zmqagents.cli.session import FAILED, CommandError
 from zmqagents.errors import StoreError
-from zmqagents.runtime.agents import reminders
+from zmqagents.runtime.durable import reminder_rows as reminders
 from zmqagents.runtime.serialization.state import join_state, split_state
+from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import StoredRecord
 from zmqagents.state.store import Change, Store
 
 BATCH = 500  # rows written at a time
@@ -51,8 +55,11 @@ async def export_states(place: Place, beginning: str) -> None:
         raise CommandError(f"exported all but these damaged rows: {printable(', '.join(damaged))}")
 
 
-async def _documents(store: Store, beginning: str, damaged: list[str]) -> AsyncIterator[dict[str, Any]]:
+async def _documents(store: GroupCommit, beginning: str, damaged: list[str]) -> AsyncIterator[dict[str, Any]]:
     """What the lines hold. The keys of rows that can't be read are added to ``damaged``."""
+    # Records come first: a job that finishes during the export is then repeated after an import, and not lost.
+    async for record in durable.export_records(store, beginning):
+        yield {"record": record}
     async for key, value in agents_of(store, beginning):
         try:
             state, types = split_state(value)
@@ -79,9 +86,12 @@ async def import_states(place: Place, path: str, *, partial: bool, max_line_char
                 raise CommandError(f"{error}; nothing was imported") from None
             checked.seek(0)
             done = stack.enter_context(progress("imported"))
-            for rows in _batches(checked):
+            for rows, records in _batches(checked):
+                if records:
+                    await durable.import_records(store, records.values())
+                    counts["records"] = counts.get("records", 0) + len(records)
                 await _put(store, rows)
-                done(len(rows))
+                done(len(rows) + len(records))
                 reminded = sum(key.startswith("@") for key in rows)
                 counts["reminders"] += reminded
                 counts["agents"] += len(rows) - reminded
@@ -89,6 +99,8 @@ async def import_states(place: Place, path: str, *, partial: bool, max_line_char
         print_json({"store": name, **counts})
     else:
         typer.echo(f"imported {counts['agents']:,} agents and {counts['reminders']:,} reminders to {name}")
+        if "records" in counts:
+            typer.echo(f"imported {counts['records']:,} jobs, dead letters and other records")
 
 
 def _open(path: str) -> BinaryIO:
@@ -116,23 +128,29 @@ async def _check(file: BinaryIO, checked: IO[bytes], *, partial: bool, max_line_
         raise CommandError(f"the export is incomplete: it lacks {marks.missing} (--partial imports what is there)")
 
 
-def _batches(lines: Iterable[bytes]) -> Iterator[dict[str, bytes]]:
-    """The rows of checked lines, many at a time."""
+def _batches(lines: Iterable[bytes]) -> Iterator[tuple[dict[str, bytes], dict[str, StoredRecord]]]:
+    """The rows and records of checked lines, many at a time."""
     rows: dict[str, bytes] = {}
+    records: dict[str, StoredRecord] = {}
     size_bytes = 0
     for line in lines:
         key, value = _row(json.loads(line))
-        rows[key] = value
-        size_bytes += len(value)
-        if len(rows) >= BATCH or size_bytes >= BATCH_BYTES:
-            yield rows
-            rows, size_bytes = {}, 0
-    if rows:
-        yield rows
+        if isinstance(value, bytes):
+            rows[key] = value
+        else:
+            records[key] = value
+        size_bytes += len(line)
+        if len(rows) + len(records) >= BATCH or size_bytes >= BATCH_BYTES:
+            yield rows, records
+            rows, records, size_bytes = {}, {}, 0
+    yield rows, records
 
 
-def _row(document: Any) -> tuple[str, bytes]:
-    """Key and value of a row. Raises ValueError, TypeError or KeyError."""
+def _row(document: Any) -> tuple[str, bytes | StoredRecord]:
+    """Key and value of a row, or a record. Raises ValueError, TypeError or KeyError."""
+    if "record" in document:
+        record = durable.parse_record(document["record"])
+        return record.key, record
     if "reminder" in document:
         given = document["reminder"]
         fields = [given[name] for name in reminders.Row.__struct_fields__]

@@ -11,14 +11,16 @@ from datetime import datetime, timezone
 import msgspec
 import typer
 
+from zmqagents.admin import durable
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.messages import read_id
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import CommandError
 from zmqagents.config import make_config
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.agents import reminders
+from zmqagents.runtime.durable import reminder_rows as reminders
 from zmqagents.state import default_url, describe_store, file_of, open_store
+from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.store import Store
 
 PAGE = 100  # rows read at a time; each may have megabytes
@@ -46,7 +48,7 @@ class Place:
             ) from None
 
     @asynccontextmanager
-    async def opened(self, *, new: bool = False) -> AsyncIterator[tuple[Store, str]]:
+    async def opened(self, *, new: bool = False) -> AsyncIterator[tuple[GroupCommit, str]]:
         """The store, and its name for people. A file has to be there already, unless ``new``.
 
         Raises ConfigError, or CommandError if there is no file.
@@ -84,14 +86,19 @@ def _note_damage(key: str) -> None:
 
 
 async def reminders_of(
-    store: Store, beginning: str, damaged: Callable[[str], None] = _note_damage
+    store: GroupCommit, beginning: str, damaged: Callable[[str], None] = _note_damage
 ) -> AsyncIterator[reminders.Row]:
     """The reminders of agents whose ids begin so. ``damaged`` is called with the key of each unreadable one."""
+    rows = set()
     async for key, value in rows_of(store, reminders.PREFIX + beginning):
+        rows.add(key)
         try:
             yield reminders.decode(value)
         except (ValueError, msgspec.DecodeError):
             damaged(key)
+    async for row in durable.reminders_of(store, beginning):
+        if reminders.key_of(row.agent, row.name) not in rows:  # an imported row replaces the record when it is migrated
+            yield row
 
 
 async def list_agents(place: Place, beginning: str, *, as_json: bool) -> None:
@@ -159,7 +166,7 @@ async def show_agent(place: Place, agent: str, *, as_json: bool) -> None:
 
 
 async def forget_agents(place: Place, agents: Sequence[str], *, as_json: bool) -> None:
-    """Delete states and reminders. Raises typer.Exit if one is unknown, typer.BadParameter if it is no agent id."""
+    """Delete states and messages. Raises typer.Exit if one is unknown, typer.BadParameter if it is no agent id."""
     keys = list(dict.fromkeys(str(read_id(parse_agent, agent, "AGENT")) for agent in agents))
 
     async with place.opened() as (store, name):
@@ -170,10 +177,12 @@ async def forget_agents(place: Place, agents: Sequence[str], *, as_json: bool) -
             found = [row.key for row in await store.rows(key, "", 1) if row.key == key]
             found += [one async for one, _ in rows_of(store, reminders.key_of(key, ""))]
             rows += found
-            if not found:
+            if not found and not await durable.has_messages(store, key):
                 unknown.append(key)
         if unknown:
             raise CommandError(f"{name} has no state of {', '.join(unknown)}; nothing was forgotten")
+        for key in keys:
+            await durable.forget(store, key)
         await store.forget(rows)
     if as_json:
         print_json({"forgotten": keys})

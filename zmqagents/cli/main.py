@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from zmqagents._version import __version__
-from zmqagents.cli import state
+from zmqagents.cli import jobs, state
 from zmqagents.cli.options import AsJson, Cluster, KeyFile, MessageType, Verbose
 from zmqagents.cli.session import run
 from zmqagents.cli.target import Target, takes_target
@@ -28,6 +28,8 @@ app = typer.Typer(
 )
 
 app.add_typer(state.app, name="state")
+app.add_typer(jobs.jobs, name="jobs")
+app.add_typer(jobs.dead_letters, name="dead-letters")
 
 # A line with a backspace keeps click from joining the lines after it.
 _KEYGEN_EXAMPLES = """\b

@@ -225,7 +225,7 @@ class Lifecycle:
             await self._abort(error)
             raise
         self.joined = running
-        running.reminding.look()
+        running.durable.hosts_changed()
         self._watch = create_task(self._watch_loop(running))
         self.startup_queue.open()
 
@@ -236,6 +236,7 @@ class Lifecycle:
         self._close_watchers()
         if running is not None:
             running.tasks.close()
+            await running.durable.stop()
             await running.cluster.leave(0.0)
         await self._registry.catalog.close_store()
         if self._loop_end is not None:
@@ -402,18 +403,22 @@ class Lifecycle:
         stopped = RuntimeNotStartedError("the runtime was stopped before the message was sent")
         running.cluster.announce_leaving()
         running.subscriptions.poll()
-        running.reminding.close()
+        running.durable.close()
         node, agents, timeout_s = running.node, running.node.agents, self.config.drain_timeout_s
         drained = await running.wait_while_agents_move(
-            lambda: not running.tasks and not self.startup_queue.busy and agents.is_empty and not node.is_receiving,
+            lambda: (
+                not running.is_working() and not self.startup_queue.busy and agents.is_empty and not node.is_receiving
+            ),
             timeout_s,
         )
         agents.refuse_events()
         await self.startup_queue.close(stopped)
-        if not drained and running.tasks:
+        if not drained and running.is_working():
             logger.warning("%s still ran after drain_timeout_s=%g and were cancelled", running.work(), timeout_s)
+            await running.durable.executor.interrupt_all()
             await running.tasks.cut_off_all()
             await running.wait_while_agents_move(lambda: not agents.is_moving, min(timeout_s, LAST_MOVES_S))
+        await running.durable.stop()
         self.joined, self._has_left = None, True
         _abandon_calls(running)
         running.server.handoff.log_lost_states()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import secrets
 import signal
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from functools import partial
@@ -43,10 +44,13 @@ from zmqagents.runtime.agents.dead_letters import DeadLetter
 from zmqagents.runtime.agents.placement import hosted_type
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.autogen_compat import extend_serializer_lookup
+from zmqagents.runtime.durable.job_client import JobClient
+from zmqagents.runtime.durable.jobs import Job, Retry, policy_of
+from zmqagents.runtime.durable.reminders import Reminder
+from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.identities import agent_id, agent_key
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.messaging.call_route import TOLD_AFTER_S
-from zmqagents.runtime.messaging.reminders import Reminder, ReminderService
 from zmqagents.runtime.messaging.streaming import Stream
 from zmqagents.runtime.peer_info import PeerInfo
 from zmqagents.runtime.sender import Sender
@@ -219,6 +223,40 @@ class ZmqAgentRuntime(AgentRuntime):
         """As ``send_message``, for an agent that answers in parts: see ``Stream``."""
         return Stream(partial(self._sender.call, message, recipient, sender, cancellation_token, message_id, timeout_s))
 
+    async def submit(
+        self,
+        message: Any,
+        recipient: AgentId,
+        *,
+        job_id: str | None = None,
+        sender: AgentId | None = None,
+        in_s: float = 0.0,
+        retry: Retry | None = None,
+        retention_s: float = 86_400.0,
+    ) -> Job:
+        """Store a call as a job, which outlives this process and its worker. Returns once it is stored.
+
+        The same agent and ``job_id`` name the same job, until ``retention_s`` after its end. It starts in ``in_s``
+        seconds. It is retried if its process is lost, and after an exception as ``retry`` says. Raises StateError
+        without a store, JobConflictError if the id has another message, SerializationError or MessageTooLargeError.
+        """
+        job = self.job(recipient, secrets.token_hex(16) if job_id is None else job_id)
+        validation.check_message(sender, None, None)
+        in_ms, policy = max(validation.as_delay_ms(in_s), 0), policy_of(retry)
+        retention_ms = max(validation.as_milliseconds("retention_s", retention_s), 1)
+        jobs = await self._jobs()
+        await jobs.submit(
+            message, recipient, job.id, sender=sender, in_ms=in_ms, retry=policy, retention_ms=retention_ms
+        )
+        return job
+
+    def job(self, agent: AgentId, job_id: str) -> Job:
+        """A handle to a job that any process has submitted."""
+        return Job(self._jobs, agent, job_id)
+
+    async def _jobs(self) -> JobClient:
+        return (await self._durable()).jobs
+
     async def publish_message(
         self,
         message: Any,
@@ -355,10 +393,9 @@ class ZmqAgentRuntime(AgentRuntime):
         await self._operate(agent, Operation.LOAD_STATE, validation.as_state(state, "agent_save_state()"))
 
     async def forget(self, agent: AgentId) -> None:
-        """End the agent, and delete its state, its reminders, and what a state store has of it."""
-        if self._registry.store is not None:
-            for reminder in await self.reminders(agent):
-                await self.cancel_reminder(agent, reminder.name)
+        """End the agent, and delete its state, its reminders, its jobs and its dead letters."""
+        if self._lifecycle.started or self._registry.store is not None:
+            await (await self._durable()).forget(agent_key(agent))
         await self._operate(agent, Operation.FORGET)
 
     async def remind(
@@ -376,19 +413,19 @@ class ZmqAgentRuntime(AgentRuntime):
         tried again, 8 times at most. A reminder replaces one of the same name. That takes a state store (``state``) in
         the processes that host the agent's type. Raises StateError if there is none, or if it fails.
         """
-        return await (await self._reminding()).add(agent_key(agent), message, in_s, every_s, name)
+        return await (await self._durable()).reminders.add(agent_key(agent), message, in_s, every_s, name)
 
     async def cancel_reminder(self, agent: AgentId, name: str) -> bool:
         """Drop a reminder of the agent; returns whether there was one."""
-        return await (await self._reminding()).cancel(agent_key(agent), name)
+        return await (await self._durable()).reminders.cancel(agent_key(agent), name)
 
     async def reminders(self, agent: AgentId) -> list[Reminder]:
         """What the agent is going to be reminded of, by name."""
-        return await (await self._reminding()).of(agent_key(agent))
+        return await (await self._durable()).reminders.of(agent_key(agent))
 
-    async def _reminding(self) -> ReminderService:
+    async def _durable(self) -> DurableService:
         await self._lifecycle.wait_until_joined()
-        return self._lifecycle.require_running().reminding
+        return self._lifecycle.require_running().durable
 
     async def save_state(self) -> Mapping[str, Any]:
         """The states of the agents in this process, by ``type/key``."""

@@ -15,11 +15,12 @@ from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import Tasks
 from zmqagents.runtime.agents.turns import Turns
 from zmqagents.runtime.cluster import Cluster
+from zmqagents.runtime.durable.channel import Channel
+from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.messaging.causality import Causality
 from zmqagents.runtime.messaging.deadlocks import DeadlockDetector
 from zmqagents.runtime.messaging.operations import Operations
 from zmqagents.runtime.messaging.pubsub import PubSub
-from zmqagents.runtime.messaging.reminders import ReminderService
 from zmqagents.runtime.messaging.rpc_client import RpcClient
 from zmqagents.runtime.messaging.rpc_server import RpcServer
 from zmqagents.runtime.messaging.startup_queue import StartupQueue
@@ -56,8 +57,11 @@ class Services:
             queues=self.client.queues,
             turns=self.turns,
         )
-        self.reminding = ReminderService(config, self.driver, registry, self.client, self.operations, self.tasks)
-        self.stats = StatsCollector(self.driver, registry, self.client.queues, startup_queue, self.turns)
+        channel = Channel(self.node, self.client, self.operations, self.refresh_record)
+        self.durable = DurableService(config, registry, channel, self.pubsub.dead_letters, self.tasks)
+        self.stats = StatsCollector(
+            self.driver, registry, self.client.queues, startup_queue, self.turns, backlogs=self.durable.backlogs
+        )
         parts = PartsOut(self.driver, registry.payloads, self.client.queues, config.max_message_bytes)
         self.server = RpcServer(
             config, self.driver, registry, self.pubsub, self.operations, self.tasks, parts=parts, turns=self.turns
@@ -108,7 +112,7 @@ class Services:
         self._conflicts.look()
         self.subscriptions.poll()
         self.turns.hosts_changed()
-        self.reminding.look()
+        self.durable.hosts_changed()
 
     async def wait_while_agents_move(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         """As ``Driver.wait_until``, but the time starts again whenever an agent has moved to another process."""
@@ -123,10 +127,18 @@ class Services:
         """What the running tasks do, for the log."""
         saves = self.server.handoff.packers
         factories, waiting = self._registry.catalog.count_making()
-        handlers = len(self.tasks) - saves - waiting
+        handlers = len(self.tasks) + len(self.durable.executor) - saves - waiting
         counts = {"handlers": handlers, "agent factories": factories, "calls of save_state()": saves}
         return ", ".join(f"{count} {what}" for what, count in counts.items() if count > 0)
 
+    def is_working(self) -> bool:
+        """Whether anything runs that a stop waits for."""
+        return bool(self.tasks or self.durable.executor)
+
     def is_idle(self) -> bool:
         """Whether no handler runs here, and all that this process has sent is answered or handled."""
-        return not self.tasks and not self.node.unfinished_events and not self.node.pending
+        return (
+            not self.tasks
+            and not self.node.unfinished_events
+            and len(self.node.pending) <= self.durable.channel.remote_attempts
+        )

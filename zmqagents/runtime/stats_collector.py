@@ -7,6 +7,7 @@ import os
 import socket
 import time
 from collections import Counter
+from collections.abc import Callable
 from concurrent import futures
 from threading import get_ident
 from typing import Any
@@ -24,7 +25,7 @@ from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.messaging.flow_control import SendQueues
 from zmqagents.runtime.messaging.rpc_client import Call
 from zmqagents.runtime.messaging.startup_queue import StartupQueue
-from zmqagents.runtime.telemetry.stats import Asked, Peers, Row, Stats, Waiting
+from zmqagents.runtime.telemetry.stats import Asked, Backlog, Peers, Row, Stats, Waiting
 
 ANSWER_S = 3.0  # for the event loop to answer another thread; Prometheus waits 10 s
 
@@ -33,7 +34,14 @@ class StatsCollector:
     """Takes the figures of one running runtime."""
 
     def __init__(
-        self, driver: Driver, registry: Registry, queues: SendQueues, startup_queue: StartupQueue, turns: Turns
+        self,
+        driver: Driver,
+        registry: Registry,
+        queues: SendQueues,
+        startup_queue: StartupQueue,
+        turns: Turns,
+        *,
+        backlogs: Callable[[], list[Backlog]],
     ) -> None:
         self._driver = driver
         self._node = driver.node
@@ -41,6 +49,7 @@ class StatsCollector:
         self._counts = registry.counts
         self._queues = queues
         self._turns = turns
+        self._backlogs = backlogs
         self._startup_queue = startup_queue
         self._loop, self._thread_id = asyncio.get_running_loop(), get_ident()
         self._last: Stats | None = None
@@ -67,6 +76,7 @@ class StatsCollector:
             events_unfinished=node.unfinished_events,
             waiting=self._waiting(),
             queues=[pool.stats() for pool in self._turns.pools.values()],
+            backlogs=self._backlogs(),
             peers=self._peers(),
             dead_letters=dict(counts.dead_letters),
             has_agent=asked.agent in self._catalog.instances,

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import inspect
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, SupportsFloat
 
 from autogen_core import AgentId, AgentType, CancellationToken
 from opentelemetry.trace import TracerProvider
 
 from zmqagents._text import check_text
+
+MAX_DURATION_S = 1_000 * 365 * 86_400  # well within the years that a datetime can hold
 
 
 def wrong(name: str, value: object, write: str) -> TypeError:
@@ -111,3 +114,18 @@ def as_state(given: Mapping[str, Any], source: str) -> dict[str, Any]:
     """A copy of a state. Raises TypeError if it is none; ``source`` names what returns one."""
     check("state", given, Mapping, f"what {source} has returned")
     return dict(given)
+
+
+def as_milliseconds(name: str, duration_s: float) -> int:
+    """A duration to store. Raises TypeError if it is not a number, ValueError if it is negative or absurd."""
+    check(name, duration_s, SupportsFloat, "a number of seconds, such as 60 or 0.5")
+    if not 0 <= duration_s <= MAX_DURATION_S:
+        raise ValueError(f"{name}={duration_s!r:.80}: write a number of seconds, from 0 to a thousand years")
+    return max(round(duration_s * 1_000), 1) if duration_s else 0
+
+
+def as_delay_ms(in_s: float) -> int:
+    """As ``as_milliseconds``, for the argument ``in_s``, which may be negative: a time in the past is due at once."""
+    if isinstance(in_s, SupportsFloat) and -MAX_DURATION_S <= in_s < 0:
+        return -min(as_milliseconds("in_s", -in_s), int(time.time()) * 1_000)
+    return as_milliseconds("in_s", in_s)

@@ -53,6 +53,11 @@ class DeadLetters:
         for key in event.recipients:
             self.add(key, topic, event.message_id, event.type_name, reason)
 
+    def add_stored(self, key: AgentKey, kind: str, message_id: str, type_name: str, reason: str | None) -> None:
+        """A durable message, such as a job, was given up. Its kind stands in for a topic."""
+        logger.error("%s %r of %r is a dead letter: %r", kind, message_id, key, reason)
+        self._count(DeadLetter(key, f"({kind})", message_id, type_name, reason or ""))
+
     def add_unheard(self, topic: TopicId, message_id: str, type_name: str) -> None:
         """Nobody but the sender is subscribed to the topic. That is common, and no error."""
         reason = "nobody is subscribed to its topic"

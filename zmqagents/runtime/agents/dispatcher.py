@@ -101,6 +101,31 @@ class Dispatcher:
             response = await self._intervene(response, identity, context.sender)
         return response
 
+    async def attempt(
+        self, agent: Agent, key: AgentKey, message: Any, context: MessageContext, carrier: dict[str, str] | None
+    ) -> Any:
+        """As ``call``, for a job: the caller commits the agent's state, together with the outcome."""
+        identity, logged = agent_id(key), self._log.enabled()
+        if logged:
+            self._log.message(message, context.sender, identity, MessageKind.DIRECT, DeliveryStage.DELIVER)
+        try:
+            response = await self._on_message(agent, identity, message, context, carrier)
+        except BaseException as error:
+            self._log.handler_exception(message, identity, error)
+            raise
+        if logged:
+            self._log.message(response, identity, context.sender, MessageKind.RESPOND, DeliveryStage.SEND)
+        if not self._intervened:
+            return response
+        state_manager, activation = self._catalog.state_manager, self._catalog.activation(key)
+        if state_manager is None or activation is None or not _is_exclusive():
+            return await self._intervene(response, identity, context.sender)
+        activation.in_turn = True  # no snapshot before the outcome is known
+        try:
+            return await self._intervene(response, identity, context.sender)
+        finally:
+            state_manager.end_turn(activation)
+
     async def _intervene(self, response: Any, sender: AgentId, recipient: AgentId | None) -> Any:
         changed = await self._interventions.on_response(response, sender, recipient)
         if changed is DROPPED:

@@ -20,6 +20,7 @@ from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.agents.context import current_chain
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.schemas import message_schemas
+from zmqagents.runtime.agents.tasks import Tasks
 from zmqagents.runtime.messaging.flow_control import check_size
 from zmqagents.runtime.messaging.rpc_client import OperationCall, Outcome, RpcClient
 from zmqagents.runtime.serialization.exceptions import undeliverable
@@ -38,7 +39,11 @@ class Operations:
         self._registry = registry
         self._catalog = registry.catalog
         self._client = client
-        self._handlers: dict[f.Operation, Handler] = {f.Operation.MATCH: self._match}
+        self.handlers: dict[f.Operation, Handler] = {f.Operation.MATCH: self._match}
+        self.background_tasks = Tasks(driver.changed)
+        """Tasks that don't keep the runtime from being idle, or from stopping."""
+        self.background: set[f.Operation] = set()
+        """The operations that run in those tasks."""
 
     # -- sending -----------------------------------------------------------------------------------------------
 
@@ -81,13 +86,15 @@ class Operations:
 
     # -- serving -----------------------------------------------------------------------------------------------
 
-    def serve(self, operation: f.Operation, handler: Handler) -> None:
+    def serve(self, operation: f.Operation, handler: Handler, *, background: bool = False) -> None:
         """Let ``handler`` perform an operation on this node."""
-        self._handlers[operation] = handler
+        self.handlers[operation] = handler
+        if background:
+            self.background.add(operation)
 
     async def perform(self, operation: f.Operation, key: AgentKey, argument: bytes) -> Any:
         """Perform an operation that has arrived. Returns a JSON value, or JSON as bytes."""
-        handler = self._handlers.get(operation)
+        handler = self.handlers.get(operation)
         if handler is not None:
             return await handler(json.loads(argument) if argument else None)
         state = decode_state(argument) if operation is f.Operation.LOAD_STATE else None

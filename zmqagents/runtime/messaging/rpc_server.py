@@ -264,7 +264,8 @@ class RpcServer:
         if isinstance(error, PassedOnError) or (self._tasks.cut_off and served is not None and not served.started):
             return f.Error(call_id, f.ErrorCode.UNDELIVERABLE, "", "It is leaving the cluster.", b"")
         # The caller or the stop of this process has cancelled the handler, and not it itself.
-        if isinstance(error, STOPPED) and (self._tasks.cut_off or served is None or served.cancelled):
+        cut_off = self._tasks.cut_off or self._operations.background_tasks.cut_off
+        if isinstance(error, STOPPED) and (cut_off or served is None or served.cancelled):
             return f.Error(call_id, f.ErrorCode.CANCELLED, "", wire_text(error), b"")
         if isinstance(error, _TooLateError):
             return f.Error(call_id, f.ErrorCode.DEADLINE, "", "", b"")
@@ -322,7 +323,8 @@ class RpcServer:
             return
         served = _Served(CancellationToken(), started=True)
         self._node.served.attach(peer, frame.call_id, served)
-        served.task = self._tasks.spawn(self._run(peer, frame, operation), self._tasks.context)
+        tasks = self._operations.background_tasks if operation in self._operations.background else self._tasks
+        served.task = tasks.spawn(self._run(peer, frame, operation), self._tasks.context)
 
     async def _run(self, peer: NodeId, frame: f.Agent, operation: f.Operation) -> None:
         try:

@@ -13,7 +13,7 @@ from enum import Enum, auto
 from operator import add
 from typing import NamedTuple, TypeAlias, TypeVar
 
-from zmqagents.runtime.telemetry.stats import BOUNDS_S, Lag, Queue, Row, Stats
+from zmqagents.runtime.telemetry.stats import BOUNDS_S, Backlog, Lag, Queue, Row, Stats
 
 SYSTEM = "zmqagents"
 AGENT, MESSAGE, SENDER = "zmqagents.agent.type", "zmqagents.message.type", "zmqagents.sender.type"
@@ -75,6 +75,7 @@ def metrics_of(figures: Stats) -> list[Metric]:
         _gauge("zmqagents.events.unfinished", "{event}", "Events not handled yet.", {(): figures.events_unfinished}),
         _gauge("zmqagents.messages.waiting", "{message}", "Messages that can't go on.", _waiting(figures)),
         *_queues(figures.queues),
+        *_backlogs(figures.backlogs),
         _gauge("zmqagents.peers", "{process}", "Other processes.", _peers(figures)),
         Metric(
             "zmqagents.dead_letters",
@@ -103,6 +104,15 @@ def _queues(queues: list[Queue]) -> list[Metric]:
         _gauge("zmqagents.queue.depth", "{message}", "Messages that wait for a concurrency limit.", depths),
         Metric("zmqagents.queue.wait.duration", "s", Kind.HISTOGRAM, "Time waited for a concurrency limit.", waits),
         Metric("zmqagents.queue.refused", "{call}", Kind.COUNTER, "Calls that a full queue refused.", refused),
+    ]
+
+
+def _backlogs(backlogs: list[Backlog]) -> list[Metric]:
+    depths = _by(AGENT, {backlog.to: backlog.depth for backlog in backlogs})
+    ages: dict[Attributes, float] = {((AGENT, backlog.to),): backlog.oldest_s for backlog in backlogs}
+    return [
+        _gauge("zmqagents.jobs.depth", "{job}", "Durable messages that are due or running, cluster-wide.", depths),
+        _gauge("zmqagents.jobs.oldest_age", "s", "How long the oldest durable message has been due.", ages),
     ]
 
 

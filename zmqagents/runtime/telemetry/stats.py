@@ -93,6 +93,19 @@ class Queue(Struct):
     """Their waiting times, by ``BOUNDS_S``."""
 
 
+class Backlog(Struct):
+    """The jobs and other durable messages of an agent type that are due or running, as of some seconds ago.
+
+    All hosts of the type report the same queue: take the maximum of their values, not the sum.
+    """
+
+    to: str
+    """The agent type."""
+    depth: int = 0
+    oldest_s: float = 0.0
+    """How long the oldest of them has been due."""
+
+
 class Peers(Struct):
     """Other processes that this one sees alike; see ``PeerInfo`` for the words."""
 
@@ -192,6 +205,8 @@ class Stats(Struct):
     """Only if they were asked for."""
     queues: list[Queue] = field(default_factory=list)
     """Of the agent types that have concurrency limits."""
+    backlogs: list[Backlog] = field(default_factory=list)
+    """Of the agent types that it hosts, if it has a store."""
 
 
 def quantile_s(buckets: list[int], part: float) -> float:

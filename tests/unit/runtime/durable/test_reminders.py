@@ -1,4 +1,4 @@
-"""Reminders: kept by the store, sent by the home of their agent."""
+"""Reminders on a custom store that has no records, where they are rows."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 from autogen_core import MessageContext, message_handler
+from msgspec.structs import replace
 
 from tests.integration.agents import Counter, agent
 from tests.integration.clusters import eventually, within
@@ -14,8 +15,8 @@ from tests.integration.messages import Number, Text
 from tests.unit.runtime.agents.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import StateError, ZmqAgentRuntime
-from zmqagents.runtime.agents import reminders
-from zmqagents.runtime.agents.reminders import Row
+from zmqagents.runtime.durable import reminder_rows as reminders
+from zmqagents.runtime.durable.reminder_rows import Row
 
 DIARY = agent("diary")
 HOUR_S = 3_600.0
@@ -129,10 +130,10 @@ async def test_next_home_sends_the_reminders_of_a_killed_one(wired: WiredCluster
 async def test_failing_reminder_is_tried_again_and_given_up_at_last(
     wired: WiredCluster, store: FaultyStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(reminders, "FIRST_WAIT_MS", 1)
+    monkeypatch.setattr(reminders, "RETRY", replace(reminders.RETRY, backoff_ms=1))
     host = await wired.host(Diary, state=store)
     await within(host.remind(DIARY, Number(-1), name="bad"))
-    await eventually(lambda: "is given up: it has failed 8 times" in caplog.text)
+    await eventually(lambda: "is a dead letter" in caplog.text)
     assert len(values()) == len({message_id for _, message_id in Diary.seen}) == 8
     assert await within(host.reminders(DIARY)) == []
 

@@ -1,0 +1,85 @@
+"""What every store with records does: the engines and the twin pass the same tests."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.twins.records import MemoryRecordStore, RecordData
+from zmqagents.state import Change, open_store
+from zmqagents.state.records import ABSENT, MAX_NUMBER, StoredRecord, Transaction, Write
+
+ENGINES = ["memory", *(pytest.param(name, marks=pytest.mark.integration) for name in ("sqlite", "redis", "postgresql"))]
+KEYS = ["A", "a", "a\0", "a\x1f1", "a%", "a/10", "a/2", "aä", "a\ufffd", "a\U0001f34e", "b"]  # by code points
+
+
+@pytest.fixture(params=ENGINES)
+async def stores(request, tmp_path):
+    """Two connections to the same data."""
+    data, url = RecordData(), f"sqlite://{tmp_path}/shop.db"
+    if request.param in {"redis", "postgresql"}:
+        url = request.getfixturevalue(f"{request.param}_server").fresh_url()
+    pair = [open_store(MemoryRecordStore(data) if request.param == "memory" else url) for _ in range(2)]
+    yield pair
+    for store in pair:
+        await store.close()
+
+
+def write(key, expected=None, *, version=1, queue="q", due_ms=5, body=b"body"):
+    return Write(key, expected, StoredRecord(key, version, queue, due_ms, b"\x00\xff", body))
+
+
+async def apply(store, *writes, changes=()):
+    [applied] = await store.transact([Transaction(writes, changes)])
+    return applied
+
+
+async def test_record_is_written_only_at_the_expected_version(stores):
+    store, other = stores
+    first = write("a", ABSENT, version=MAX_NUMBER, due_ms=MAX_NUMBER)
+    assert not await apply(store, write("a", 1))
+    assert await apply(store, first)
+    assert not await apply(other, write("a", ABSENT))
+    assert not await apply(other, Write("a", MAX_NUMBER - 1, None))
+    assert await other.get_records(["a", "b", "a"]) == [first.record, None, first.record]
+    assert await apply(other, Write("a", MAX_NUMBER, None))
+    assert await store.list_records("", "", 9) == await store.queued_records("q", (0, ""), 9) == []
+
+
+async def test_record_keeps_its_body_when_it_moves_to_another_queue(stores):
+    store, _ = stores
+    await apply(store, write("a"))
+    await apply(store, write("a", 1, version=2, queue="q2", body=None))
+    assert await store.get_records(["a"]) == [write("a", version=2, queue="q2").record]
+    assert await store.queue_sizes(["q", "q2"], 5) == [(0, None), (1, 5)]
+    assert await store.queue_sizes(["q2"], 4) == [(0, None)]
+
+
+async def test_records_and_rows_change_together_or_not_at_all(stores):
+    store, _ = stores
+    [row] = await store.claim(["cart/1"])
+    change = Change(row.key, row.version, b"state", {"id": b"outcome"})
+    assert not await apply(store, write("a"), changes=[change._replace(version=row.version - 1)])
+    assert not await apply(store, write("a"), write("b", 7), changes=[change])
+    assert (await store.get_records(["a"]), await store.rows("", "", 9)) == ([None], [row])
+    assert await store.transact([Transaction([write("b", 7)]), Transaction([write("a")], [change])]) == [False, True]
+    assert [row.value for row in await store.rows("", "", 9)] == [b"state"]
+    assert await store.outcomes([("cart/1", "id")]) == [b"outcome"]
+
+
+async def test_one_of_two_concurrent_writers_wins(stores):
+    for expected, version in ((ABSENT, 1), (1, 2)):
+        won = await asyncio.gather(*(apply(s, write(key, expected, version=version)) for key in KEYS for s in stores))
+        assert [one + other for one, other in zip(won[::2], won[1::2], strict=True)] == [1] * len(KEYS)
+
+
+async def test_records_are_paged_by_key_and_by_due_time(stores):
+    store, _ = stores
+    await apply(store, *map(write, reversed(KEYS)), write("z", due_ms=4), write("0", due_ms=10))
+    found, after = [], (0, "")
+    while page := await store.queued_records("q", after, 3):
+        found += page
+        after = page[-1].due_ms, page[-1].key
+    assert [(record.key, record.body) for record in found] == [(key, None) for key in ("z", *KEYS, "0")]
+    assert [record.key for record in await store.list_records("a", "a", 99)] == KEYS[2:-1]

@@ -1,0 +1,94 @@
+"""Durable messages for operators, read and changed directly in the store, so that no host needs to run."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterable
+from typing import Any
+
+import msgspec
+
+from zmqagents.runtime.durable.message import PREFIX, DurableMessage, Kind, prefix_of, queue_of, split_key
+from zmqagents.runtime.durable.reminder_rows import Row
+from zmqagents.runtime.durable.storage import NOTICE_QUEUE, MessageStore, message_of, new_version
+from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
+
+PAGE = 100  # records read at a time; each may have megabytes
+
+
+class _Exported(msgspec.Struct):
+    key: str
+    queue: str
+    due_ms: int
+    header: bytes
+    body: bytes
+
+
+async def messages_of(store: RecordStore, beginning: str) -> AsyncIterator[DurableMessage]:
+    """The messages of the agents whose ids begin so, without bodies."""
+    async for page in MessageStore(store).with_prefix(_prefix(beginning)):
+        for message in page:
+            yield message
+
+
+async def reminders_of(store: RecordStore, beginning: str) -> AsyncIterator[Row]:
+    """The pending reminders among them."""
+    async for record in _records(store, _prefix(beginning), _is_reminder):
+        if (reminder := message_of(record)) is not None:
+            yield Row.of(reminder)
+
+
+async def has_messages(store: RecordStore, agent: str) -> bool:
+    """Whether the store holds any message of the agent."""
+    return bool(await store.list_records(prefix_of(agent), "", 1))
+
+
+async def forget(store: RecordStore, agent: str) -> None:
+    """Delete all messages of an agent."""
+    records = MessageStore(store)
+    async for page in records.with_prefix(prefix_of(agent)):
+        for message in page:
+            if message.state == "running":
+                await records.swap_with_notice(message, None)
+        await records.delete(message.key for message in page)
+
+
+async def export_records(store: RecordStore, beginning: str) -> AsyncIterator[Any]:
+    """Records as JSON values, byte for byte. Pending reminders are left out: they have an export format already."""
+    prefix = _prefix(beginning) if beginning else ""
+    async for one in _records(store, prefix, lambda one: one.queue != NOTICE_QUEUE and not _is_reminder(one)):
+        yield msgspec.to_builtins(_Exported(one.key, one.queue, one.due_ms, one.header, one.body or b""))
+
+
+def parse_record(exported: Any) -> StoredRecord:
+    """The record for a value of ``export_records``. Raises ValueError."""
+    try:
+        one = msgspec.convert(exported, _Exported)
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from None
+    if not one.key or not one.queue.isprintable() or not 0 <= one.due_ms <= MAX_NUMBER:
+        raise ValueError("its key, queue or due time is invalid")
+    return StoredRecord(one.key, new_version(), one.queue, one.due_ms, one.header, one.body)
+
+
+async def import_records(store: RecordStore, records: Iterable[StoredRecord]) -> None:
+    """Write records in place of any others with their keys."""
+    await store.transact([Transaction([Write(record.key, None, record)]) for record in records])
+
+
+async def _records(
+    store: RecordStore, prefix: str, is_wanted: Callable[[StoredRecord], bool]
+) -> AsyncIterator[StoredRecord]:
+    after = ""
+    while page := await store.list_records(prefix, after, PAGE):
+        for record in filter(None, await store.get_records([one.key for one in page if is_wanted(one)])):
+            yield record
+        after = page[-1].key
+
+
+def _prefix(beginning: str) -> str:
+    return prefix_of(beginning)[:-1]
+
+
+def _is_reminder(record: StoredRecord) -> bool:
+    is_pending = record.key.startswith(PREFIX) and record.queue.startswith(queue_of(""))
+    return is_pending and split_key(record.key)[1] == Kind.REMINDER.value

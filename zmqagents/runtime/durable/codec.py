@@ -1,0 +1,58 @@
+"""Converts messages, results and exceptions to their stored form, and back."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from autogen_core import UnknownPayload
+
+from zmqagents.errors import MessageTooLargeError, SerializationError
+from zmqagents.protocol.wire.frames import Error, ErrorCode
+from zmqagents.protocol.wire.records import Record
+from zmqagents.runtime.agents.registry import Registry
+from zmqagents.runtime.durable.message import Payload
+from zmqagents.runtime.messaging.flow_control import limit_bytes
+
+
+class Codec:
+    """Payloads are limited to half of ``max_message_bytes``, since they travel inside JSON operations."""
+
+    def __init__(self, registry: Registry, max_message_bytes: int) -> None:
+        self._payloads = registry.payloads
+        self._exceptions = registry.exceptions
+        self._max_message_bytes = max_message_bytes
+        self.max_bytes = max_message_bytes // 2
+
+    def encode(self, message: Any, reader: Record | None = None) -> Payload:
+        """Raises SerializationError or MessageTooLargeError."""
+        type_name, content_type, payload = self._payloads.encode(message, {} if reader is None else reader.readable)
+        limit = limit_bytes(self._max_message_bytes, reader) // 2
+        if len(payload) > limit:
+            raise MessageTooLargeError(len(payload), limit)
+        return type_name, content_type, bytes(payload)
+
+    def decode(self, payload: Payload, *, response: bool = False) -> Any:
+        """Raises SerializationError, also if the class is unknown."""
+        message = self._payloads.decode_response(*payload) if response else self._payloads.decode(*payload)
+        if type(message) is UnknownPayload:
+            raise SerializationError(
+                f"message type {payload[0]!r} as {payload[1]} is unknown to the process that has to read it: import"
+                " its class there, or register it with runtime.add_message_serializer(...)"
+            )
+        return message
+
+    def are_equal(self, one: Payload, other: Payload) -> bool:
+        """Whether they hold equal messages. The bytes may still differ, for example in the order of a set."""
+        try:
+            return one == other or (one[0] == other[0] and bool(self.decode(one) == self.decode(other)))
+        except ValueError:  # one is unreadable, or has arrays, whose comparison has no truth value
+            return False
+
+    def encode_error(self, error: BaseException) -> tuple[str, str, bytes]:
+        """Class name, text and detail."""
+        frame = self._exceptions.encode(0, ErrorCode.RAISED, error, self.max_bytes // 2)
+        return frame.exception, frame.text[: self.max_bytes // 16], frame.payload
+
+    def decode_error(self, stored: tuple[str, str, bytes]) -> BaseException:
+        """The exception, or a RemoteCallError if its class is not registered."""
+        return self._exceptions.decode(Error(0, ErrorCode.RAISED, *stored), "the process that ran the job")

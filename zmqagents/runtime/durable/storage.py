@@ -1,0 +1,191 @@
+"""Reads and writes durable messages as records of the store. Every method raises StoreError if the store fails."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+from collections.abc import AsyncIterator, Iterable
+from typing import NamedTuple, Protocol, TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+from zmqagents.runtime.durable.message import (
+    DEAD_QUEUE,
+    FINISHED_QUEUE,
+    DurableMessage,
+    decode_header,
+    encode,
+    queue_of,
+)
+from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
+
+logger = logging.getLogger("zmqagents")
+
+PAGE = 256  # records read at a time: about a millisecond of decoding
+
+NOTICE_QUEUE, NOTICE_PREFIX = "notices", "notice/"
+NOTICE_MS = 15_000  # three sweeps
+
+Position: TypeAlias = tuple[int, str]
+"""Due time and key."""
+START: Position = (0, "")
+
+
+class Page(NamedTuple):
+    """A part of a queue, without bodies."""
+
+    messages: list[DurableMessage]
+    end: Position | None
+    """Where the next page begins; None if this is the last."""
+
+
+class Swap(NamedTuple):
+    """The outcome of a compare-and-set."""
+
+    applied: bool
+    latest: DurableMessage | None
+    """What the store holds now."""
+
+
+class Storage(Protocol):
+    """What the scheduler needs of a place that holds durable messages."""
+
+    name: str
+    """Identifies it to another process."""
+
+    async def get(self, key: str) -> DurableMessage | None:
+        """The message with its body."""
+
+    async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
+        """Replace or delete ``old``, unless it has changed since it was read."""
+
+    async def pending(self, agent_type: str, after: Position) -> Page:
+        """The next pending messages of a type, by due time."""
+
+
+class MessageStore:
+    """Durable messages in a store that has records."""
+
+    name = "records"
+
+    def __init__(self, store: RecordStore) -> None:
+        self.store = store
+
+    async def get(self, key: str) -> DurableMessage | None:
+        """See ``Storage``."""
+        [record] = await self.store.get_records([key])
+        return None if record is None else message_of(record)
+
+    async def insert(self, message: DurableMessage) -> Swap:
+        """Store a message unless its key is taken."""
+        message = versioned(message)
+        return await self._write(Write(message.key, ABSENT, record_of(message)), message)
+
+    async def put(self, message: DurableMessage) -> DurableMessage:
+        """Store a message in place of any other with its key."""
+        message = versioned(message)
+        await self._write(Write(message.key, None, record_of(message)), message)
+        return message
+
+    async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
+        """See ``Storage``."""
+        return await self._write(*replacement(old, new))
+
+    async def _write(self, write: Write, new: DurableMessage | None) -> Swap:
+        [applied] = await self.store.transact([Transaction([write])])
+        return Swap(applied, new if applied else await self.get(write.key))
+
+    async def delete(self, keys: Iterable[str]) -> None:
+        """Delete messages, whatever their state."""
+        await self.store.transact([Transaction([Write(key, None, None)]) for key in keys])
+
+    async def pending(self, agent_type: str, after: Position) -> Page:
+        """See ``Storage``."""
+        return await self._page(queue_of(agent_type), after)
+
+    async def _page(self, queue: str, after: Position) -> Page:
+        records = await self.store.queued_records(queue, after, PAGE)
+        if len(records) < PAGE:
+            return Page(_readable(records), None)
+        # Messages of one millisecond stay on one page, where they can be sorted by the time of submission.
+        records = [record for record in records if record.due_ms < records[-1].due_ms] or records
+        return Page(_readable(records), (records[-1].due_ms, records[-1].key))
+
+    async def in_queue(self, queue: str) -> AsyncIterator[list[DurableMessage]]:
+        """All messages of a queue, a page at a time, without bodies."""
+        after: Position | None = START
+        while after is not None:
+            messages, after = await self._page(queue, after)
+            yield messages
+
+    async def with_prefix(self, prefix: str) -> AsyncIterator[list[DurableMessage]]:
+        """All messages whose keys have this prefix, a page at a time, without bodies."""
+        after = ""
+        while records := await self.store.list_records(prefix, after, PAGE):
+            yield _readable(records)
+            after = records[-1].key
+
+    async def swap_with_notice(self, old: DurableMessage, new: DurableMessage | None) -> bool:
+        """As ``swap``, for a tool outside the cluster: hosts learn of the change with their next sweep."""
+        notice = StoredRecord(NOTICE_PREFIX + old.key, old.version, NOTICE_QUEUE, now_ms(), encode(old.header()))
+        return all(
+            await self.store.transact([Transaction([replacement(old, new)[0], Write(notice.key, None, notice)])])
+        )
+
+    async def purge(self, at_ms: int) -> None:
+        """Delete the finished messages, dead letters and notices that have expired by then."""
+        for queue, until_ms in ((FINISHED_QUEUE, at_ms), (DEAD_QUEUE, at_ms), (NOTICE_QUEUE, at_ms - NOTICE_MS)):
+            while expired := [r for r in await self.store.queued_records(queue, START, PAGE) if r.due_ms <= until_ms]:
+                deletions = [Transaction([Write(record.key, record.version, None)]) for record in expired]
+                if not any(await self.store.transact(deletions)):  # another process is ahead of this one
+                    break
+
+
+def new_version() -> int:
+    """Versions are random, so that a message that was deleted and submitted again has another one."""
+    return secrets.randbits(52) + 1
+
+
+def versioned(message: DurableMessage) -> DurableMessage:
+    """With a new version."""
+    return replace(message, version=new_version())
+
+
+def record_of(message: DurableMessage) -> StoredRecord:
+    """The record of a message that is ``versioned``."""
+    header = encode(message.header())
+    return StoredRecord(message.key, message.version, message.queue, message.due_ms, header, message.body)
+
+
+def replacement(old: DurableMessage, new: DurableMessage | None) -> tuple[Write, DurableMessage | None]:
+    """The write that replaces or deletes ``old``, and ``new`` with its version. An unchanged body is not rewritten."""
+    if new is None:
+        return Write(old.key, old.version, None), None
+    new = versioned(new)
+    record = record_of(new.header() if new.body is old.body else new)
+    return Write(record.key, old.version, record), new
+
+
+def message_of(record: StoredRecord) -> DurableMessage | None:
+    """None, with a warning, if the record can't be read."""
+    try:
+        return replace(decode_header(record.header), version=record.version, due_ms=record.due_ms, body=record.body)
+    except msgspec.DecodeError as error:
+        logger.warning("the record %r is damaged or from a newer release, and is skipped: %s", record.key, error)
+        return None
+
+
+def _readable(records: list[StoredRecord]) -> list[DurableMessage]:
+    return [message for message in map(message_of, records) if message is not None]
+
+
+def now_us() -> int:
+    """The wall clock, in microseconds since 1970."""
+    return time.time_ns() // 1_000
+
+
+def now_ms() -> int:
+    """The wall clock, in milliseconds since 1970."""
+    return now_us() // 1_000
