@@ -88,12 +88,13 @@ def readers_of(path: str) -> str:
 
     A group may if the file belongs to another user: that is how containers get it.
     """
-    if sys.platform == "win32":  # its mode doesn't say who can read it
-        return ""
-    status = Path(path).stat()
-    if status.st_mode & stat.S_IRWXO:
-        return "everybody on this host"
-    return "its group" if status.st_mode & stat.S_IRWXG and status.st_uid == os.geteuid() else ""
+    if sys.platform != "win32":  # there, the mode doesn't say who can read it
+        status = Path(path).stat()
+        if status.st_mode & stat.S_IRWXO:
+            return "everybody on this host"
+        if status.st_mode & stat.S_IRWXG and status.st_uid == os.geteuid():
+            return "its group"
+    return ""
 
 
 def warn_of_readers(path: str) -> None:

@@ -292,11 +292,10 @@ def _is_instance(name: str) -> bool:
 
 def _tie_to_interface(zeroconf: Zeroconf, interface: str) -> None:
     """Let the sockets hear this interface only. Linux 5.7 and later allow that without privileges."""
-    if not sys.platform.startswith("linux"):
-        return
-    for reader in zeroconf.engine.readers:
-        with socket.socket(fileno=os.dup(reader.fileno)) as alias:
-            try:
-                alias.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
-            except OSError as error:
-                _log.debug("Can't tie mDNS to %s: %s", interface, error)
+    if sys.platform == "linux":
+        for reader in zeroconf.engine.readers:
+            with socket.socket(fileno=os.dup(reader.fileno)) as alias:
+                try:
+                    alias.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+                except OSError as error:
+                    _log.debug("Can't tie mDNS to %s: %s", interface, error)
