@@ -26,7 +26,16 @@ from zmqagents.protocol.link.pieces import Gather
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire.ids import make_node_id
-from zmqagents.protocol.wire.records import ANSWERS_IN_PARTS, CAUSALITY, LINEAGE, RUNS_JOBS, SMALL_EVENTS, Phase, Record
+from zmqagents.protocol.wire.records import (
+    ANSWERS_IN_PARTS,
+    CAUSALITY,
+    CHUNKED_STATES,
+    LINEAGE,
+    RUNS_JOBS,
+    SMALL_EVENTS,
+    Phase,
+    Record,
+)
 from zmqagents.runtime.peer_info import PeerInfo, info_of
 from zmqagents.transport.base import Bound, Transport, TransportOptions
 from zmqagents.transport.zeromq import ZeroMqTransport
@@ -101,7 +110,7 @@ class Cluster:
             max_payload_bytes=self._config.max_message_bytes,
             started_ms=self._started_ms,
             guest=int(self._config.guest),
-            features=frozenset({ANSWERS_IN_PARTS, RUNS_JOBS, CAUSALITY, LINEAGE, SMALL_EVENTS}),
+            features=frozenset({ANSWERS_IN_PARTS, CHUNKED_STATES, RUNS_JOBS, CAUSALITY, LINEAGE, SMALL_EVENTS}),
         )
 
     def _advertised(self, bound: tuple[str, ...], *, gossip: bool) -> tuple[str, ...]:

@@ -10,6 +10,8 @@ from msgspec.structs import replace
 from zmqagents.config import RuntimeConfig
 from zmqagents.errors import LocalProtocolError
 from zmqagents.protocol.wire.frames import Operation
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.protocol.wire.records import CHUNKED_STATES
 from zmqagents.runtime.agents.placement import ConflictLog, hosted_type
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import Tasks
@@ -77,6 +79,12 @@ class Services:
         self.driver.before_flush = self._publish_changes
         self.driver.on_tick = registry.counts.loop_turned
         registry.payloads.on_change = self.record_changed
+        if registry.catalog.state_manager is not None:
+            registry.catalog.state_manager.all_hosts_read_chunks = self._all_hosts_read_chunks
+
+    def _all_hosts_read_chunks(self, key: AgentKey) -> bool:
+        older = (record for record in self.node.membership.live() if CHUNKED_STATES not in record.features)
+        return not any(agent_type_of(key) in record.types or key in record.pinned for record in older)
 
     def record_changed(self) -> None:
         """What this process hosts, subscribes to or can read has changed: publish that with the next flush."""

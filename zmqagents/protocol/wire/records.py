@@ -51,6 +51,7 @@ class SubscriptionKind(IntEnum):
 IN_MEMORY = "memory"
 LINEAGE = "lineage"  # it passes on the lineage of calls, and reports its waits (SPEC.md section 8.2)
 ANSWERS_IN_PARTS = "parts"
+CHUNKED_STATES = "chunked-states"
 RUNS_JOBS = "jobs"
 CAUSALITY = "causality"
 SMALL_EVENTS = "small-events"
