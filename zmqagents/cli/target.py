@@ -62,6 +62,7 @@ class Target:
             "instance_id": f"zmqagents-{new_instance_id()}",
             "guest": True,
             "metrics": None,
+            "state": None,  # it hosts no agent, and must work while the store is down
         }
 
 
