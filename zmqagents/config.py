@@ -384,7 +384,7 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     """The settings of the environment, except for the keys. Raises ConfigError, naming the variable."""
     given = {name: environment[variable] for name, variable in VARIABLES.items() if environment.get(variable)}
     found: dict[str, Any] = {name: given[name] for name in _TEXTS if name in given}
-    if found.get("state") == "memory":
+    if found.get("state", "").strip().strip("'\"") == "memory":
         found["state"] = None
     for name in _LISTS:
         texts = tuple(text.strip() for text in given.get(name, "").split(",") if text.strip())
