@@ -109,7 +109,7 @@ class Deduplicator:
         try:
             [known] = await self._store.outcomes([(key, identity)])
         except StoreError as error:
-            raise StateError(f"{key} can't be loaded, and its handler did not run: {error}") from error
+            raise StateError(f"{key} can't be loaded, and its handler did not run: {error}", executed=False) from error
         return known
 
     async def _run(
