@@ -8,7 +8,7 @@ BASE_PACKAGES=(python3 python3-venv)
 # What some tests need besides; without them those tests are skipped, and fail under ZMQAGENTS_REQUIRE_ALL=1. Where
 # Debian starts the servers among them, they listen on loopback only, and the tests don't use them but start their own.
 # shellcheck disable=SC2034 # read by .ci/run
-TEST_PACKAGES=(chromium iproute2 libzmq5 mono-mcs nats-server nftables openssl postgresql redis-server shellcheck)
+TEST_PACKAGES=(chromium iproute2 libzmq5 mono-mcs nats-server nftables openssl pgbouncer postgresql redis-server shellcheck)
 TEST_PACKAGES+=(binutils-mingw-w64-x86-64 wine wine64) # for tests/windows
 
 have() { command -v "$1" >/dev/null 2>&1; }
