@@ -16,7 +16,6 @@ import pytest
 from tests.simulation.faults import faults_named
 from tests.simulation.world import Report, Scenario, World
 from tests.twins.store import MemoryStore
-from zmqagents.errors import StoreError
 from zmqagents.protocol.agents.arrivals import Arrivals
 from zmqagents.protocol.agents.call_chains import Chains
 from zmqagents.protocol.agents.claims import Claims
@@ -40,7 +39,6 @@ from zmqagents.protocol.wire.records import decode_record
 from zmqagents.runtime.agents.deduplication import Deduplicator
 from zmqagents.runtime.agents.state_manager import StateManager
 from zmqagents.state import Row
-from zmqagents.state.group_commit import GroupCommit
 
 Function = Callable[..., Any]
 Wrapper = Callable[[Function], Function]
@@ -283,22 +281,24 @@ def claim_nothing(original: Function) -> Function:
     return claim
 
 
-def take_all_for_kept(original: Function) -> Function:
-    async def commit(self: GroupCommit, changes: Any) -> list[bool]:
-        await original(self, changes)
-        return [True] * len(changes)
+def misreport(outcome: Callable[[Any], bool]) -> Wrapper:
+    """A commit counts as applied if ``outcome`` holds for its future."""
 
-    return commit
+    def wrap(original: Function) -> Function:
+        def committed(self: StateManager, *arguments: Any) -> None:
+            *others, result = arguments
+            if outcome(result):
+                result = result.get_loop().create_future()
+                result.set_result([True])
+            original(self, *others, result)
+
+        return committed
+
+    return wrap
 
 
-def take_lost_answers_for_kept(original: Function) -> Function:
-    async def commit(self: GroupCommit, changes: Any) -> Any:
-        try:
-            return await original(self, changes)
-        except StoreError:
-            return [True] * len(changes)
-
-    return commit
+take_all_for_kept = misreport(lambda result: result.exception() is None)
+take_lost_answers_for_kept = misreport(lambda result: result.exception() is not None)
 
 
 def know_no_outcome(original: Function) -> Function:
@@ -321,8 +321,8 @@ STORE = [
     Mutant("calls are answered before their state is kept", StateManager, "keep", answer_at_once, "kept"),
     Mutant("a commit keeps what came after its snapshot", StateManager, "_kept", answer_with_the_commit_before, "kept"),
     Mutant("an activation does not claim its row", MemoryStore, "claim", claim_nothing, "kept-all"),
-    Mutant("a refused write is taken for kept", GroupCommit, "commit", take_all_for_kept, "kept-all"),
-    Mutant("a lost answer is taken for kept", GroupCommit, "commit", take_lost_answers_for_kept, "kept-all"),
+    Mutant("a refused write is taken for kept", StateManager, "_committed", take_all_for_kept, "kept-all"),
+    Mutant("a lost answer is taken for kept", StateManager, "_committed", take_lost_answers_for_kept, "kept-all"),
     Mutant("nothing is checked after a freeze", StateManager, "is_fresh", nothing(True), "pause,slow-store"),
     Mutant("outcomes are not looked for", Deduplicator, "_kept", know_no_outcome, "kept-lives"),
 ]
