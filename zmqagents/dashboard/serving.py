@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import mimetypes
 import socket
 from collections.abc import AsyncIterator, Collection, Iterator
 from contextlib import aclosing, contextmanager
@@ -126,6 +127,7 @@ class _Server(uvicorn.Server):
 
 async def serve(watch: Watch, on: socket.socket, hosts: Collection[str], token: str) -> None:
     """Serve the page on this socket until the task is cancelled."""
+    mimetypes.add_type("text/javascript", ".js")  # the Windows registry may say text/plain, which browsers won't run
     config = uvicorn.Config(
         make_app(watch, hosts, token), log_level="warning", timeout_graceful_shutdown=GOODBYE_S, lifespan="off"
     )

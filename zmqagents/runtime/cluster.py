@@ -287,17 +287,16 @@ def _warn_of_local_users() -> None:
 
 def _has_other_people() -> bool:
     """Whether other people's programs run on this machine, as far as Linux tells."""
-    if sys.platform != "linux":
-        return False
-    import pwd  # noqa: PLC0415 - Unix only
+    if sys.platform == "linux":
+        import pwd  # noqa: PLC0415 - Unix only
 
-    users = set()
-    with suppress(OSError):  # there is no /proc
-        for entry in os.scandir("/proc"):
-            with suppress(OSError):  # the process has just ended
-                users.add(entry.stat().st_uid)
-    for user in users - {os.getuid()}:
-        with suppress(KeyError):  # a user of a container has no name here, and a loopback interface of its own
-            if user in _PEOPLE and pwd.getpwuid(user):
-                return True
+        users = set()
+        with suppress(OSError):  # there is no /proc
+            for entry in os.scandir("/proc"):
+                with suppress(OSError):  # the process has just ended
+                    users.add(entry.stat().st_uid)
+        for user in users - {os.getuid()}:
+            with suppress(KeyError):  # a user of a container has no name here, and a loopback interface of its own
+                if user in _PEOPLE and pwd.getpwuid(user):
+                    return True
     return False
