@@ -7,15 +7,13 @@ marks. An empty export is one line with only the marks.
 
 from __future__ import annotations
 
-import asyncio
 import codecs
 import json
 import os
 from collections.abc import AsyncIterator
-from concurrent.futures import Future
-from threading import Thread
 from typing import Any, BinaryIO
 
+from zmqagents._platform.threads import in_daemon_thread
 from zmqagents.cli.session import CommandError
 
 FORMAT = 2
@@ -94,15 +92,4 @@ async def _decoded(file: BinaryIO) -> AsyncIterator[str]:
 
 
 async def _read(descriptor: int) -> bytes:
-    """The next chunk. Not every event loop can poll files and pipes, and an executor would block the exit at Ctrl-C."""
-    chunk: Future[bytes] = Future()
-    chunk.set_running_or_notify_cancel()
-
-    def read() -> None:
-        try:
-            chunk.set_result(os.read(descriptor, _READ_BYTES))
-        except OSError as error:
-            chunk.set_exception(error)
-
-    Thread(target=read, name="zmqagents-import", daemon=True).start()
-    return await asyncio.wrap_future(chunk)
+    return await in_daemon_thread(lambda: os.read(descriptor, _READ_BYTES), "zmqagents-import")

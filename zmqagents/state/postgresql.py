@@ -19,9 +19,11 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.errors import InsufficientPrivilege, ReadOnlySqlTransaction
 
+from zmqagents._platform.forking import close_in_children
 from zmqagents.errors import StoreError
 from zmqagents.state.engine import LockedError, RejectedError, chunk_prefix, key_range
 from zmqagents.state.postgresql_arrays import Array, ArrayDumper, columns, text_array
+from zmqagents.state.postgresql_connection import connect
 from zmqagents.state.postgresql_schema import (
     ADDITIONS,
     HEAD_BYTES,
@@ -246,8 +248,9 @@ class PostgresqlStore(ServerEngine):
 
     async def _connect(self) -> str:
         try:
-            connection = await psycopg.AsyncConnection.connect(self._options, autocommit=True, prepare_threshold=None)
+            connection = await connect(self._options, autocommit=True, prepare_threshold=None)
             self._connection = connection
+            close_in_children(connection, lambda one: [] if one.closed else [one.fileno()])
             connection.adapters.register_dumper(Array, ArrayDumper)
             self._incomplete = ""
             if statements := await self._missing():

@@ -17,6 +17,8 @@ from zmqagents._platform.threads import in_daemon_thread
 
 T = TypeVar("T")
 
+_RETRY_S = 0.5  # Windows need not report a socket as readable after the store has shut it down for a timeout
+
 
 async def connect(conninfo: str, **options: Any) -> AsyncConnection[Any]:
     """As ``AsyncConnection.connect``."""
@@ -51,4 +53,5 @@ class _ProactorConnection(AsyncConnection[Any]):
                 if events & event:
                     watch = SocketWatch(loop, self.fileno(), partial(ready.put_nowait, event), writable=writable)
                     watches.callback(watch.cancel)
+            watches.callback(loop.call_later(_RETRY_S, ready.put_nowait, events).cancel)
             return await ready.get()

@@ -20,6 +20,7 @@ import msgpack
 from redis import exceptions
 
 from zmqagents._logging import get_logger
+from zmqagents._platform.forking import close_in_children
 from zmqagents.errors import ConfigError, StoreError
 from zmqagents.state import redis_scripts as scripts
 from zmqagents.state.engine import RejectedError, chunk_prefix, key_range
@@ -223,6 +224,7 @@ class RedisStore(ServerEngine):
                 await connection.disconnect(nowait=True)
 
     async def _prepare(self) -> str:
+        close_in_children(self._connection, _descriptors)
         await self._connection.connect()
         if slots := await self._optional("CLUSTER", "SLOTS"):
             self._topology.learn(slots)
@@ -252,6 +254,11 @@ class RedisStore(ServerEngine):
             lost = "the responses that keep retried calls from running twice" if "volatile" in policy else "states"
             risks.append(f"{policy} evicts {lost} when memory is full; set maxmemory-policy noeviction")
         return risks
+
+
+def _descriptors(connection: Any) -> list[int]:
+    writer = getattr(connection, "_writer", None)  # redis-py has no public access to its socket
+    return [] if writer is None or writer.is_closing() else [writer.get_extra_info("socket").fileno()]
 
 
 def _explained(error: Exception) -> StoreError:
