@@ -296,6 +296,8 @@ class ZmqAgentRuntime(AgentRuntime):
         hosted = hosted_type(self.config, agent_type.type, expected_class, payloads.name_of)
         if expected_class is not None:
             payloads.add_handler_class(expected_class)
+        else:
+            payloads.add_factory(agent_factory)
         limits = TypeLimits(self.config, agent_type.type, expected_class)
         keyed = Policy(hosted.policy).keyed
         self._registry.catalog.add_factory(agent_type.type, agent_factory, expected_class, keyed=keyed)

@@ -83,7 +83,8 @@ def is_current(cls: type[Any]) -> bool:
 
 def latest(cls: type[Any]) -> type[Any]:
     """The newest definition of a class, which a notebook or Streamlit may have executed again."""
-    if getattr(sys.modules.get(cls.__module__), cls.__qualname__, None) is cls:  # the usual case, for each response
+    bound: object = getattr(sys.modules.get(cls.__module__), cls.__qualname__, None)
+    if bound is cls:  # the usual case, for each response
         return cls
     key = class_key(cls)
     found = loaded_by_key(key)

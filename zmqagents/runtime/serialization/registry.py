@@ -153,6 +153,10 @@ class PayloadRegistry:
                 self._add_types(getattr(handler, "target_types", ()), required=True)
                 self._add_types(getattr(handler, "produces_types", ()), required=False)
 
+    def add_factory(self, factory: object) -> None:
+        """Look for unknown type names in the module of a factory whose agent class was not declared."""
+        self._modules.add(getattr(getattr(factory, "func", factory), "__module__", "__main__"))  # `func` of a partial
+
     def name_of(self, cls: type[Any]) -> str:
         """The type name of a message class."""
         return self._own_names.get(cls) or VALUE_NAMES.get(cls) or type_name(cls)

@@ -58,7 +58,7 @@ class Serializer(Generic[T]):
         return f"{type(self).__name__}({describe(self.cls)}, type_name={self.type_name!r})"
 
 
-def unwritable(message: Any, error: Exception) -> SerializationError:
+def unwritable(message: Any, error: BaseException) -> SerializationError:
     """The error for a message that can't be written. It names the field where the format's library doesn't."""
     reason, path = str(bounded(error)), None
     with contextlib.suppress(RecursionError):
@@ -70,7 +70,7 @@ def unwritable(message: Any, error: Exception) -> SerializationError:
     return SerializationError(f"a message of class {describe(type(message))} can't be serialized: {place}{reason}")
 
 
-def unreadable(type_name: str, content_type: str, payload: MessagePayload, error: Exception) -> SerializationError:
+def unreadable(type_name: str, content_type: str, payload: MessagePayload, error: BaseException) -> SerializationError:
     """The error for a payload that can't be read."""
     return SerializationError(
         f"a payload of type {type_name!r} ({content_type}, {len(payload):,} bytes) can't be read: {bounded(error)}"

@@ -141,7 +141,7 @@ def kind_of(value: Any) -> str:
     return cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"
 
 
-def bounded(error: Exception) -> Exception:
+def bounded(error: BaseException) -> BaseException:
     """The error in a form that can be logged: short, and without pydantic's input values, which may be secrets."""
     if isinstance(error, ValidationError):
         if error.error_count() > _MANY_ERRORS:
