@@ -212,7 +212,7 @@ class Worker:
         else:
             self._outbox.put(response)
 
-    def _refuse(self, request: RpcRequest, error: Exception) -> None:
+    def _refuse(self, request: RpcRequest, error: BaseException) -> None:
         if self._takes_errors:
             self._outbox.put(payloads.error_to_worker(request.request_id, error))
         else:

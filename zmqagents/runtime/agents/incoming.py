@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakValueDictionary
@@ -49,7 +48,7 @@ class IncomingInterventions:
         self._log = log
         self._has_warned = False
         self._order: WeakValueDictionary[AgentKey, asyncio.Lock] = WeakValueDictionary()
-        self._decisions: WeakValueDictionary[Hashable, _Decision] = WeakValueDictionary()
+        self._decisions: WeakValueDictionary[tuple[object, ...], _Decision] = WeakValueDictionary()
 
     async def call(self, key: AgentKey, message: Any, context: MessageContext) -> Any:
         """The message for the agent's handler. Raises what ``on_send`` raises, or MessageDroppedException."""
