@@ -1,0 +1,19 @@
+"""Hosts the agents of the job tests. Their gates never open here."""
+
+import asyncio
+
+from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.unit.runtime.durable.workers import Serial
+from zmqagents import ZmqAgentRuntime
+
+
+async def main():
+    Commands()  # the process ends with the test
+    runtime = ZmqAgentRuntime(**SETTINGS)
+    await Serial.register(runtime, "serial", Serial)
+    await runtime.start()
+    report("started")
+    await runtime.wait_until_stopped()
+
+
+asyncio.run(main())

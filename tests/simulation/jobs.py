@@ -1,0 +1,205 @@
+"""Whole runtimes run jobs in virtual time, on the twins of the transport and the store, under random faults.
+
+Invariants:
+
+1. Every accepted job finishes once the faults have ended.
+2. After every transaction, an agent's persisted state holds exactly its jobs that have succeeded, each once.
+3. A finished job never changes.
+4. A handler runs only after the store has counted its attempt.
+5. A job that kills its process does so at most three times, and no job is given up before its third crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import selectors
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass
+from types import SimpleNamespace
+from unittest import mock
+
+from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
+from autogen_core.exceptions import UndeliverableException
+
+from tests.integration.clusters import Cluster, node_of
+from tests.twins.records import MemoryRecordStore, RecordData
+from tests.twins.transport import MemoryHub
+from zmqagents import JobError, Retry, ZmqAgentsError, concurrency
+from zmqagents.runtime.durable.message import MAX_CRASHES, PREFIX, decode_header
+
+FAULTS = ("kill", "stop", "cut", "store_down", "lost_response")
+JOBS = 30
+RETRY = Retry(attempts=50, on=(OSError, UndeliverableException, ZmqAgentsError), backoff_s=0.1, max_backoff_s=1)
+
+
+class SkippingSelector(selectors.DefaultSelector):
+    """Advances a clock instead of waiting."""
+
+    now_s = 0.0
+
+    def select(self, timeout=None):
+        self.now_s += (timeout or 0) + 1e-6
+        return super().select(0)
+
+
+@dataclass
+class Entry:
+    takes_s: float
+    kind: str = "plain"
+
+
+@concurrency(per_agent=1)
+class Ledger(RoutedAgent):
+    def __init__(self, run):
+        super().__init__("Its state is the ids of its jobs")
+        self.run, self.ids = run, []
+
+    @rpc
+    async def on_entry(self, message: Entry, ctx: MessageContext) -> str:
+        run, job_id = self.run, ctx.message_id
+        run.handled[job_id] += 1
+        run.check(run.handled[job_id] <= run.jobs[job_id].starts, f"{job_id} ran without being counted")
+        self.ids.append(job_id)
+        if message.kind == "parent":
+            child = await self.runtime.submit(Entry(0.2), AgentId("ledger", "steps"), job_id=f"{job_id}/step")
+            with suppress(JobError):
+                await child.result()
+        await asyncio.sleep(message.takes_s)
+        if message.kind == "poison" and self.runtime in run.hosts:
+            run.poisonings += 1
+            run.kill(self.runtime)
+        if message.kind == "flaky" and run.handled[job_id] == 1:
+            raise ConnectionError
+        return job_id
+
+    async def save_state(self):
+        return {"ids": self.ids}
+
+    async def load_state(self, state):
+        self.ids = state["ids"]
+
+
+class AuditedStore(MemoryRecordStore):
+    def __init__(self, run):
+        super().__init__(run.data)
+        self.run = run
+
+    async def transact(self, transactions):
+        try:
+            return await super().transact(transactions)
+        finally:
+            self.run.audit()
+
+
+class Run:
+    def __init__(self, seed, faults):
+        self.random, self.faults = random.Random(seed), faults
+        self.cluster, self.hub, self.data = Cluster(), MemoryHub(), RecordData()
+        self.data.delay_s = 0.005
+        self.hosts, self.jobs, self.handled = {}, {}, Counter()
+        self.poisonings = 0
+        self.violations, self.tasks = [], []
+
+    def check(self, holds, violation):
+        if not holds and violation not in self.violations:
+            self.violations.append(violation)
+
+    def audit(self):
+        for job in (decode_header(one.header) for key, one in self.data.records.items() if key.startswith(PREFIX)):
+            before = self.jobs.get(job.id, job)
+            self.check(before.is_pending or before == job, f"{job.id} changed after it had finished")
+            self.check(job.state != "failed" or job.crashes == MAX_CRASHES, f"{job.id} was given up: {job.error}")
+            self.jobs[job.id] = job
+        effects = [one for row in self.data.rows.values() if row.value for one in json.loads(row.value)["ids"]]
+        succeeded = [job.id for job in self.jobs.values() if job.state == "succeeded"]
+        self.check(sorted(effects) == sorted(succeeded), "effects differ from outcomes")
+
+    async def supervise(self):
+        while True:
+            if len(self.hosts) < 3:
+                store = AuditedStore(self)
+                runtime = self.cluster.make(state=store, drain_timeout_s=0.5)
+                await Ledger.register(runtime, "ledger", lambda: Ledger(self))
+                with suppress(ZmqAgentsError):  # the store is down
+                    await runtime.start()
+                    self.hosts[runtime] = store
+            await asyncio.sleep(0.3)
+
+    def kill(self, host):
+        """What still runs in it reaches neither the network nor the store."""
+        self.hub.kill(node_of(host).node_id)
+        self.hosts[host].data = RecordData()
+        self.hosts[host].data.is_away = True
+        self.stop(host)
+
+    def stop(self, host):
+        del self.hosts[host]
+        self.tasks.append(asyncio.create_task(host.stop()))
+
+    def cut(self, host):
+        node_id, loop = node_of(host).node_id, asyncio.get_running_loop()
+        self.hub.freeze(node_id)
+        loop.call_later(self.random.uniform(1, 8), self.hub.thaw, node_id)
+
+    def store_down(self, _):
+        self.data.is_away = True
+        asyncio.get_running_loop().call_later(self.random.uniform(0.1, 3), setattr, self.data, "is_away", False)
+
+    def lost_response(self, _):
+        self.data.lost_answers += 3
+
+    async def use(self, caller, number):
+        draw, job_id = self.random, f"job-{number}"
+        entry = Entry(draw.uniform(0, 2), draw.choice(["plain", "flaky", "parent"]) if number else "poison")
+        agent, job = AgentId("ledger", str(draw.randrange(12))), None
+        await asyncio.sleep(draw.uniform(0, 10))
+        while job is None:
+            with suppress(ZmqAgentsError, UndeliverableException):
+                job = await caller.submit(entry, agent, job_id=job_id, retry=RETRY)
+            await asyncio.sleep(0.5)
+        if number % 10 == 9:
+            with suppress(ZmqAgentsError, UndeliverableException):
+                await job.cancel()
+        with suppress(JobError):
+            self.check(await job.result(timeout_s=200) == job_id, f"{job_id} has a wrong result")
+        self.check(not self.jobs[job_id].is_pending, f"{job_id} did not finish")
+
+    async def play(self):
+        caller = await self.cluster.host()
+        supervisor = asyncio.create_task(self.supervise())
+        users = asyncio.gather(*(self.use(caller, number) for number in range(JOBS)))
+        try:
+            for _ in range(8 if self.faults else 0):
+                await asyncio.sleep(self.random.uniform(0, 4))
+                if self.hosts:
+                    getattr(self, self.random.choice(self.faults))(self.random.choice(list(self.hosts)))
+            await users
+        finally:
+            supervisor.cancel()
+            await asyncio.gather(*self.tasks)
+            await self.cluster.close()
+        self.audit()
+        self.check(self.poisonings <= MAX_CRASHES, f"one job killed {self.poisonings} processes")
+
+
+def simulate(seed, faults=FAULTS):
+    """The finished run."""
+    run, selector, entropy = Run(seed, faults), SkippingSelector(), random.Random(seed).randbytes
+    loop = asyncio.SelectorEventLoop(selector)
+    loop.time = lambda: selector.now_s
+    wall_clock = SimpleNamespace(time_ns=lambda: int((1e6 + selector.now_s) * 1e9))
+    with (
+        mock.patch("zmqagents.runtime.cluster.ZeroMqTransport", run.hub.transport),
+        mock.patch("zmqagents.runtime.durable.storage.time", wall_clock),
+        mock.patch("random._urandom", entropy),
+        mock.patch("os.urandom", entropy),
+    ):
+        loop.set_exception_handler(lambda _, context: run.violations.append(str(context)))
+        try:
+            loop.run_until_complete(run.play())
+        finally:
+            loop.close()
+    return run

@@ -1,0 +1,24 @@
+"""The invariants of ``jobs.py`` hold, and notice when they don't."""
+
+import pytest
+
+from tests.effort import soak
+from tests.simulation.jobs import simulate
+from zmqagents.runtime.durable.attempt import Attempt
+
+
+@pytest.mark.parametrize("seed", [0, 1, *soak(*range(2, 40))])
+def test_jobs_have_one_effect_under_all_faults(seed):
+    assert simulate(seed).violations == []
+
+
+@pytest.mark.parametrize("seed", [0, *soak(*range(1, 10))])
+def test_poison_job_is_the_only_dead_letter(seed):
+    run = simulate(seed, faults=())
+    assert (run.violations, run.poisonings) == ([], 3)
+    assert [job.id for job in run.jobs.values() if job.dead] == ["job-0"]
+
+
+def test_missing_rollback_is_noticed(monkeypatch):
+    monkeypatch.setattr(Attempt, "_roll_back", lambda _: None)
+    assert "effects differ from outcomes" in simulate(0, faults=()).violations

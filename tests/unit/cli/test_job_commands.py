@@ -1,0 +1,80 @@
+"""``zmqagents jobs`` and ``dead-letters``, and what ``state`` does with jobs."""
+
+import asyncio
+import json
+from contextlib import suppress
+
+import pytest
+from autogen_core import UnknownPayload
+from typer.testing import CliRunner
+
+from tests.integration.clusters import new_cluster
+from tests.unit.runtime.durable.workers import WORKER, Work, Worker
+from zmqagents import JobFailedError
+from zmqagents.cli.main import app
+
+
+async def fill(url):
+    async with new_cluster() as cluster:
+        runtime = await cluster.host(state=url)
+        unreadable = UnknownPayload("Old", "application/x-old", b"\xff")
+        messages = {"good": Work("a"), "bad": Work("b", failures=999), "old": unreadable}
+        jobs = [await runtime.submit(message, WORKER, job_id=name) for name, message in messages.items()]
+        await Worker.register(runtime, "worker", Worker)
+        await runtime.submit(Work("c"), WORKER, job_id="later", in_s=3600)
+        await runtime.remind(WORKER, Work("d"), name="daily", in_s=3600)
+        for job in jobs:
+            with suppress(OSError, JobFailedError):
+                await job.result()
+
+
+@pytest.fixture(autouse=True)
+def _store(tmp_path, monkeypatch):
+    asyncio.run(fill(f"sqlite://{tmp_path}/shop.db"))
+    monkeypatch.setenv("ZMQAGENTS_STATE", f"sqlite://{tmp_path}/shop.db")
+
+
+def run(command, exit_code=0):
+    done = CliRunner().invoke(app, command.split())
+    assert done.exit_code == exit_code, done.output
+    return done.stderr if exit_code else done.stdout
+
+
+def document(command):
+    return json.loads(run(f"{command} --json"))
+
+
+def states(options=""):
+    return {job["id"]: job["state"] for job in document(f"jobs list {options}")["jobs"]}
+
+
+def test_jobs_are_listed_shown_cancelled_and_retried():
+    assert states() == {"good": "succeeded", "bad": "failed", "old": "failed", "later": "queued"}
+    assert (states("--status failed --limit 1"), states("other/")) == ({"old": "failed"}, {})
+    assert "ConnectionResetError: b" in run("jobs list")
+    assert document("jobs show worker/1 good")["result"] == "A"
+    assert "in on_work" in run("jobs show worker/1 bad")
+    assert "its state is succeeded" in run("jobs cancel worker/1 good", 1)
+    assert "has no job 'nope'" in run("jobs retry worker/1 nope", 1)
+    run("jobs cancel worker/1 later")
+    run("jobs retry worker/1 bad")
+    assert (states()["later"], states()["bad"]) == ("cancelled", "queued")
+
+
+@pytest.mark.parametrize(("verb", "state"), [("retry", "queued"), ("delete", None)])
+def test_dead_letter_has_its_bytes_until_it_is_retried_or_deleted(verb, state):
+    assert [one["id"] for one in document("dead-letters list")["dead_letters"]] == ["old"]
+    assert document("dead-letters show worker/1 old")["message"]["base64"] == "/w=="
+    run(f"dead-letters {verb} worker/1 old")
+    assert (document("dead-letters list")["total"], states().get("old")) == (0, state)
+
+
+def test_import_restores_what_forget_has_deleted(tmp_path):
+    commands = "jobs list", "dead-letters show worker/1 old", "jobs show worker/1 good", "state list --reminders"
+    before = list(map(document, commands))
+    assert [one["name"] for one in before[-1]["reminders"]] == ["daily"]
+    (tmp_path / "backup").write_text(run("state export"))
+    run("state forget worker/1")
+    assert (states(), document(commands[-1])["reminders"]) == ({}, [])
+    run(f"state import {tmp_path}/backup")
+    assert list(map(document, commands)) == before
