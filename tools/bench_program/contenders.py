@@ -54,10 +54,20 @@ class Contender:
 _GRPC = ("grpc", "autogen_ext")
 _TABLES = "agent_tables"
 _KEPT = "kept_agents"
+_JOBS = "zmqagents_jobs"
 _OWN = "zmqagents_runtime"
 
 _ALONE = ("caller",)
 _WITH_HOST = ("host", "server", "caller")
+
+
+def _on_server(name: str, title: str, module: str, engine: str, *imports: str) -> Contender:
+    program, package = ("redis-server", "redis-server") if engine == "redis" else ("pg_ctlcluster", "postgresql")
+    imports += ("psycopg", "pytest", "redis")
+    return Contender(
+        name, title, module, {"engine": engine}, _WITH_HOST, imports=imports, program=program, package=package
+    )
+
 
 _ALL = (
     Contender("zmqagents", "zmqagents", _OWN, finds_by_itself=True),
@@ -92,6 +102,15 @@ _ALL = (
     Contender("zmqagents-saves", "SQLite, 64 callers", _KEPT, {"store": True, "at_once": 64}),
     Contender("sqlite-saves", "SQLite, one after the other", _KEPT, {"store": True, "at_once": 1}),
     Contender("zmqagents-idle-agents", "zmqagents", _KEPT, {"store": True, "idle_s": 1.0}),
+    Contender("zmqagents-job", "zmqagents, a job", _JOBS, {"engine": "sqlite", "type": "kept"}, _WITH_HOST),
+    Contender("zmqagents-due", "zmqagents, 1,000 agents", _JOBS, {"engine": "sqlite", "agents": 1_000}, _WITH_HOST),
+    Contender(
+        "zmqagents-due-each", "zmqagents, an agent each, idle_s=1", _JOBS, {"engine": "sqlite", "idle_s": 1}, _WITH_HOST
+    ),
+    _on_server("zmqagents-postgresql", "zmqagents on PostgreSQL", _JOBS, "postgresql"),
+    _on_server("zmqagents-redis", "zmqagents on Redis", _JOBS, "redis"),
+    _on_server("dbos", "DBOS on PostgreSQL", "dbos_queue", "postgresql", "dbos"),
+    _on_server("celery", "Celery on Redis", "celery_queue", "redis", "celery"),
     Contender("plain-agents", "the same agents in a dict", _TABLES, {"plain": True}, _ALONE),
     Contender("autogen-grpc", "AutoGen gRPC runtime", "autogen_grpc", {}, _WITH_HOST, imports=_GRPC),
     Contender("autogen-gateway", "the same workers on a gateway", "zmqagents_gateway", {}, _WITH_HOST, imports=_GRPC),

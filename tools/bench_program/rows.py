@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from . import measures
+from . import job_measures, measures
 from .measures import AT_ONCE, ECHO_IN_FLIGHT, IN_FLIGHT, TEXT_SIZE, TURNS_AT_ONCE, Measure, MeasureAlone, Prepare
 from .results import Better, Goal
 
@@ -298,6 +298,34 @@ _ALL = (
         ("zmqagents-saves", "sqlite-saves"),
         measures.saves,
         goals=(Goal("zmqagents-saves", "sqlite-saves", aim=25),),
+    ),
+    Row(
+        "jobs",
+        f"jobs from submit to result, {IN_FLIGHT} in flight, one worker process",
+        "jobs/s",
+        MORE,
+        ("zmqagents-postgresql", "dbos", "zmqagents-redis", "celery"),
+        job_measures.jobs,
+        goals=(Goal("zmqagents-postgresql", "dbos", must=3, aim=10), Goal("zmqagents-redis", "celery", must=3, aim=10)),
+    ),
+    Row(
+        "lone-job",
+        "one job after the other, beside persisted calls, on SQLite, p50",
+        "µs",
+        LESS,
+        ("zmqagents-job", "zmqagents-kept"),
+        measures.one_by_one,
+        goals=(Goal("zmqagents-job", "zmqagents-kept", aim=3),),
+    ),
+    Row(
+        "due",
+        "{agents} reminders due at once: slowest unrelated call",
+        "ms",
+        LESS,
+        ("zmqagents-due", "zmqagents-due-each"),
+        how_alone=job_measures.due_at_once,
+        goals=(Goal("zmqagents-due", "", aim=50), Goal("zmqagents-due-each", "", aim=50)),
+        most_rounds=1,
     ),
     Row(
         "idle-agents",

@@ -1,0 +1,59 @@
+"""DBOS: workflows without steps, through a queue in PostgreSQL. It polls every 10 ms instead of its default of 1 s."""
+
+from __future__ import annotations
+
+import asyncio
+
+from dbos import DBOS, DBOSClient, WorkflowHandleAsync
+
+from .base import Adapter, Address, Caller, Server
+from .databases import Database
+
+POLL_S = 0.01
+
+
+def _url(address: Address) -> str:
+    """DBOS wants a host name, although the option ``host`` names a socket."""
+    return str(address["store"]).replace("@/", "@localhost/").partition("&options")[0]
+
+
+async def _echo(text: str) -> str:
+    return text
+
+
+class DbosServer(Server):
+    """One worker process."""
+
+    async def start(self, address: Address) -> Address:
+        """See Side."""
+        DBOS(config={"name": "bench", "system_database_url": _url(address), "log_level": "ERROR"})
+        DBOS.workflow(name="echo")(_echo)
+        await asyncio.to_thread(DBOS.launch)
+        await DBOS.register_queue_async("jobs", polling_interval_sec=POLL_S)
+        return address
+
+    async def stop(self) -> None:
+        """See Side."""
+        DBOS.destroy()
+
+
+class DbosCaller(Caller):
+    """Enqueues workflows, and awaits their results."""
+
+    async def start(self, address: Address) -> Address:
+        """See Side."""
+        self._client = DBOSClient(system_database_url=_url(address))
+        return address
+
+    async def stop(self) -> None:
+        """See Side."""
+        self._client.destroy()
+
+    async def call(self, prepared: str) -> str:
+        """See Caller."""
+        handle: WorkflowHandleAsync[str]
+        handle = await self._client.enqueue_async({"queue_name": "jobs", "workflow_name": "echo"}, prepared)
+        return await handle.get_result(polling_interval_sec=POLL_S)
+
+
+ADAPTER = Adapter(DbosCaller, DbosServer, Database)
