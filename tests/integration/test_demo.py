@@ -59,6 +59,7 @@ def test_demo_shows_discovery_calls_an_event_and_a_kill_and_ends_well(demo: subp
         assert f"{name} found {others} by mdns" in output
     assert "16 calls, all answered" in " ".join(output.split())
     assert "killed    worker-" in output
+    assert re.search(r"survived the kill: worker-\d finished attempt 2", output)
     assert "1 event to 2 processes" in " ".join(output.split())
 
 

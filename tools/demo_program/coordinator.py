@@ -10,7 +10,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, message_
 from zmqagents import ZmqAgentRuntime
 
 from . import child, reports
-from .messages import NUMBERS, RESULTS_TOPIC, Answer, Finished, Round, Task
+from .messages import NUMBERS, RESULTS_TOPIC, Answer, Finished, Research, Round, Task
 
 
 class Coordinator(RoutedAgent):
@@ -40,10 +40,12 @@ async def register(runtime: ZmqAgentRuntime) -> None:
 
 
 async def play(runtime: ZmqAgentRuntime) -> None:
-    """Wait for both workers and both listeners; have a round done, and another one when a worker has been killed."""
+    """Wait for both workers and both listeners; run a round, a job whose worker is killed, and another round."""
     await child.meet(runtime, worker=2, archive=1, audit=1)
     coordinator = AgentId("coordinator", "default")
     await runtime.send_message(Round(NUMBERS, publish=True), coordinator)
+    job = await runtime.submit(Research("primes"), AgentId("worker", str(NUMBERS[0])), job_id="research-1")
+    reports.send(reports.JobFinished(await job.result(), (await job.status()).attempts))
     while len(runtime.peers()) > 1:  # noqa: ASYNC110 - the runtime has no event for it
         await asyncio.sleep(0.01)
     await runtime.send_message(Round(NUMBERS), coordinator)

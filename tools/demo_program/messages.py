@@ -41,3 +41,10 @@ class Finished:
     """The event that the coordinator publishes at the end of a round."""
 
     answers: int
+
+
+@dataclass
+class Research:
+    """For a worker: a long job."""
+
+    subject: str

@@ -62,7 +62,20 @@ class Received(Report):
     answers: int
 
 
-AnyReport = Up | Found | Answered | Published | Received
+class JobStarted(Report):
+    """An attempt at the job has begun in this process."""
+
+    job_id: str
+
+
+class JobFinished(Report):
+    """The coordinator has the job's result."""
+
+    process: str
+    attempts: int
+
+
+AnyReport = JobStarted | JobFinished | Up | Found | Answered | Published | Received
 
 _DECODER: msgspec.json.Decoder[AnyReport] = msgspec.json.Decoder(AnyReport)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import statistics
 import time
-from collections import Counter
 
 from rich.console import Console
 from rich.markup import escape
@@ -30,6 +29,7 @@ class Story:
         """Of the first round."""
         self._later: list[reports.Answered] = []
         """Of the second one, after a worker was killed."""
+        self._job_host: str | None = None
         self._killed: str | None = None
         self._published: reports.Published | None = None
         self._received: dict[str, reports.Received] = {}
@@ -52,11 +52,14 @@ class Story:
         )
 
     def next_to_kill(self) -> str | None:
-        """The worker in which most agents live, once the first round is over; it is named once."""
+        """The worker that runs the job, once the first round is over; it is named once."""
         if self._killed is not None or len(self._answers) < len(NUMBERS) or self._received.keys() != LISTENERS:
             return None
-        [(self._killed, count)] = Counter(answer.process for answer in self._answers).most_common(1)
-        self._say(time.monotonic(), f"killed    {_name(self._killed)}, where {count} of the called agents live")
+        if self._job_host is None:
+            return None
+        self._killed = self._job_host
+        count = sum(answer.process == self._killed for answer in self._answers)
+        self._say(time.monotonic(), f"killed    {_name(self._killed)}, with the job and {count} of the called agents")
         return self._killed
 
     @property
@@ -84,6 +87,11 @@ class Story:
             case reports.Published(answers=answers):
                 self._published = report
                 self._say(report.at_s, f"event     {_name(name)} publishes: {answers} numbers are factorised")
+            case reports.JobStarted(job_id=job_id):
+                self._job_host = name
+                self._say(report.at_s, f"job       {_name(name)} starts {escape(job_id)}")
+            case reports.JobFinished(process=process, attempts=attempts):
+                self._say(report.at_s, f"job       survived the kill: {_name(process)} finished attempt {attempts}")
             case reports.Received():
                 self._tell_received(name, report)
 

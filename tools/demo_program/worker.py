@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 from autogen_core import MessageContext, RoutedAgent, message_handler, type_subscription
 
 from zmqagents import ZmqAgentRuntime
 
 from . import child, reports
-from .messages import RESULTS_TOPIC, Answer, Finished, Task
+from .messages import RESULTS_TOPIC, Answer, Finished, Research, Task
 
 # The agent type that listens in each worker process. Two types, because an event goes once to each agent that
 # subscribes: one type in two processes would be one agent, which lives in one of them.
@@ -31,6 +32,14 @@ class Worker(RoutedAgent):
         """Answer one call."""
         self._asked += 1
         return Answer(factors=prime_factors(message.number), process=self._process, asked=self._asked)
+
+    @message_handler
+    async def on_research(self, message: Research, ctx: MessageContext) -> str:
+        """Stands for a long model call. It lasts until a worker is gone, so the kill always interrupts it."""
+        reports.send(reports.JobStarted(ctx.message_id))
+        while len(cast("ZmqAgentRuntime", self.runtime).peers()) > 1:  # noqa: ASYNC110 - there is no event for it
+            await asyncio.sleep(0.01)
+        return self._process
 
     async def save_state(self) -> Mapping[str, Any]:
         """What the state store keeps before an answer leaves."""
