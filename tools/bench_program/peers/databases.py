@@ -22,7 +22,9 @@ class Database(Side):
         if self.options["engine"] == "redis":
             server = servers.RedisServer("--appendonly", "yes", "--appendfsync", "everysec")
         else:
-            server = servers.PostgresqlServer("-c", "fsync=on")
+            server = servers.PostgresqlServer()
+            command = [*server.command(), "-c", "fsync=on"]
+            server.command = lambda: command
         self._stack.enter_context(servers.running(server))
         return {**address, "store": server.fresh_url()}
 
