@@ -110,7 +110,7 @@ def forget(
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
-    """Delete the states of agents, and their reminders.
+    """Delete the states of agents, and their reminders and jobs.
 
     Their next messages create them anew. Deletes nothing if one of them is unknown.
     """
@@ -123,7 +123,7 @@ def forget(
 def export(
     *, beginning: Beginning = "", place: Place = None, cluster: Cluster = None, verbose: Verbose = False
 ) -> None:
-    """Print all states and reminders, each as one line of JSON."""
+    """Print all states, reminders and jobs, each as one line of JSON."""
     from zmqagents.cli import backup, kept
 
     run(backup.export_states(kept.Place(place, cluster), beginning), verbose=verbose)
@@ -140,7 +140,7 @@ def import_(
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
-    """Put exported states and reminders into a store.
+    """Put exported states, reminders and jobs into a store.
 
     Nothing is written unless all lines are valid and the export is complete.
 
