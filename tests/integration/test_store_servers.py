@@ -1,0 +1,150 @@
+"""Managed servers: poolers, restricted users, eviction; and single rows that are locked, damaged or too long."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import re
+import uuid
+from pathlib import Path
+
+import psycopg
+import pytest
+import redis
+
+from tests.databases import RedisServer, running
+from tests.integration.stored import hosting, live_row, opened, values
+from tests.replication import PgBouncer, sql
+from zmqagents.errors import ConfigError, StateError, StoreError
+from tests.replication import TcpRedis
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def database(postgresql_server):
+    """The name and URL of a new one."""
+    name = f"db{uuid.uuid4().hex}"
+    sql(postgresql_server._url, f"CREATE DATABASE {name}")
+    return name, postgresql_server._url.replace("/postgres?", f"/{name}?")
+
+
+async def refusal(url, error=StoreError):
+    async with opened(url) as store:
+        with pytest.raises(error) as raised:
+            await store.start("shop")
+    return str(raised.value)
+
+
+async def test_calls_work_through_pgbouncer_with_all_tables_published(postgresql_server, database):
+    async def count(key):
+        async with hosting(pooler.url) as add:
+            return [await add(1, key) for _ in range(20)][-1]
+
+    name, url = database
+    sql(url, "CREATE PUBLICATION changes FOR ALL TABLES")
+    with running(PgBouncer(postgresql_server, name)) as pooler:
+        assert await asyncio.gather(*map(count, "abc")) == [20] * 3
+        assert len(await values(pooler.url)) == 3
+
+
+async def test_restricted_role_is_told_the_sql_that_makes_it_work(database):
+    name, admin = database
+    url = admin.replace("postgres@", f"{name}@")
+    for restriction in (
+        f"CREATE ROLE {name} LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC",
+        "DROP TABLE zmqagents_records, zmqagents_sessions",  # as release 0.1.0 has left it
+        f"REVOKE UPDATE ON zmqagents_agents FROM {name}",
+        f"REVOKE ALL ON zmqagents_data FROM {name}",
+    ):
+        sql(admin, restriction)
+        sql(admin, (await refusal(url)).partition("run:\n")[2])
+        async with hosting(url) as add:
+            total = await add(1)
+    assert total == 4
+
+
+async def test_replicas_option_is_refused_without_synchronous_replication(postgresql_server):
+    assert "synchronous_standby_names = 'ANY 1 (*)'" in await refusal(postgresql_server.fresh_url() + "&replicas=1")
+
+
+async def test_redis_user_needs_exactly_the_documented_permissions(redis_server):
+    guide = (Path(__file__).parents[2] / "docs/state-stores.md").read_text()
+    rule = re.search(r"ACL SETUSER shop (.*?)```", guide, re.DOTALL)[1].replace("\\", "").replace("'", "").split()
+    url = redis_server.fresh_url().replace("//", "//shop:PASSWORD@", 1)
+    with redis.Redis.from_url(redis_server.url) as admin:
+        admin.execute_command("ACL SETUSER", "shop", *rule)
+        async with hosting(url) as add:
+            assert [await add(1, message_id="one") for _ in range(2)] == [1, 1]
+        admin.execute_command("ACL SETUSER", "shop", "-expireat")
+    assert "EXPIREAT" in await refusal(url)
+
+
+@pytest.mark.parametrize("policy", ["volatile-lru", "volatile-ttl", "allkeys-lfu", "noeviction"])
+async def test_eviction_policy_gets_a_warning(policy, caplog):
+    with running(RedisServer("--maxmemory-policy", policy)) as server:
+        await values(server.url)
+    assert ("set maxmemory-policy" in caplog.text) == (policy != "noeviction")
+
+
+async def test_named_redis_database_is_refused_unless_it_has_data(caplog):
+    with running(TcpRedis()) as server:
+        assert "numbers, not names" in await refusal(f"{server.url}/shop", ConfigError)
+        async with opened(server.url) as store:
+            await store.claim(["a/1"])
+        assert await values(f"{server.url}/shop") == {"a/1": None}
+    assert "every name means database 0" in caplog.text
+
+
+async def test_second_cluster_on_a_store_gets_a_warning(tmp_path, caplog):
+    for cluster in ("shop", "shop", "staging"):
+        assert not caplog.records
+        async with opened(f"sqlite://{tmp_path}/shop.db") as store:
+            await store.start(cluster)
+    assert "the cluster 'staging' and also by 'shop'" in caplog.text
+
+
+async def test_key_or_message_id_that_postgresql_cannot_index_fails_alone(postgresql_server):
+    long = "".join(map(chr, random.Random(1).sample(range(0x4E00, 0x9FFF), 1_000)))
+    async with hosting(postgresql_server.fresh_url()) as add:
+        calls = [add(1, long), add(1, long[:860], message_id=long[-80:]), *(add(1, str(n)) for n in range(20))]
+        key, message_id, *others = await asyncio.gather(*calls, return_exceptions=True)
+    assert others == [1] * 20
+    assert "use a shorter agent key" in str(key)
+    assert (key.executed, message_id.executed, message_id.committed) == (False, True, False)
+
+
+async def test_locked_row_delays_only_its_own_calls(postgresql_server):
+    url = postgresql_server.fresh_url()
+    async with hosting(url) as add:
+        await asyncio.gather(*(add(1, key) for key in "abcd"))
+        with psycopg.connect(url) as operator:
+            operator.execute("SELECT FROM zmqagents_agents WHERE key = 'counter/a' FOR UPDATE")
+            locked = asyncio.ensure_future(add(1))
+            for total in (2, 3):
+                assert await asyncio.gather(*(add(1, key) for key in "bcd")) == [total] * 3
+            assert not locked.done()
+        assert await locked == 2
+
+
+async def test_writes_of_a_locked_row_stay_in_order(postgresql_server):
+    url = postgresql_server.fresh_url()
+    async with opened(url) as store:
+        write, other = await live_row(store, "a/1"), await live_row(store, "a/2")
+        with psycopg.connect(url) as operator:
+            operator.execute("SELECT FROM zmqagents_agents WHERE key = 'a/1' FOR UPDATE")
+            first = asyncio.ensure_future(write(b"first"))
+            await other(b"x")
+            await other(b"y")
+        await asyncio.gather(first, write(b"second"))
+    assert await values(url) == {"a/1": b"second", "a/2": b"y"}
+
+
+async def test_damaged_redis_row_fails_alone(redis_server):
+    async with hosting(redis_server.fresh_url()) as add:
+        await asyncio.gather(*(add(1, key) for key in "abc"))
+        with redis.Redis.from_url(redis_server.url) as client:
+            client.set("{zmqagents}:agent:counter/b", "no hash")
+        a, b, c = await asyncio.gather(*(add(1, key) for key in "abc"), return_exceptions=True)
+    assert (a, type(b), b.committed, c) == (2, StateError, False, 2)
+    assert len(await values(redis_server.url)) == 3

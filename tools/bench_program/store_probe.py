@@ -1,0 +1,121 @@
+"""One measurement of a state store: ``python store_probe.py KIND URL AMOUNT [SERVER_PID]`` prints JSON.
+
+It imports nothing of the bench, and only what release 0.1.0 has, so that it runs on that release, too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import secrets
+import sys
+import time
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, redirect_stdout
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import psutil
+from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
+
+from zmqagents import ZmqAgentRuntime
+from zmqagents.state import Change, open_store
+
+IN_FLIGHT = 64
+
+
+@dataclass
+class Say:
+    """Adds so many lines of 1 KB."""
+
+    lines: int
+
+
+class Conversation(RoutedAgent):
+    """Each call changes its state."""
+
+    def __init__(self) -> None:
+        super().__init__("Remembers")
+        self._state: dict[str, Any] = {"lines": [], "turns": 0}
+
+    @rpc
+    async def on_say(self, message: Say, ctx: MessageContext) -> None:
+        """Take a turn."""
+        self._state["turns"] += 1
+        self._state["lines"] += [secrets.token_hex(500) for _ in range(message.lines)]
+
+    async def save_state(self) -> Mapping[str, Any]:
+        """All of it."""
+        return self._state
+
+    async def load_state(self, state: Mapping[str, Any]) -> None:
+        """All of it."""
+        self._state = dict(state)
+
+
+@asynccontextmanager
+async def _hosting(url: str) -> AsyncIterator[ZmqAgentRuntime]:
+    runtime = ZmqAgentRuntime(cluster=secrets.token_hex(8), discovery="none", state=url)
+    await Conversation.register(runtime, "conversation", Conversation)
+    async with runtime:
+        yield runtime
+
+
+async def calls(url: str, seconds: float) -> dict[str, float]:
+    """Persisted calls a second, within one process."""
+
+    async def call(key: int, until_s: float) -> int:
+        agent, count = AgentId("conversation", str(key)), 0
+        while time.monotonic() < until_s or not count:
+            await runtime.send_message(Say(0), agent)
+            count += 1
+        return count
+
+    async with _hosting(url) as runtime:
+        for duration_s in (seconds / 10, seconds):  # the first is for warming up
+            begun_s, cpu_s = time.monotonic(), time.process_time()
+            count = sum(await asyncio.gather(*(call(key, begun_s + duration_s) for key in range(IN_FLIGHT))))
+        return {"value": count / (time.monotonic() - begun_s), "cpu_us": (time.process_time() - cpu_s) / count * 1e6}
+
+
+async def appends(url: str, count: float, server_pid: float | None = None) -> dict[str, float]:
+    """KB that the database's processes write for each KB that is added to a state of 5 MB."""
+
+    def written() -> int:
+        server = psutil.Process(int(server_pid or os.getpid()))
+        return sum(process.io_counters().write_chars for process in (server, *server.children()))
+
+    async with _hosting(url) as runtime:
+        agent = AgentId("conversation", "long")
+        await runtime.send_message(Say(5_000), agent)
+        before = written()
+        for _ in range(int(count)):
+            await runtime.send_message(Say(1), agent)
+        return {"value": (written() - before) / int(count) / 1_000}
+
+
+async def export(url: str, agents: float) -> dict[str, float]:
+    """The time of an export of so many agents, divided by that of a tenth of them. Each is the best of three."""
+    from zmqagents.cli import backup, kept  # noqa: PLC0415 - needs the extra of the command line
+
+    async def timed() -> float:
+        begun_s = time.monotonic()
+        with Path(os.devnull).open("w") as sink, redirect_stdout(sink):  # noqa: ASYNC230
+            await backup.export_states(kept.Place(url, None), "")
+        return time.monotonic() - begun_s
+
+    store, took_s = open_store(url), []
+    for tenth in range(10):
+        rows = await store.claim([f"cart/{tenth}-{number}" for number in range(int(agents) // 10)])
+        await store.commit([Change(row.key, row.version, b'{"items": ["tea"]}') for row in rows])
+        if tenth in {0, 9}:
+            took_s.append(min([await timed() for _ in range(3)]))
+    await store.close()
+    return {"value": took_s[1] / took_s[0], "seconds": took_s[1]}
+
+
+if __name__ == "__main__":
+    probes: dict[str, Any] = {"calls": calls, "appends": appends, "export": export}
+    sys.stdout.write(json.dumps(asyncio.run(probes[sys.argv[1]](sys.argv[2], *map(float, sys.argv[3:])))))
