@@ -14,9 +14,8 @@ import redis
 
 from tests.databases import RedisServer, running
 from tests.integration.stored import hosting, live_row, opened, values
-from tests.replication import PgBouncer, sql
+from tests.replication import PgBouncer, TcpRedis, sql
 from zmqagents.errors import ConfigError, StateError, StoreError
-from tests.replication import TcpRedis
 
 pytestmark = pytest.mark.integration
 

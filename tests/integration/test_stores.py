@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from importlib import import_module
 from pathlib import Path
-from typing import Any
 
 import psycopg
 import pytest
@@ -20,7 +19,7 @@ import redis
 from tests.contract.transports import DEADLINE_S, eventually
 from tests.databases import PostgresqlServer, RedisServer, Server, running
 from tests.integration.processes import Launch
-from tests.integration.test_seeds import free_port
+from tests.replication import ClusterNode
 from tests.requirements import require, require_root
 from zmqagents.errors import StoreError
 from zmqagents.state import Change, Row, Store, open_store, postgresql, sqlite
@@ -84,7 +83,8 @@ async def test_killed_process_has_kept_all_that_was_confirmed(url: str, launch: 
     await store.close()
 
 
-async def test_server_that_was_killed_and_started_again_goes_on_with_its_data(server: Server) -> None:
+async def test_server_that_was_killed_and_started_again_goes_on_with_its_data(server: Server, monkeypatch) -> None:
+    monkeypatch.setattr("zmqagents.state.server.RECONNECT_S", 0.0)
     store = open_store(server.fresh_url())
     row = await keep(store, b"first")
     async with server.down():
@@ -157,25 +157,8 @@ async def test_redis_that_has_lost_its_data_is_refused(caplog: pytest.LogCapture
         await store.close()
 
 
-class Node(RedisServer):
-    """A node of a cluster. One needs ports."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.port, self.bus_port = free_port(), free_port()
-        self.url = f"redis://127.0.0.1:{self.port}"
-
-    def command(self) -> list[str]:
-        ports = ["--port", str(self.port), "--cluster-port", str(self.bus_port), "--bind", "127.0.0.1"]
-        return [*super().command(), *ports, "--cluster-enabled", "yes"]
-
-    def ask(self, *command: str | int) -> Any:
-        with redis.Redis.from_url(self.url) as client:
-            return client.execute_command(*command)
-
-
 async def test_any_node_of_a_redis_cluster_leads_to_the_states() -> None:
-    with running(Node()) as first, running(Node()) as second:
+    with running(ClusterNode()) as first, running(ClusterNode()) as second:
         first.ask("CLUSTER ADDSLOTSRANGE", 0, 8_191)
         second.ask("CLUSTER ADDSLOTSRANGE", 8_192, 16_383)
         first.ask("CLUSTER MEET", "127.0.0.1", second.port, second.bus_port)
@@ -211,7 +194,7 @@ async def test_postgresql_deletes_old_outcomes_as_new_ones_come(
     postgresql_server: PostgresqlServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(postgresql, "_OFTEN", 3)
-    monkeypatch.setattr(postgresql, "_COMMIT", postgresql._COMMIT.replace("'600 s'", "'-2 s'"))
+    monkeypatch.setattr(postgresql, "ADDITIONS", postgresql.ADDITIONS.replace("'600 s'", "'-2 s'"))
     url = postgresql_server.fresh_url()
     await keep_outcomes(url, 20)
     with psycopg.connect(url) as db:

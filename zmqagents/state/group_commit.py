@@ -67,6 +67,7 @@ class GroupCommit(Store, RecordStore):
 
     async def start(self, cluster: str) -> str:
         """As ``open``, for a runtime: refuses a read-only store, and watches for failovers until ``close``."""
+        identity = await self.open()
         if self.engine is not None and (others := await self._alone(self.engine.register, cluster)):
             logger.warning(
                 "%s is used by the cluster %r and also by %s. Agents with the same id share one state and take it from"
@@ -77,7 +78,7 @@ class GroupCommit(Store, RecordStore):
             )
         if isinstance(self.engine, ServerEngine) and (self._watcher is None or self._watcher.done()):
             self._watcher = create_task(self._watch(self.engine))
-        return await self.open()
+        return identity
 
     async def claim(self, keys: Sequence[str]) -> list[Row]:
         """As in ``Store``."""

@@ -226,8 +226,8 @@ class RedisStore(ServerEngine):
     async def _prepare(self) -> str:
         close_in_children(self._connection, _descriptors)
         await self._connection.connect()
-        if slots := await self._optional("CLUSTER", "SLOTS"):
-            self._topology.learn(slots)
+        if nodes := await self._optional("CLUSTER", "NODES"):
+            self._topology.learn(nodes.decode())
         while True:
             (stored, identity), now_s = await self._evaluate(scripts.LAYOUT, [TAG])
             self._clock_offset_s = int(now_s) - time.time()
@@ -262,7 +262,8 @@ def _descriptors(connection: Any) -> list[int]:
 
 
 def _explained(error: Exception) -> StoreError:
-    text = f"{type(error).__name__}: {error}"
+    # An old server quotes the arguments of a command that it doesn't know: for HELLO, the password.
+    text = f"{type(error).__name__}: {error}".partition(", with args")[0]
     if isinstance(error, exceptions.ReadOnlyError) or "READONLY" in text:
         return UnavailableError("it is a read-only replica; name the primary", committed=False)
     if isinstance(error, _ELSEWHERE) or "NOREPLICAS" in text or "BUSY " in text:

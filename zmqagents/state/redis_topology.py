@@ -70,11 +70,12 @@ class Topology:
             options["host"], options["port"] = address
         return self._connection_class(**{**options, "retry": Retry(NoBackoff(), 0), "decode_responses": False})
 
-    def learn(self, slots: list[Any]) -> None:
-        """Remember the nodes in a response to CLUSTER SLOTS: the one in the URL may die."""
+    def learn(self, nodes: str) -> None:
+        """Remember the nodes in a response to CLUSTER NODES: the one in the URL may die."""
         if "path" not in self._options:
             own = self._options.get("host", "localhost")
-            self._nodes = list({((node[0] or b"").decode() or own, node[1]) for slot in slots for node in slot[2:]})
+            found = re.findall(r"\w{40} (\S*):([1-9]\d*)@\d+,?([^,\s]*)", nodes)  # id ip:port@bus[,hostname]
+            self._nodes = [(name or ip or own, int(port)) for ip, port, name in found]
 
     async def discover(self) -> Address:
         """The current primary. Raises what redis-py does."""

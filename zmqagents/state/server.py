@@ -275,21 +275,21 @@ class ServerEngine(Engine):
                 del self._lost_rows[row.key], self._live[row.key]
             elif row.is_claim_lost:
                 row.claimed, row.is_claim_lost = self._confirmed, False
-        while self._lost_requests:
-            await self._repeat(self._lost_requests[0])
-            self._lost_requests.popleft()
-        self._diverged.clear()
         while rows := list(itertools.islice(self._lost_rows.values(), _REPAIR_ROWS)):
             await self._transact([Transaction((), [Change(row.key, row.version, row.value)]) for row in rows])
             for row in rows:
                 row.written = self._confirmed
                 del self._lost_rows[row.key]
+        while self._lost_requests:
+            await self._repeat(self._lost_requests[0])
+            self._lost_requests.popleft()
+        self._diverged.clear()
 
     async def _repeat(self, lost: list[Transaction]) -> None:
-        """Apply transactions again, under their own conditions. The states of live agents follow afterwards."""
+        """Apply transactions again, under their own conditions. The states of live agents are already rewritten."""
 
         def adapted(change: Change) -> Change:
-            row = self._lost_rows.get(change.key)
+            row = self._live.get(change.key)
             return change if row is None else change._replace(version=row.version, value=None)
 
         transactions = [
@@ -299,7 +299,7 @@ class ServerEngine(Engine):
         ]
         for transaction, is_applied in zip(transactions, await self._transact(transactions), strict=True):
             if not is_applied:
-                self._diverged.update(one.key for one in transaction.changes if one.key not in self._lost_rows)
+                self._diverged.update(one.key for one in transaction.changes if one.key not in self._live)
 
     # -- what each server does in its own way; all of it raises StoreError alone -------------------------------
 

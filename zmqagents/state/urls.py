@@ -25,7 +25,7 @@ _URL = re.compile(
 )
 _KEYWORD = r"(?:pass(?:word|wd)?|pwd)\s*(?:=|%3D)"
 _SECRET_OPTION = re.compile(rf"[?&]\w*{_KEYWORD}.*", re.IGNORECASE | re.DOTALL)
-_MISPLACED_SECRET = re.compile(rf"{_KEYWORD}|:[^/\\].*@|://.*@", re.IGNORECASE | re.DOTALL)
+_MISPLACED_SECRET = re.compile(rf"{_KEYWORD}|(?<!\b[a-z]):.*@|:[^/\\].*@", re.IGNORECASE | re.DOTALL)  # not C:/
 
 
 def normalize(text: str) -> str:
@@ -43,9 +43,12 @@ def is_well_formed(url: str) -> bool:
     if parts is None:
         return False
     scheme, user, hosts, path, query = parts.groups("")
-    if _MISPLACED_SECRET.search(path + _SECRET_OPTION.sub("", query)) or (scheme != "unix" and re.search("[@:]", path)):
+    if _MISPLACED_SECRET.search(path + _SECRET_OPTION.sub("", query)):
         return False
-    if "@" in query and not user and (":" in hosts or (not path and scheme.startswith("postgres"))):
+    is_socket = scheme == "unix" and not hosts and not user and ":" not in path  # systemd has names like redis@shop
+    if ("@" in path and not is_socket) or (":" in path and scheme != "unix"):
+        return False
+    if "@" in query and not user and (":" in hosts + path or (not path and scheme.startswith("postgres"))):
         return False
     return ":" in user or "%3a" not in user.lower()
 
@@ -54,7 +57,8 @@ def without_secrets(url: str) -> str | None:
     """A normalized URL without user and password, and the options from a password on. None if those can't be found."""
     if url.startswith("sqlite:"):
         place = url.partition("?")[0]
-        return None if _MISPLACED_SECRET.search(place[7:]) or re.match(r"sqlite://[^/]*[:@][^/\\]", place) else place
+        is_suspect = _MISPLACED_SECRET.search(url[len("sqlite:") :]) or re.match(r"sqlite://[^/]*[:@][^/\\]", place)
+        return None if is_suspect else place
     parts = _URL.fullmatch(url)
     if parts is None or not is_well_formed(url):
         return None

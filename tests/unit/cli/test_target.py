@@ -58,3 +58,7 @@ def test_target_never_holds_a_key(tmp_path: Path) -> None:
     file = tmp_path / "key"
     file.write_text(key)
     assert key not in repr(Target(key_file=str(file)))
+
+
+def test_command_that_hosts_no_agent_ignores_the_store():
+    assert make_config(Target().guest_settings(), {"ZMQAGENTS_STATE": "redis://db"}).state is None

@@ -30,6 +30,10 @@ def path_of(store: Store) -> Path:
         ("sqlite:///var/a%20shop%3F#1.db", "/var/a shop?#1.db"),
         ("sqlite:shop.db", "{here}/shop.db"),
         ("sqlite:data/shop.db", "{here}/data/shop.db"),
+        ("sqlite:///./shop.db", "{here}/shop.db"),
+        ("sqlite:///../shop.db", "{here}/../shop.db"),
+        (' "sqlite+aiosqlite:///~/shop.db" ', "{home}/shop.db"),
+        ("sqlite:///home/ann@corp/shop.db \n", "/home/ann@corp/shop.db"),
         ("sqlite:~/shop.db", "{home}/shop.db"),
     ],
 )
@@ -44,6 +48,10 @@ def test_sqlite_url_names_a_file(url: str, path: str) -> None:
         ("shop.db", "write sqlite:///absolute/path.db"),
         ("mysql://me:secret@db/shop", r"'mysql://db/shop': write sqlite:.*redis://.*postgresql://"),
         ("sqlite://shop.db", "write sqlite:///absolute/path.db or sqlite:relative/path.db"),
+        ("sqlite:///:memory:", "pass state=None"),
+        ("redis://one,two/0", "for several hosts"),
+        ("redis+sentinel://one,two", "name the monitored primary"),
+        ("postgresql+psycopg://db/shop?replicas=all", "number of replicas"),
         ("sqlite:", "write sqlite:///absolute"),
         ("sqlite:///var/lib/", "write sqlite:///absolute"),
         ("sqlite:shop.db?synchronous=off", r"\?synchronous=full or \?synchronous=normal"),
@@ -117,3 +125,11 @@ def test_missing_extra_is_named(url: str, package: str, extra: str, monkeypatch:
     monkeypatch.delitem(sys.modules, f"zmqagents.state.{extra}", raising=False)
     with pytest.raises(StoreError, match=rf"{package}.*pip install 'zmqagents\[{extra}\]'"):
         open_store(url)
+
+
+@pytest.mark.parametrize(("url", "name"), [("sqlite:///.{}/shop.db", "shop.db"), ("sqlite://{}/shop.db ", "shop.db ")])
+def test_file_that_an_earlier_release_took_the_url_for_is_still_opened(url, name, tmp_path, caplog):
+    assert path_of(open_store(url.format(tmp_path))) != tmp_path / name
+    (tmp_path / name).touch()
+    assert path_of(open_store(url.format(tmp_path))) == tmp_path / name
+    assert caplog.text.count("an earlier release read it so") == 1

@@ -138,6 +138,12 @@ class TestFaults:
         assert (raised.value.executed, raised.value.committed) == (True, None)
         assert await within(host.send_message(Number(0), COUNTER)) == Number(1)  # it was written all the same
 
+    async def test_remote_caller_can_test_what_happened(self, wired: WiredCluster, store: FaultyStore) -> None:
+        _, caller = await wired.pair(Clumsy, state=store)
+        with pytest.raises(StateError) as raised:
+            await within(caller.send_message(Number(13), agent("clumsy")))
+        assert (raised.value.executed, raised.value.committed) == (True, False)
+
     async def test_state_that_cannot_be_saved_ends_the_instance(
         self, wired: WiredCluster, store: FaultyStore, caplog: pytest.LogCaptureFixture
     ) -> None:
