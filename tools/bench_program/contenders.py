@@ -69,6 +69,13 @@ def _on_server(name: str, title: str, module: str, engine: str, *imports: str) -
     )
 
 
+_STORES: dict[str, dict[str, Any]] = {
+    "sqlite": {},
+    "redis": {"imports": ("redis", "psycopg", "pytest"), "program": "redis-server", "package": "redis-server"},
+    "postgresql": {"imports": ("redis", "psycopg", "pytest"), "program": "pg_ctlcluster", "package": "postgresql"},
+}
+STORES = tuple(f"store-{engine}" for engine in _STORES)
+
 _ALL = (
     Contender("zmqagents", "zmqagents", _OWN, finds_by_itself=True),
     Contender("zmqagents-msgpack", "zmqagents, msgpack", _OWN, {"msgpack": True}),
@@ -111,6 +118,11 @@ _ALL = (
     _on_server("zmqagents-redis", "zmqagents on Redis", _JOBS, "redis"),
     _on_server("dbos", "DBOS on PostgreSQL", "dbos_queue", "postgresql", "dbos"),
     _on_server("celery", "Celery on Redis", "celery_queue", "redis", "celery"),
+    *(
+        Contender(f"store-{engine}{suffix}", f"{engine}{suffix}", _KEPT, {"engine": engine, "commit": commit}, **needs)
+        for engine, needs in _STORES.items()
+        for suffix, commit in (("", ""), ("-0.1.0", "5ab7fc7"))
+    ),
     Contender("plain-agents", "the same agents in a dict", _TABLES, {"plain": True}, _ALONE),
     Contender("autogen-grpc", "AutoGen gRPC runtime", "autogen_grpc", {}, _WITH_HOST, imports=_GRPC),
     Contender("autogen-gateway", "the same workers on a gateway", "zmqagents_gateway", {}, _WITH_HOST, imports=_GRPC),

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from . import job_measures, measures
+from . import job_measures, measures, stores
+from .contenders import STORES
 from .measures import AT_ONCE, ECHO_IN_FLIGHT, IN_FLIGHT, TEXT_SIZE, TURNS_AT_ONCE, Measure, MeasureAlone, Prepare
 from .results import Better, Goal
 
@@ -271,6 +272,35 @@ _ALL = (
         ("zmqagents-kept", "zmqagents-forgetful"),
         measures.calls,
         goals=(Goal("zmqagents-kept", "zmqagents-forgetful", aim=0.6),),
+    ),
+    Row(
+        "store-calls",
+        "persisted calls in one process, beside release 0.1.0; the servers don't flush",
+        "calls/s",
+        MORE,
+        tuple(name + suffix for name in STORES for suffix in ("", "-0.1.0")),
+        how_alone=stores.calls,
+        goals=tuple(Goal(name, f"{name}-0.1.0", must=0.9, aim=1.5) for name in STORES),
+    ),
+    Row(
+        "store-appends",
+        "written by the database for 1 KB appended to a state of 5 MB",
+        "KB",
+        LESS,
+        STORES,
+        how_alone=stores.appends,
+        goals=tuple(Goal(name, "", must=500, aim=50) for name in STORES),
+        most_rounds=1,
+    ),
+    Row(
+        "store-export",
+        "time to export {agents} agents, beside a tenth of them",
+        "times",
+        LESS,
+        STORES,
+        how_alone=stores.export,
+        goals=tuple(Goal(name, "", must=12, aim=10) for name in STORES),
+        most_rounds=1,
     ),
     Row(
         "store-unused",
