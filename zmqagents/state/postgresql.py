@@ -91,6 +91,7 @@ DELETE FROM zmqagents_outcomes WHERE ctid = ANY (ARRAY(
 
 _PURGE_SESSIONS = f"DELETE FROM zmqagents_sessions WHERE used < now() - interval '{SESSION_KEPT_S} s'"
 
+_RECONNECT_TIMEOUT_S = 4  # after a failover, the host's name may lead to another server
 _OFTEN = 1_000  # so many new outcomes let twice as many old ones be deleted
 _READ_ONLY = "it is read-only, as a standby is; name the primary, or all hosts: postgresql://one,two/database"
 
@@ -247,8 +248,10 @@ class PostgresqlStore(ServerEngine):
         return self._connection
 
     async def _connect(self) -> str:
+        # The first connection may wake a database that was suspended. Of two equal keywords, the later one counts.
+        options = f"connect_timeout={_RECONNECT_TIMEOUT_S} {self._options}" if self._identity else self._options
         try:
-            connection = await connect(self._options, autocommit=True, prepare_threshold=None)
+            connection = await connect(options, autocommit=True, prepare_threshold=None)
             self._connection = connection
             close_in_children(connection, lambda one: [] if one.closed else [one.fileno()])
             connection.adapters.register_dumper(Array, ArrayDumper)
