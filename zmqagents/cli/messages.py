@@ -11,7 +11,7 @@ import typer
 from zmqagents.admin.raw import JSON, json_message
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.peer_info import PeerInfo
-from zmqagents.runtime.serialization.content_types import read_as
+from zmqagents.runtime.serialization.content_types import TAGGED_JSON, read_as
 
 T = TypeVar("T")
 
@@ -44,7 +44,8 @@ def unreading_hosts(peers: Iterable[PeerInfo], agent_types: set[str], type_name:
         if agent_types.isdisjoint(peer.agent_types) or JSON in read_as(peer.reads, type_name):
             continue
         names = sorted(peer.reads)
-        read = [f"{name} ({', '.join(peer.reads[name])})" for name in names[:_MAX_NAMES]]
+        formats = {name: [kind for kind in peer.reads[name] if kind != TAGGED_JSON] for name in names}
+        read = [f"{name} ({', '.join(formats[name])})" for name in names[:_MAX_NAMES]]
         more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
         hints.append(
             f"{peer.instance_id or peer.node_id[:8]} does not say that it reads {type_name!r} as {JSON};"
