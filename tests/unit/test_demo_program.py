@@ -129,12 +129,14 @@ def test_story_is_complete_once_all_was_told_and_shows_it(console: Console) -> N
     assert "1 event to 2 processes" in shown
 
 
-def test_worker_with_most_agents_is_killed_once_the_first_round_is_over(console: Console) -> None:
+def test_worker_with_the_job_is_killed_once_the_first_round_is_over(console: Console) -> None:
     story = Story(console, "demo-1")
     first_round = len(good_story()) - len(NUMBERS)
     for name, report in good_story()[:first_round]:
         assert story.next_to_kill() is None
         story.tell(name, report)
+    assert story.next_to_kill() is None
+    story.tell("worker-1", reports.JobStarted("research-1"))
     assert [story.next_to_kill() for _ in range(2)] == ["worker-1", None]
 
 

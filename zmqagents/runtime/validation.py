@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, SupportsFloat
+from typing import Any
 
 from autogen_core import AgentId, AgentType, CancellationToken
 from opentelemetry.trace import TracerProvider
@@ -118,7 +118,8 @@ def as_state(given: Mapping[str, Any], source: str) -> dict[str, Any]:
 
 def as_milliseconds(name: str, duration_s: float) -> int:
     """A duration to store. Raises TypeError if it is not a number, ValueError if it is negative or absurd."""
-    check(name, duration_s, SupportsFloat, "a number of seconds, such as 60 or 0.5")
+    if not hasattr(duration_s, "__float__"):
+        raise wrong(name, duration_s, "a number of seconds, such as 60 or 0.5")
     if not 0 <= duration_s <= MAX_DURATION_S:
         raise ValueError(f"{name}={duration_s!r:.80}: write a number of seconds, from 0 to a thousand years")
     return max(round(duration_s * 1_000), 1) if duration_s else 0
@@ -126,6 +127,6 @@ def as_milliseconds(name: str, duration_s: float) -> int:
 
 def as_delay_ms(in_s: float) -> int:
     """As ``as_milliseconds``, for the argument ``in_s``, which may be negative: a time in the past is due at once."""
-    if isinstance(in_s, SupportsFloat) and -MAX_DURATION_S <= in_s < 0:
+    if hasattr(in_s, "__float__") and -MAX_DURATION_S <= in_s < 0:
         return -min(as_milliseconds("in_s", -in_s), int(time.time()) * 1_000)
     return as_milliseconds("in_s", in_s)

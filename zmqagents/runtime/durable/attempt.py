@@ -79,7 +79,7 @@ class Attempt:
         self._token = CancellationToken()
         self._activation: Activation | None = None
         self._interruption: Interruption | None = None
-        self._interruptible = False
+        self.interruptible = False
         self._loading = False
         self.key = message.key
         self.has_started = False
@@ -95,7 +95,7 @@ class Attempt:
         if self._interruption is reason:  # the handler may be cleaning up
             return
         self._interruption = self._interruption or reason
-        if self._interruptible and self._handler.task is not None:
+        if self.interruptible and self._handler.task is not None:
             self._handler.task.cancel()
             self._token.cancel()
 
@@ -139,11 +139,11 @@ class Attempt:
     async def _interruptibly(self, step: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         if self._interruption is not None:
             raise asyncio.CancelledError
-        self._interruptible = True
+        self.interruptible = True
         try:
             return await step(*arguments)
         finally:
-            self._interruptible = False
+            self.interruptible = False
 
     async def _admit(self, queued: DurableMessage, body: Body, decoded: Any, context: MessageContext) -> Any:
         """Wait until the handler may start. Returns the message as intervention handlers have left it."""

@@ -26,6 +26,7 @@ WEIGHT_BYTES = 32 << 10  # a message counts once more for each of these, which b
 MAX_SET_ASIDE = 100_000  # keys, about 20 MiB; beyond that the cursor waits
 BURST = 64  # messages started together, so that calls are served between them
 BURST_S = 0.1  # the next burst begins when this one has ended, or after this time if its handlers are slow
+MAX_PAUSES = 10  # after one burst: it may be other types that keep the store busy
 RETRY_S = 1.0
 MAX_SLEEP_S = 60.0  # the wall clock may be set meanwhile
 
@@ -37,13 +38,21 @@ class DueQueue:
     """The pending messages of one agent type whose agents have their home in this process."""
 
     def __init__(
-        self, agent_type: str, storage: Storage, tasks: Tasks, is_ours: Callable[[AgentKey], bool], deliver: Deliver
+        self,
+        agent_type: str,
+        storage: Storage,
+        tasks: Tasks,
+        is_ours: Callable[[AgentKey], bool],
+        deliver: Deliver,
+        *,
+        awaiting_store: Callable[[], int],
     ) -> None:
         self._agent_type = agent_type
         self._storage = storage
         self._tasks = tasks
         self._is_ours = is_ours
         self._deliver = deliver
+        self._awaiting_store = awaiting_store
         self._cursor = START
         self._rewind: Position | None = None
         """The earliest position at which something was written since the last read."""
@@ -147,16 +156,23 @@ class DueQueue:
             if key not in self._in_flight and (task := self._admit(key, message)) is not None:
                 burst.append(task)
             if len(burst) == BURST:
-                await asyncio.wait(burst, timeout=BURST_S)
+                await self._pause(burst)
                 burst.clear()
         if page.end is None:
             return False
         if burst:
-            await asyncio.wait(burst, timeout=BURST_S)
+            await self._pause(burst)
         if page.end[0] <= until_ms:
             self._cursor = page.end
         self._scan_at(page.end[0])
         return page.end[0] <= now_ms()
+
+    async def _pause(self, burst: list[asyncio.Task[None]]) -> None:
+        """Slow handlers don't delay the next burst for long. A slow store does, since calls share it."""
+        for _ in range(MAX_PAUSES):
+            _, running = await asyncio.wait(burst, timeout=BURST_S)
+            if not running or self._awaiting_store() < BURST // 2:
+                return
 
     def _has_capacity(self) -> bool:
         return self._weight < MAX_IN_FLIGHT and self._set_aside_count < MAX_SET_ASIDE

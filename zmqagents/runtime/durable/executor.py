@@ -52,6 +52,10 @@ class Executor:
     def __len__(self) -> int:
         return len(self._attempts)
 
+    def awaiting_store(self) -> int:
+        """How many attempts are reading or writing their record."""
+        return sum(not attempt.interruptible for attempt, _ in self._attempts.values())
+
     async def run(self, storage: Storage, message: DurableMessage, relay: Relay | None = None) -> DurableMessage | None:
         """Make an attempt, or wait for the one under way. Returns what the store holds then; raises StoreError."""
         key = message.key

@@ -9,9 +9,10 @@ from typing import Any, TypeVar
 from autogen_core import AgentId, CancellationToken, MessageContext
 from autogen_core.exceptions import MessageDroppedException
 
-from zmqagents.errors import StateError, StoreError
+from zmqagents.errors import CallTimeoutError, StateError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.runtime.agents.context import current_deadline_s
 from zmqagents.runtime.agents.interventions import DROPPED
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.durable.channel import UNREACHABLE, Channel
@@ -30,12 +31,15 @@ MAX_LOST_HOMES = 8
 class JobClient:
     """The caller's end of jobs. ``has_store`` says whether this process can stand in for a home."""
 
-    def __init__(self, channel: Channel, registry: Registry, codec: Codec, *, has_store: bool) -> None:
+    def __init__(
+        self, channel: Channel, registry: Registry, codec: Codec, *, has_store: bool, timeout_s: float | None
+    ) -> None:
         self.channel = channel
         self.codec = codec
         self._node = channel.node
         self._registry = registry
         self._has_store = has_store
+        self._timeout_s = timeout_s
         self._unhosted: set[str] = set()
 
     async def submit(
@@ -74,7 +78,7 @@ class JobClient:
     async def ask(self, operation: Operation, request: JobRequest | Submission, response: type[T]) -> T:
         """Perform an operation at the job's home. Raises StateError if the store fails."""
         try:
-            return await self._ask(operation, request, response)
+            return await self.at_home(request.agent, operation, request, response)
         except StoreError as error:
             raise StateError(
                 f"the store failed during a request for job {request.id!r} of {request.agent!r}, which may have taken"
@@ -86,17 +90,28 @@ class JobClient:
         warned = False
         while True:
             try:
-                return await self._ask(Operation.JOB_STATUS, request, JobReport)
+                return await self._ask(request.agent, Operation.JOB_STATUS, request, JobReport)
             except (StoreError, *UNREACHABLE) as error:
                 if not warned:
                     logger.warning("still waiting for job %r of %r: %s", request.id, request.agent, error)
                 warned = True
             await asyncio.sleep(POLL_S)
 
-    async def _ask(self, operation: Operation, request: JobRequest | Submission, response: type[T]) -> T:
+    async def at_home(self, agent: AgentKey, operation: Operation, request: object, response: type[T]) -> T:
+        """Perform an operation at an agent's home, within the deadline that a call would have."""
+        now_s = asyncio.get_running_loop().time()
+        deadline_s = current_deadline_s(None, self._timeout_s, now_s)
+        asking = self._ask(agent, operation, request, response)
+        try:
+            return await (asking if deadline_s is None else asyncio.wait_for(asking, deadline_s - now_s))
+        except asyncio.TimeoutError:
+            text = f"the home of {agent!r} did not respond before the deadline: the request may have taken effect"
+            raise CallTimeoutError(text) from None
+
+    async def _ask(self, agent: AgentKey, operation: Operation, request: object, response: type[T]) -> T:
         losses = 0
         while True:
-            home = await self._home_of(request.agent)
+            home = await self._home_of(agent)
             try:
                 return await self.channel.ask(home, operation, request, response)
             except UNREACHABLE:

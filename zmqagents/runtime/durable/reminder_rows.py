@@ -31,6 +31,7 @@ from zmqagents.state.records import Transaction, Write
 logger = logging.getLogger("zmqagents")
 
 PREFIX = "@reminder/"
+LATEST_MS = 2 * 10**14  # the year 8307: release 0.1.0 stored any time, also one that no record can hold
 RETRY = RetryPolicy(attempts=8)  # the last attempt comes about two minutes after the first
 
 
@@ -65,12 +66,12 @@ class Row(msgspec.Struct, array_like=True):
             self.agent,
             self.name,
             self.type_name,
-            created_us=self.planned_ms * 1_000,
-            due_ms=max(self.due_ms, 0),
+            created_us=min(max(self.planned_ms, 0), LATEST_MS) * 1_000,
+            due_ms=min(max(self.due_ms, 0), LATEST_MS),
             size_bytes=len(self.payload),
             retry=RETRY,
             retention_ms=0,
-            every_ms=max(self.every_ms, 0),
+            every_ms=min(max(self.every_ms, 0), LATEST_MS),
             planned_ms=self.planned_ms,
             attempts=self.tries,
             failures=self.tries,

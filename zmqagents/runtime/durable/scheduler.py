@@ -58,7 +58,8 @@ class Scheduler:
         """The queue of a type."""
         queue = self._queues.get((storage.name, agent_type))
         if queue is None:
-            queue = DueQueue(agent_type, storage, self._tasks, self.is_home, partial(self._deliver, storage))
+            deliver, awaiting_store = partial(self._deliver, storage), self._executor.awaiting_store
+            queue = DueQueue(agent_type, storage, self._tasks, self.is_home, deliver, awaiting_store=awaiting_store)
             self._queues[storage.name, agent_type] = queue
         return queue
 

@@ -52,7 +52,9 @@ class DurableService:
         self.executor = Executor(host, {one.name: one for one in (self.records, self._rows) if one}, self._tasks)
         self.scheduler = Scheduler(channel, self.executor, self._tasks, registry.catalog.store_identity)
         self._server = JobServer(channel, self.scheduler, codec, self.records)
-        self.jobs = JobClient(channel, registry, codec, has_store=self.records is not None)
+        self.jobs = JobClient(
+            channel, registry, codec, has_store=self.records is not None, timeout_s=config.call_timeout_s
+        )
         self.reminders = ReminderService(
             config, registry, channel, self.scheduler, records=self.records, rows=self._rows
         )
@@ -71,7 +73,7 @@ class DurableService:
         home = await self.channel.home_of(agent)
         if not self.channel.lacks_jobs(home):
             own = current_attempt.get()
-            await self.channel.ask(home, Operation.FORGET_MESSAGES, (agent, own.key if own else ""), type(None))
+            await self.jobs.at_home(agent, Operation.FORGET_MESSAGES, (agent, own.key if own else ""), type(None))
         elif home not in self._node.directory.quiet:
             with suppress(StateError):  # it has no store
                 for reminder in await self.reminders.of(agent):

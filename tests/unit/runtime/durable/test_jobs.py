@@ -24,6 +24,7 @@ from zmqagents import (
     Retry,
     SerializationError,
     StateError,
+    call_timeout,
 )
 from zmqagents.runtime.durable import parts
 
@@ -47,6 +48,15 @@ async def test_same_id_names_the_same_job(host, caller):
     await caller.submit(UnknownPayload("Work", "application/json", b'{ "name": "a" }'), WORKER, job_id="1")
     with pytest.raises(JobConflictError):
         await caller.submit(Work("b"), WORKER, job_id="1")
+    assert started == ["a"]
+
+
+async def test_submit_that_misses_its_deadline_can_be_repeated(caller, data):
+    data.delay_s = 0.2
+    with call_timeout(0.01), pytest.raises(CallTimeoutError, match="may have taken effect"):
+        await caller.submit(Work("a"), WORKER, job_id="1")
+    data.delay_s = 0
+    assert await (await caller.submit(Work("a"), WORKER, job_id="1")).result() == "A"
     assert started == ["a"]
 
 
