@@ -44,7 +44,8 @@ def windows_python():
 
 
 def _wine(prefix, *variables):
-    disabled = "WINEDLLOVERRIDES=mscoree,mshtml,winemenubuilder.exe,winedbg.exe="
+    # With the mount manager, each stat() is a round trip to another process, which slows down imports.
+    disabled = "WINEDLLOVERRIDES=mountmgr.sys,mscoree,mshtml,winemenubuilder.exe,winedbg.exe="
     return ["env", f"WINEPREFIX={prefix}", "WINEDEBUG=-all", disabled, *variables, str(WINE)]
 
 

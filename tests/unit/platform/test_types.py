@@ -1,0 +1,14 @@
+import subprocess
+import sys
+
+import pytest
+
+from tests.integration.processes import ROOT
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("platform", ["darwin", "win32"])
+def test_package_uses_only_what_the_platform_has(platform):
+    command = [sys.executable, "-m", "mypy", f"--platform={platform}", f"--cache-dir=.mypy_cache/{platform}"]
+    checked = subprocess.run([*command, "zmqagents"], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert checked.returncode == 0, checked.stdout

@@ -1,0 +1,36 @@
+"""Starts Windows processes under Wine."""
+
+import asyncio
+import os
+from subprocess import PIPE
+
+import pytest
+
+from tests.integration.conftest import cluster  # noqa: F401 - a fixture
+from tests.windows.wine import windows_python
+
+
+@pytest.fixture(scope="package")
+def python_exe():
+    with windows_python() as command:
+        yield command
+
+
+@pytest.fixture
+async def windows(python_exe, tmp_path):
+    """``await windows(*arguments, **variables)`` starts python.exe in ``tmp_path``. It is killed after the test."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("ZMQAGENTS_", "XDG_"))}
+    started = []
+
+    async def start(*arguments, **variables):
+        options = {"cwd": tmp_path, "env": inherited | variables, "stdin": PIPE, "stdout": PIPE, "stderr": PIPE}
+        started.append(await asyncio.create_subprocess_exec(*python_exe, *arguments, **options))
+        return started[-1]
+
+    yield start
+    for process in started:
+        if process.returncode is None:
+            process.kill()
+        process.stdin.close()
+        _, log = await process.communicate()
+        print(log.decode(errors="replace"))  # noqa: T201 - shown if the test has failed
