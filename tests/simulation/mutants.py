@@ -285,12 +285,11 @@ def misreport(outcome: Callable[[Any], bool]) -> Wrapper:
     """A commit counts as applied if ``outcome`` holds for its future."""
 
     def wrap(original: Function) -> Function:
-        def committed(self: StateManager, *arguments: Any) -> None:
-            *others, result = arguments
+        def committed(self: StateManager, snapshots: Any, sent_s: float, result: Any) -> None:
             if outcome(result):
                 result = result.get_loop().create_future()
-                result.set_result([True])
-            original(self, *others, result)
+                result.set_result([True] * len(snapshots))
+            original(self, snapshots, sent_s, result)
 
         return committed
 

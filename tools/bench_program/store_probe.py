@@ -74,9 +74,9 @@ async def calls(url: str, seconds: float) -> dict[str, float]:
         return count
 
     async with _hosting(url) as runtime:
-        for duration_s in (seconds / 10, seconds):  # the first is for warming up
-            begun_s, cpu_s = time.monotonic(), time.process_time()
-            count = sum(await asyncio.gather(*(call(key, begun_s + duration_s) for key in range(IN_FLIGHT))))
+        await asyncio.gather(*(call(key, time.monotonic() + seconds / 10) for key in range(IN_FLIGHT)))  # warming up
+        begun_s, cpu_s = time.monotonic(), time.process_time()
+        count = sum(await asyncio.gather(*(call(key, begun_s + seconds) for key in range(IN_FLIGHT))))
         return {"value": count / (time.monotonic() - begun_s), "cpu_us": (time.process_time() - cpu_s) / count * 1e6}
 
 

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any, TypeAlias
 
+from zmqagents.state.engine import LockedError
+
 MAX_BATCH = 1_000  # items in one call to the store
 MAX_BATCH_BYTES = 16 << 20  # more gains nothing, and delays those that come next; a single item may be larger
 
@@ -29,6 +31,8 @@ class Request:
     """No other request of its batch may have them."""
     size_bytes: int
     answer: asyncio.Future[Sequence[Any]]
+    is_divisible: bool
+    """Whether its caller would rather submit the items one by one than have one of them hold up the others."""
     locked_since_s: float | None = None
 
 
@@ -94,7 +98,9 @@ class Batches:
 
     def _park_behind(self, request: Request) -> bool:
         locked = next((self._parked_keys[key] for key in request.keys if key in self._parked_keys), None)
-        if locked is not None:
+        if locked is not None and request.is_divisible:
+            request.answer.set_exception(LockedError("one of the rows is locked"))
+        elif locked is not None:
             self._parked[locked].append(request)
             for key in request.keys:
                 self._parked_keys.setdefault(key, locked)

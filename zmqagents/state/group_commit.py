@@ -93,8 +93,11 @@ class GroupCommit(Store, RecordStore):
         """As in ``RecordStore``."""
         return list(await self.submit(transactions))
 
-    def submit(self, transactions: Sequence[Transaction]) -> asyncio.Future[Sequence[bool]]:
-        """As ``transact``, without needing a task. Any store can do transactions that are a single change."""
+    def submit(self, transactions: Sequence[Transaction], *, divisible: bool = False) -> asyncio.Future[Sequence[bool]]:
+        """As ``transact``, without needing a task. Any store can do transactions that are a single change.
+
+        If they are ``divisible``, a locked or bad row raises RejectedError at once, and the caller submits each alone.
+        """
         keys: list[str] = []
         texts: list[str] = []
         for writes, changes in transactions:
@@ -108,7 +111,7 @@ class GroupCommit(Store, RecordStore):
         size_bytes = sum(map(size_of, transactions))
         if self.engine is None and all(not writes and len(changes) == 1 for writes, changes in transactions):
             return self._ask(self._store.commit, [one.changes[0] for one in transactions], keys, size_bytes)
-        return self._ask(self._records().transact, transactions, keys, size_bytes)
+        return self._ask(self._records().transact, transactions, keys, size_bytes, divisible=divisible)
 
     async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
         """As in ``Store``."""
@@ -182,11 +185,17 @@ class GroupCommit(Store, RecordStore):
         return cast("T", (await self._ask(call, [None]))[0])
 
     def _ask(
-        self, method: Method, items: Sequence[Any], keys: Collection[str] = (), size_bytes: int = 0
+        self,
+        method: Method,
+        items: Sequence[Any],
+        keys: Collection[str] = (),
+        size_bytes: int = 0,
+        *,
+        divisible: bool = False,
     ) -> asyncio.Future[Sequence[Any]]:
         answer: asyncio.Future[Sequence[Any]] = asyncio.get_running_loop().create_future()
         if items:
-            self._batches.add(Request(method, items, keys, size_bytes, answer))
+            self._batches.add(Request(method, items, keys, size_bytes, answer, divisible))
             self._wake()
         else:
             answer.set_result([])
@@ -234,6 +243,8 @@ class GroupCommit(Store, RecordStore):
         if isinstance(error, RejectedError) and self._is_open:
             if len(batch) > 1:
                 self._batches.halve(batch)
+            elif batch[0].is_divisible and not batch[0].answer.done():
+                batch[0].answer.set_exception(error)
             elif not (isinstance(error, LockedError) and self._retry_later(batch[0])):
                 self._fail(batch, str(error), committed=False)
             return
@@ -326,4 +337,4 @@ def _check(texts: Iterable[str]) -> None:
     try:
         "".join(texts).encode()
     except UnicodeEncodeError as error:
-        raise StoreError(f"{error.object!r:.80} can't be written as UTF-8: {error.reason}", committed=False) from None
+        raise RejectedError(f"{error.object!r:.80} can't be written as UTF-8: {error.reason}") from None

@@ -179,8 +179,8 @@ class ServerEngine(Engine):
                 error.committed = False
                 raise
         applied = [flag == "1" for flag in result]
-        if ticket.number:
-            self._journal.add(ticket.number, list(itertools.compress(transactions, applied)), time.monotonic())
+        if notable := list(filter(_has_more_than_states, itertools.compress(transactions, applied))):
+            self._journal.add(ticket.number, notable, time.monotonic())
         return applied
 
     async def _settle(self, ticket: Ticket) -> str:
@@ -330,6 +330,14 @@ class ServerEngine(Engine):
     @abstractmethod
     async def _send_reinstate(self, ticket: Ticket, rows: Sequence[ConfirmedRow]) -> list[bool]:
         """Give rows their versions back, unless they were claimed or forgotten since. Returns which have them now."""
+
+
+def _has_more_than_states(transaction: Transaction) -> bool:
+    """States are repaired from ``ConfirmedRow``, and need no journal."""
+    for change in transaction.changes:
+        if change.outcomes:
+            return True
+    return bool(transaction.writes)
 
 
 def _writes(transaction: Transaction) -> bool:

@@ -98,7 +98,7 @@ def default_url(cluster: str) -> str:
 
     Creates the file's folder. Raises OSError or RuntimeError if that is impossible.
     """
-    base = os.environ.get("XDG_STATE_HOME") or (sys.platform == "win32" and os.environ.get("LOCALAPPDATA"))
+    base = os.environ.get("XDG_STATE_HOME") or (os.environ.get("LOCALAPPDATA") if sys.platform == "win32" else None)
     folder = Path(base or Path.home() / ".local/state").absolute() / "zmqagents"
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     return url_of(folder / f"{quote(cluster, safe='')}.db")

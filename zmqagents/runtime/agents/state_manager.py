@@ -23,7 +23,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice, takewhile
-from typing import Any
+from typing import Any, TypeAlias
 
 from autogen_core import Agent
 
@@ -32,6 +32,7 @@ from zmqagents._text import printable
 from zmqagents.errors import SerializationError, StateError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.serialization.state import decode_state, encode_state
+from zmqagents.state.engine import RejectedError
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import Transaction, Write
 from zmqagents.state.store import Change, Row
@@ -39,6 +40,7 @@ from zmqagents.state.store import Change, Row
 logger = logging.getLogger("zmqagents")
 
 SAVES = 256  # snapshots in one turn of the event loop: some milliseconds
+_GROUP_BYTES = 64 << 10  # a larger state ends its group, which keeps SAVES states within one batch of the store
 FRESH_S = 0.5  # a frozen process is replaced after 0.75 s at the earliest (setting zmtp_heartbeat_s)
 
 
@@ -90,6 +92,9 @@ class Activation:
     """Whether its last commit failed, but may have been applied."""
 
 
+_Snapshot: TypeAlias = tuple[Activation, _Request, int, Transaction]  # the int is the digest of the state
+
+
 class StateManager:
     """The agents of one process whose states are kept.
 
@@ -106,7 +111,8 @@ class StateManager:
         self.get = self._activations.get
         """Returns the activation of an agent, or None."""
         self._changed: deque[Activation] = deque()
-        self._is_closing = self._is_starting = False
+        self._snapshots: list[_Snapshot] = []
+        self._is_closing = self._is_watching = self._is_starting = False
         self._workers: set[asyncio.Task[None]] = set()
         self._is_away = False
         self.identity: str | None = None
@@ -330,12 +336,21 @@ class StateManager:
     async def _work(self) -> None:
         """Take the requested snapshots. The store commits them together, but each succeeds or fails alone."""
         self._is_starting = False
-        if len(self._changed) > 1:  # another task goes on after SAVES, or if a save_state() waits for something
-            asyncio.get_running_loop().call_soon(self._go_on)
         for _ in range(SAVES):
             if not self._changed:
                 break
-            await self._save(self._changed.popleft())
+            activation = self._changed.popleft()
+            if (self._changed or self._snapshots) and not self._is_watching:
+                self._is_watching = True
+                asyncio.get_running_loop().call_soon(self._take_over)
+            await self._save(activation)
+        self._flush()
+
+    def _take_over(self) -> None:
+        """Go on with what a task has left: after SAVES, or because a save_state() waits for something."""
+        self._is_watching = False
+        self._flush()
+        self._go_on()
 
     async def _save(self, activation: Activation) -> None:
         """Take a snapshot. What handlers do from now on needs another one."""
@@ -354,48 +369,60 @@ class StateManager:
             logger.exception("the state of %s can't be kept", printable(activation.key))
             self._end(activation, f"save_state() failed: {error!r:.200}", request)
             return
+        self._add_snapshot(activation, request, state)
+
+    def _add_snapshot(self, activation: Activation, request: _Request, state: bytes) -> None:
         if activation.ended:  # while save_state() waited
             self._end(activation, activation.ended, request)
-        else:
-            self._commit(activation, request, state)
-
-    def _commit(self, activation: Activation, request: _Request, state: bytes) -> None:
+            return
         digest, engine = hash(state), self._store.engine
         is_new = digest != activation.digest or (engine is not None and engine.needs_rewrite(activation.key))
         if not (is_new or request.outcomes or request.writes):
             self._kept(activation, request)
             return
         change = Change(activation.key, activation.version, state if is_new else None, request.outcomes)
-        try:
-            result = self._store.submit([Transaction(tuple(request.writes.values()), (change,))])
-        except StoreError as error:
-            self._end(activation, str(error), request)
-        else:
-            result.add_done_callback(partial(self._committed, activation, request, digest, result.get_loop().time()))
+        self._snapshots.append((activation, request, digest, Transaction(tuple(request.writes.values()), (change,))))
+        if len(state) > _GROUP_BYTES:
+            self._flush()
 
-    def _committed(
-        self,
-        activation: Activation,
-        request: _Request,
-        digest: int,
-        sent_s: float,
-        result: asyncio.Future[Sequence[bool]],
-    ) -> None:
+    def _flush(self) -> None:
+        snapshots, self._snapshots = self._snapshots, []
+        if snapshots:
+            self._commit(snapshots)
+
+    def _commit(self, snapshots: list[_Snapshot]) -> None:
         try:
-            [is_applied] = result.result()
+            result = self._store.submit([snapshot[-1] for snapshot in snapshots], divisible=len(snapshots) > 1)
         except StoreError as error:
-            self._warn_of_store(error)
-            activation.in_doubt = error.committed is None
-            self._end(activation, str(error), request)
+            self._failed(snapshots, error)
+        else:
+            result.add_done_callback(partial(self._committed, snapshots, result.get_loop().time()))
+
+    def _committed(self, snapshots: list[_Snapshot], sent_s: float, result: asyncio.Future[Sequence[bool]]) -> None:
+        try:
+            applied = result.result()
+        except StoreError as error:
+            self._failed(snapshots, error)
             return
         self._is_away = False
-        if is_applied:
-            activation.digest = digest
-            activation.checked_s = sent_s
-            self.used(activation)
-            self._kept(activation, request)
-        else:
-            self._replaced(activation, request)
+        for (activation, request, digest, _), is_applied in zip(snapshots, applied, strict=True):
+            if is_applied:
+                activation.digest = digest
+                activation.checked_s = sent_s
+                self.used(activation)
+                self._kept(activation, request)
+            else:
+                self._replaced(activation, request)
+
+    def _failed(self, snapshots: list[_Snapshot], error: StoreError) -> None:
+        if isinstance(error, RejectedError) and len(snapshots) > 1:
+            for snapshot in snapshots:
+                self._commit([snapshot])
+            return
+        self._warn_of_store(error)
+        for activation, request, _, _ in snapshots:
+            activation.in_doubt = error.committed is None
+            self._end(activation, str(error), request)
 
     def _kept(self, activation: Activation, request: _Request) -> None:
         activation.saving = None

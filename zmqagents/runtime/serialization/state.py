@@ -46,7 +46,8 @@ _FACTORIES: dict[str, Any] = {**_ARRAYS, **_MAPPINGS, "dict": dict, "int": int, 
 def encode_state(state: Mapping[str, Any]) -> bytes:
     """The state as JSON. Raises SerializationError, naming the field, for a value that could not be restored."""
     try:
-        return join_state(*_dump(dict(state)))
+        data = dict(state)
+        return json.dumps(data).encode() if _is_json(data) else join_state(*_dump(data))
     except (ValueError, RecursionError) as error:
         raise SerializationError(f"an agent's state has to be JSON, or standard Python values: {error}") from None
 
@@ -129,6 +130,21 @@ _SCALARS = {
         _Scalar(SecretBytes, lambda v: _base64(v.get_secret_value()), lambda text: SecretBytes(base64.b64decode(text))),
     )
 }
+
+
+def _is_json(value: Any) -> bool:
+    """Whether a container needs no type tree, as most don't. Finding out is much cheaper than ``_dump``'s copy."""
+    if type(value) is dict:
+        for key in value:
+            if type(key) is not str:
+                return False
+        value = value.values()
+    elif type(value) is not list:
+        return False
+    for item in value:  # noqa: SIM110 - a generator for each container would cost more than the check
+        if type(item) not in _PLAIN and not _is_json(item):
+            return False
+    return True
 
 
 def _dump(value: Any) -> tuple[Any, Any]:
