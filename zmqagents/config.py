@@ -35,7 +35,8 @@ _TEXTS = ("cluster", "discovery", "instance_id", "broker_url", "state", "metrics
 _LISTS = ("interfaces", "seeds", "listen", "advertise")  # of texts
 _NUMBERS = ("port", "gossip_port", "weight")
 _KEYS = ("cluster_key", "other_cluster_key")
-VARIABLES = {name: f"ZMQAGENTS_{name.upper()}" for name in (*_TEXTS, *_LISTS, *_NUMBERS, *_KEYS, "insecure_lan")} | {
+_OTHERS = ("insecure_lan", "drain_timeout_s")
+VARIABLES = {name: f"ZMQAGENTS_{name.upper()}" for name in (*_TEXTS, *_LISTS, *_NUMBERS, *_KEYS, *_OTHERS)} | {
     "instance_id": "INSTANCE_ID",
     "broker_url": "BROKER_URL",
 }
@@ -186,7 +187,7 @@ class RuntimeConfig:
     it again. None means never."""
     drain_timeout_s: float = 10.0
     """How long ``stop`` waits for running handlers and for messages that have not arrived. The time starts again
-    whenever another process has taken over an agent."""
+    whenever another process has taken over an agent. Environment: ``ZMQAGENTS_DRAIN_TIMEOUT_S``."""
     idle_timeout_s: float = 600.0
     """How long ``stop_when_idle`` waits, once this process is idle, for the work that it caused in other processes.
     0 waits only for the handlers of its own messages."""
@@ -396,6 +397,10 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
                 rule = f"a whole number from 0 to {MAX_WEIGHT:,}" if name == "weight" else "a number from 0 to 65535"
                 raise ConfigError(f"{VARIABLES[name]}={given[name]!r}: write {rule}")
             found[name] = int(given[name])
+    if drain := given.get("drain_timeout_s"):
+        if not drain.strip().replace(".", "", 1).isdecimal():
+            raise ConfigError(f"{VARIABLES['drain_timeout_s']}={drain!r}: write a number of seconds, such as 60")
+        found["drain_timeout_s"] = float(drain)
     return {**found, "insecure_lan": insecure_lan_from(environment)}
 
 

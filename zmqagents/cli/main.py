@@ -7,6 +7,7 @@ What a command does stands in a module of its own, which is imported when it run
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -38,6 +39,11 @@ Examples:
   ZMQAGENTS_CLUSTER_KEY_FILE=cluster.key python worker.py
   kubectl create secret generic zmqagents --from-file=cluster.key
   zmqagents keygen --convert --cluster shop --key-file self-chosen.key
+"""
+_RUN_EXAMPLES = """\b
+Examples:
+  zmqagents run app:setup --workers 3
+  zmqagents run shop.agents:setup --drain 120 --health 0.0.0.0:8080
 """
 _PEERS_EXAMPLES = """\b
 Examples:
@@ -118,6 +124,41 @@ def main(
     ] = False,
 ) -> None:
     """Tools for clusters of AutoGen agents that talk over ZeroMQ."""
+
+
+@app.command("run", epilog=_RUN_EXAMPLES)
+@takes_target
+def run_workers(
+    *,
+    setup: Annotated[
+        str, typer.Argument(metavar="MODULE:FUNCTION", help="An `async def setup(runtime)` that registers agents.")
+    ],
+    workers: Annotated[int, typer.Option(metavar="N", min=1, max=256, help="Worker processes.")] = 1,
+    drain: Annotated[
+        float | None,
+        typer.Option(metavar="S", min=0.0, help="Seconds for handlers to finish. Else ZMQAGENTS_DRAIN_TIMEOUT_S, 60."),
+    ] = None,
+    health: Annotated[str | None, typer.Option(metavar="ADDRESS:PORT", help="Serve /healthz and /readyz.")] = None,
+    start_timeout: Annotated[float, typer.Option(metavar="S", min=1.0, help="Seconds for a worker to start.")] = 120.0,
+    app_dir: Annotated[
+        Path, typer.Option(metavar="PATH", exists=True, file_okay=False, help="Where to import MODULE from.")
+    ] = Path(),
+    runtime: Annotated[
+        str, typer.Option(metavar="MODULE:FUNCTION", help="Creates each worker's runtime from keyword arguments.")
+    ] = "zmqagents:create_distributed_runtime",
+    target: Target,
+    verbose: Verbose = False,
+) -> None:
+    """Run agents in supervised worker processes.
+
+    A worker that exits is restarted. SIGHUP replaces the workers one at a time, each after its successor is ready.
+    SIGTERM and Ctrl-C let running handlers finish.
+    """
+    from zmqagents.cli.runner import serve
+    from zmqagents.runner.control import Application
+
+    application = Application(setup, runtime, str(app_dir.absolute()), verbose, monitored=health is not None)
+    serve(application, target, workers=workers, drain_s=drain, start_timeout_s=start_timeout, health=health)
 
 
 @app.command(epilog=_KEYGEN_EXAMPLES)

@@ -125,6 +125,7 @@ class Node:
         self.path_down, self.path_refused, self.send_failed = lost.path_down, lost.path_refused, lost.send_failed
         self.gossip_down, self.gossip_refused = lost.gossip_down, lost.gossip_refused
         self.add_forwarder, self.missing_forwarders = dialling.attachments.add, dialling.attachments.missing
+        self.has_forwarder = dialling.attachments.is_attached
         self.unanswered_seeds = dialling.candidates.unanswered_seeds
 
     # -- what comes --------------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ from zmqagents.state.store import Change, Row, Store
 
 _INTERNAL = "\U0010ffff"  # begins the keys of the store's own records, which thus sort last and are easily hidden
 _QUEUE = "@store"
+_PROBE = f"{_INTERNAL}probe"
 _CLUSTERS = f"{_INTERNAL}cluster/"
 _CLUSTER_REMEMBERED_MS = 30 * 86_400_000  # after its last start; then a renamed cluster no longer causes a warning
 _ALL = (1 << 31) - 1
@@ -64,6 +65,10 @@ class Engine(Store, RecordStore):
             for record in await self._list_records(_CLUSTERS, "", _ALL)
             if record.key != own and now_ms - record.due_ms < _CLUSTER_REMEMBERED_MS
         ]
+
+    async def check_writable(self) -> None:
+        """Write a hidden record, which all processes share."""
+        await self.transact([Transaction([Write(_PROBE, None, StoredRecord(_PROBE, 1, _QUEUE, 0, b""))])])
 
     async def claim(self, keys: Sequence[str]) -> list[Row]:
         """As in ``Store``."""

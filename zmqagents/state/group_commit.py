@@ -80,6 +80,14 @@ class GroupCommit(Store, RecordStore):
             self._watcher = create_task(self._watch(self.engine))
         return identity
 
+    async def check_writable(self) -> None:
+        """Raises StoreError unless a write succeeds now."""
+        if self.engine is not None:
+            await self._alone(self.engine.check_writable)
+        else:
+            await self.claim(["@probe"])
+            await self.forget(["@probe"])
+
     async def claim(self, keys: Sequence[str]) -> list[Row]:
         """As in ``Store``."""
         _check(keys)

@@ -139,6 +139,10 @@ class Attachments:
             return bool(open_ones)
         return any(one.dial.up and not one.attached for one in open_ones)
 
+    def is_attached(self) -> bool:
+        """Whether any forwarder relays for us."""
+        return bool(self._serving)
+
     def missing(self) -> list[str]:
         """The endpoints of forwarders that don't relay for us."""
         return [one.endpoint for one in self._all.values() if not one.attached and one.path is not None]

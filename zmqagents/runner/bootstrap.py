@@ -1,0 +1,68 @@
+"""The entry point of a worker. It ties the process to the runner before importing anything that may hang or fail."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import sys
+from concurrent.futures import Future
+from contextlib import suppress
+from threading import Thread
+
+import msgspec
+
+from zmqagents._platform.children import hold_lifeline, kill_own_group
+from zmqagents.runner.control import MAX_ERROR_CHARS, STOP, VARIABLE, Launch, Report, encode
+from zmqagents.runner.loading import describe_error, load
+
+
+class RunnerConnection:
+    """The worker's end of the control connection. The process is killed when it closes."""
+
+    def __init__(self) -> None:
+        port, token = os.environ.pop(VARIABLE).split(":")
+        self._socket = socket.create_connection(("127.0.0.1", int(port)))
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._socket.sendall(f"{token}\n".encode())
+        self._lines = self._socket.makefile("rb", buffering=0)
+        self.launch = msgspec.json.decode(self._lines.readline(), type=Launch)
+        self.stop_requested: Future[None] = Future()
+        self.stop_requested.set_running_or_notify_cancel()
+        Thread(target=self._listen, name="zmqagents-runner", daemon=True).start()
+
+    def send(self, report: Report) -> None:
+        """Report to the runner, unless it is gone."""
+        with suppress(OSError):
+            self._socket.sendall(encode(report))
+
+    def _listen(self) -> None:
+        with suppress(OSError):
+            for line in self._lines:
+                if line == STOP:
+                    self.stop_requested.set_result(None)
+        kill_own_group()
+
+
+def main() -> int:
+    """Run the application, and return the exit status."""
+    hold_lifeline()
+    try:
+        runner = RunnerConnection()
+    except (OSError, msgspec.DecodeError) as error:
+        sys.exit(f"zmqagents worker: could not connect to the runner: {error}")
+    application = runner.launch.application
+    try:
+        sys.path.insert(0, application.directory)
+        setup, factory = load(application.setup), load(application.factory)
+        from zmqagents.runner.worker import serve  # noqa: PLC0415 - imports AutoGen
+
+        asyncio.run(serve(setup, factory, runner.launch, runner.send, runner.stop_requested))
+    except BaseException as error:  # noqa: BLE001 - the application may raise anything, or call sys.exit
+        runner.send(Report("stopping", error=describe_error(error)[-MAX_ERROR_CHARS:]))
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

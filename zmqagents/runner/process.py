@@ -1,0 +1,152 @@
+"""One worker process, as the runner sees it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from time import monotonic
+
+import msgspec
+
+from zmqagents._logging import get_logger
+from zmqagents._platform.children import OWN_GROUP, describe_exit, kill_group
+from zmqagents._platform.threads import in_daemon_thread
+from zmqagents._tasks import create_task
+from zmqagents.runner.control import HEARTBEAT_S, MAX_LINE_BYTES, STOP, VARIABLE, Launch, Report, encode
+
+logger = get_logger("zmqagents.runner")
+
+UNRESPONSIVE_S = 10.0  # without a heartbeat; a shorter stall is usually an import or a large computation
+
+
+class WorkerProcess:
+    """Starts a worker, and calls ``changed`` whenever it reports and when it has exited."""
+
+    def __init__(self, slot: int, launch: Launch, drain_s: float, changed: Callable[[], None]) -> None:
+        self.slot = slot
+        self.instance_id: str = launch.settings["instance_id"]
+        self.report = Report()
+        self.joined_s: float | None = None
+        self.status: int | None = None
+        """The exit status."""
+        self._launch = launch
+        self._drain_s = drain_s
+        self._changed = changed
+        self._token = secrets.token_hex(16)
+        self._process: subprocess.Popen[bytes] | None = None
+        self._writer: asyncio.StreamWriter | None = None
+        self._reading: asyncio.Task[None] | None = None
+        self._heard_s = monotonic()
+        self._stopping_s: float | None = None
+        self._killed = False
+        self._task = create_task(self._run())
+
+    def __str__(self) -> str:
+        return f"worker {self.slot + 1} (pid {self.pid})"
+
+    @property
+    def pid(self) -> int | None:
+        """None until the process exists."""
+        return None if self._process is None else self._process.pid
+
+    @property
+    def has_exited(self) -> bool:
+        """Whether its ports and its id are free."""
+        return self.status is not None
+
+    @property
+    def state(self) -> str:
+        """``starting``, ``ready``, ``unready``, ``unresponsive`` or ``stopping``."""
+        if self._stopping_s is not None or self.has_exited:
+            return "stopping"
+        if self.joined_s is None:
+            return "starting"
+        if monotonic() - self._heard_s > UNRESPONSIVE_S:
+            return "unresponsive"
+        return "unready" if self.report.problems else "ready"
+
+    @property
+    def outcome(self) -> str:
+        """How it has ended, in words."""
+        return describe_exit(self.status or 0)
+
+    def stop(self) -> None:
+        """Ask it to drain. One that is still starting has no work to finish, and is killed."""
+        if self._stopping_s is not None or self.has_exited:
+            return
+        self._stopping_s = monotonic()
+        if self._writer is None or self.joined_s is None:
+            self.kill()
+        else:
+            self._writer.write(STOP)
+
+    def kill(self) -> None:
+        """End it at once."""
+        self._killed = True
+        if self._process is not None:
+            self._process.kill()
+
+    async def wait(self) -> None:
+        """Wait until it has exited."""
+        await asyncio.shield(self._task)
+
+    async def _run(self) -> None:
+        try:
+            with ExitStack() as stack:
+                server = await asyncio.start_server(self._connected, "127.0.0.1", 0, limit=MAX_LINE_BYTES)
+                stack.callback(server.close)
+                process = self._process = stack.enter_context(self._spawn(server.sockets[0].getsockname()[1]))
+                stack.callback(kill_group, process.pid)
+                stack.callback(process.kill)
+                if self._killed:
+                    process.kill()
+                status = await self._watch(process)
+        except OSError as error:
+            self.report, status = Report(error=f"could not create a process: {error}"), 1
+        if self._reading is not None:
+            await asyncio.wait([self._reading], timeout=HEARTBEAT_S)  # its last report may hold an error
+        self.status = status
+        self._changed()
+
+    def _spawn(self, port: int) -> subprocess.Popen[bytes]:
+        environment = {"PYTHONUNBUFFERED": "1", **os.environ, VARIABLE: f"{port}:{self._token}"}
+        command = [sys.executable, "-m", "zmqagents.runner.bootstrap"]
+        return subprocess.Popen(command, stdin=subprocess.PIPE, env=environment, **OWN_GROUP)  # noqa: S603
+
+    async def _watch(self, process: subprocess.Popen[bytes]) -> int:
+        """A responsive runtime bounds its own drain, and may need longer to hand over many agents."""
+        exited = create_task(in_daemon_thread(process.wait, "zmqagents-worker-exit"))
+        while not exited.done():
+            is_overdue = self._stopping_s is not None and monotonic() - self._stopping_s > self._drain_s
+            if is_overdue and monotonic() - self._heard_s > UNRESPONSIVE_S and not self._killed:
+                logger.warning("%s is unresponsive after the drain time of %g s; killing it", self, self._drain_s)
+                self.kill()
+            await asyncio.wait([exited], timeout=HEARTBEAT_S)
+        return exited.result()
+
+    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError, ValueError, asyncio.TimeoutError, msgspec.DecodeError):
+            token = await asyncio.wait_for(reader.readline(), UNRESPONSIVE_S)
+            if self._writer is not None or not secrets.compare_digest(token.strip(), self._token.encode()):
+                return
+            self._writer, self._reading = writer, asyncio.current_task()
+            writer.write(encode(self._launch))
+            async for line in reader:
+                self._receive(msgspec.json.decode(line, type=Report))
+
+    def _receive(self, report: Report) -> None:
+        previous, self.report, self._heard_s = self.report, report, monotonic()
+        if report.phase == "stopping" and self._stopping_s is None:
+            self._stopping_s = self._heard_s
+        if report.phase == "running" and report != previous:
+            self.joined_s = self.joined_s or self._heard_s
+            if report.problems:
+                logger.warning("%s is not ready: %s", self, "; ".join(report.problems))
+            else:
+                logger.info("%s is ready as %s", self, self.instance_id)
+        self._changed()

@@ -1,0 +1,121 @@
+"""Runs the application's runtime in a worker process, and reports its state."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from typing import Any
+
+from zmqagents._logging import get_logger
+from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
+from zmqagents._tasks import create_task
+from zmqagents.errors import ConfigError, StoreError
+from zmqagents.runner.control import HEARTBEAT_S, Launch, Report
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+logger = get_logger()
+
+CHECK_S = 5.0  # between readiness checks while all is well
+
+
+async def serve(
+    setup: Callable[..., Any],
+    factory: Callable[..., Any],
+    launch: Launch,
+    send: Callable[[Report], None],
+    stop_requested: Future[None],
+) -> None:
+    """Create the runtime, set it up, and run it until the runner, a signal or the application stops it."""
+    runtime = factory(**launch.settings)
+    if inspect.isawaitable(runtime):
+        runtime = await runtime
+    if not isinstance(runtime, ZmqAgentRuntime) or runtime.config.instance_id != launch.settings["instance_id"]:
+        raise ConfigError(f"{launch.application.factory} must return create_distributed_runtime(**settings, ...)")
+    async with AsyncExitStack() as stack:
+        result = (asynccontextmanager(setup) if inspect.isasyncgenfunction(setup) else setup)(runtime)
+        if inspect.isawaitable(result):
+            await result
+        elif isinstance(result, AbstractAsyncContextManager):
+            await stack.enter_async_context(result)
+        else:
+            raise ConfigError(f"{launch.application.setup} must be a coroutine function: async def setup(runtime)")
+        _configure_logging(verbose=launch.application.verbose)
+        await _Worker(runtime, send, monitored=launch.application.monitored).run(stop_requested)
+
+
+def _configure_logging(*, verbose: bool) -> None:
+    """Called after the set-up, so that the application's own configuration wins."""
+    logging.basicConfig(format="%(asctime)s %(levelname)s [%(process)d] %(name)s: %(message)s")
+    if verbose:
+        logger.setLevel(logging.INFO)
+
+
+class _Worker:
+    """Heartbeats come from the agents' event loop, so they cease when it is stuck."""
+
+    def __init__(self, runtime: ZmqAgentRuntime, send: Callable[[Report], None], *, monitored: bool) -> None:
+        self._runtime = runtime
+        self._lifecycle = runtime._lifecycle  # noqa: SLF001 - not part of the public interface
+        self._store = runtime._registry.store  # noqa: SLF001
+        self._send = send
+        self._monitored = monitored
+        self._report = Report()
+        self._store_has_failed = False
+
+    async def run(self, stop_requested: Future[None]) -> None:
+        await (self._lifecycle.wait_until_joined() if self._lifecycle.started else self._runtime.start())
+        if not self._lifecycle.hosted_types:
+            logger.warning("the setup function has registered no agents")
+        stop = asyncio.Event()
+        heartbeats = create_task(self._send_heartbeats())
+        tasks = [create_task(self._check_readiness()), create_task(self._lifecycle.wait_until_stopped(()))]
+        for reason in (*tasks, asyncio.wrap_future(stop_requested)):
+            reason.add_done_callback(lambda _: stop.set())
+        with signals_handled(EXIT_SIGNALS, lambda _: stop.set()):
+            try:
+                await stop.wait()
+                for task in tasks:
+                    task.cancel()
+                    with suppress(asyncio.CancelledError):
+                        await task
+            finally:
+                self._update(Report("stopping"))
+                if self._lifecycle.started:
+                    await self._runtime.stop()
+                heartbeats.cancel()  # the runner ends a clean-up that hangs
+                await self._runtime.close()
+
+    def _update(self, report: Report) -> None:
+        self._report = report
+        self._send(report)
+
+    async def _send_heartbeats(self) -> None:
+        while True:
+            await asyncio.sleep(HEARTBEAT_S)
+            self._send(self._report)
+
+    async def _check_readiness(self) -> None:
+        while (services := self._lifecycle.joined) is not None:
+            problems = [] if await self._is_store_writable() else ["the store is not writable"]
+            if self._runtime.config.forwarders() and not services.node.has_forwarder():
+                problems.append("no forwarder is reachable")
+            self._update(Report("running", tuple(problems), services.node.record.endpoints[0]))
+            await asyncio.sleep(HEARTBEAT_S if problems else CHECK_S)
+
+    async def _is_store_writable(self) -> bool:
+        """The error goes to the log only: the probes need no authentication."""
+        if self._store is None or not self._monitored:  # the start has checked it
+            return True
+        try:
+            await self._store.check_writable()
+        except StoreError as error:
+            if not self._store_has_failed:
+                logger.warning("the store is not writable: %s", error)
+            self._store_has_failed = True
+        else:
+            self._store_has_failed = False
+        return not self._store_has_failed
