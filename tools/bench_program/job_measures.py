@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 from .contenders import Contender
 from .measures import IN_FLIGHT, TEXT_SIZE, Bench, Sample
 from .stages import Stage, open_stage
 
 PROBE_EVERY_S = 0.005
+PROBES_PER_SAMPLE = 20
+BURST_MEASUREMENTS = 3  # a burst is watched for this many times --seconds; "handled" says how far it got
 
 
 async def jobs(stage: Stage, seconds: float) -> Sample:
@@ -28,12 +31,18 @@ async def due_at_once(bench: Bench, contender: Contender) -> Sample:
         agents = contender.options.get("agents", count)
         await stage.caller.ask("fill", url=stage.address["store"], count=count, agents=agents)
         await stage.caller.ask("probe")
-        working = asyncio.create_task(stage.servers[0].ask("work_off", count=count))
-        slowest_ms = 0.0
-        while not working.done():
-            slowest_ms = max(slowest_ms, await stage.caller.ask("probe"))
-            await asyncio.sleep(PROBE_EVERY_S)
-        got = await working
+        [server] = stage.servers
+        samples, slowest_ms = [await server.ask("progress")], 0.0
+        await server.ask("begin_burst")
+        until_s = time.monotonic() + BURST_MEASUREMENTS * bench.settings.seconds
+        while samples[-1]["handled"] < count and time.monotonic() < until_s:
+            for _ in range(PROBES_PER_SAMPLE):
+                slowest_ms = max(slowest_ms, await stage.caller.ask("probe"))
+                await asyncio.sleep(PROBE_EVERY_S)
+            samples.append(await server.ask("progress"))
     finally:
         await stage.close()
-    return Sample(slowest_ms, {"extra MB": got["extra_bytes"] / 1e6, "a second": count / got["seconds"]})
+    first, last = samples[0], samples[-1]
+    extra_mb = (max(sample["bytes"] for sample in samples) - first["bytes"]) / 1e6
+    cpu_us = (last["cpu_s"] - first["cpu_s"]) / max(last["handled"], 1) * 1e6
+    return Sample(slowest_ms, {"extra MB": extra_mb, "handled": last["handled"], "CPU µs": cpu_us})

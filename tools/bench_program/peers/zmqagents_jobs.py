@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 
 import psutil
@@ -30,7 +29,7 @@ class JobServer(ZmqServer):
 
     def commands(self) -> dict[str, Command]:
         """See Side."""
-        return super().commands() | {"work_off": self.work_off}
+        return super().commands() | {"begin_burst": self.begin_burst, "progress": self.progress}
 
     async def start(self, address: Address) -> Address:
         """See Side."""
@@ -41,15 +40,14 @@ class JobServer(ZmqServer):
         await self._runtime.start()
         return address
 
-    async def work_off(self, count: int) -> Json:
-        """Begin to host the type whose reminders are due, and measure this process until it has handled them."""
-        process, begun_s = psutil.Process(), time.monotonic()
-        before = peak = process.memory_info().rss
+    async def begin_burst(self) -> None:
+        """Begin to host the type whose reminders are due."""
         await Counting.register(self._runtime, REMINDED, Counting)
-        while sum(row.count for row in (await self._runtime.stats()).handled if row.to == REMINDED) < count:
-            await asyncio.sleep(0.1)
-            peak = max(peak, process.memory_info().rss)
-        return {"extra_bytes": peak - before, "seconds": time.monotonic() - begun_s}
+
+    async def progress(self) -> Json:
+        """How many reminders were handled, and what this process uses."""
+        handled = sum(row.count for row in (await self._runtime.stats()).handled if row.to == REMINDED)
+        return {"handled": handled, "bytes": psutil.Process().memory_info().rss, "cpu_s": time.process_time()}
 
 
 class JobCaller(KeepingCaller):
