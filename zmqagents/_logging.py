@@ -1,17 +1,27 @@
-"""The loggers of this package. Texts from peers can't forge log lines or control a terminal."""
+"""The loggers of this package. Text from users and peers can't forge log lines or control a terminal."""
 
 from __future__ import annotations
 
 import logging
+import os
+from pathlib import Path
 
 from zmqagents._text import printable, traceback_of
+
+_PACKAGE = f"{Path(__file__).parent}{os.sep}"
+_MARGIN = "  | "  # marks the further lines of an exception's message, which could otherwise pass for log records
 
 
 def get_logger(name: str = "zmqagents") -> logging.Logger:
     """As ``logging.getLogger``, but each record stays one line, whatever its arguments contain."""
     logger = logging.getLogger(name)
-    logger.addFilter(_make_harmless)  # added once, as it is always the same function
+    logger.addFilter(_make_harmless if name.startswith("zmqagents") else _make_ours_harmless)  # never added twice
     return logger
+
+
+def _make_ours_harmless(record: logging.LogRecord) -> bool:
+    """For a logger that we share with AutoGen, whose own records are left alone."""
+    return not record.pathname.startswith(_PACKAGE) or _make_harmless(record)
 
 
 def _make_harmless(record: logging.LogRecord) -> bool:
@@ -23,5 +33,5 @@ def _make_harmless(record: logging.LogRecord) -> bool:
     if shown != message:
         record.msg, record.args = shown, ()
     if record.exc_info and record.exc_info[1] is not None and not record.exc_text:
-        record.exc_text = printable(traceback_of(record.exc_info[1]).rstrip("\n"), lines=True)
+        record.exc_text = printable(traceback_of(record.exc_info[1], margin=_MARGIN).rstrip("\n"), lines=True)
     return True

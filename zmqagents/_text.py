@@ -26,16 +26,19 @@ def printable(text: str, *, lines: bool = False) -> str:
     return (_CONTROL_IN_LINES if lines else _CONTROL).sub(_escaped, text)
 
 
-def traceback_of(error: BaseException) -> str:
-    """As ``traceback.format_exception``, with long exception texts shortened."""
+def traceback_of(error: BaseException, *, margin: str = "") -> str:
+    """As ``traceback.format_exception``, with long messages shortened and ``margin`` after their line breaks."""
     shown = traceback.TracebackException(type(error), error, error.__traceback__, compact=True)
     chain = [shown]
     for one in chain:
         fields = vars(one)
-        fields["_str"] = _shortened(fields.get("_str"))
+        for name in fields.keys() & {"_str", "msg"}:  # a SyntaxError has the latter
+            fields[name] = _shortened(fields[name], margin)
         notes = fields.get("__notes__")
         if isinstance(notes, list):
-            fields["__notes__"] = list(map(_shortened, notes))
+            fields["__notes__"] = [
+                f"{margin}{_shortened(note, margin)}" if isinstance(note, str) else note for note in notes
+            ]
         linked = (one.__cause__, one.__context__, *(fields.get("exceptions") or ()))
         chain += [other for other in linked if other is not None]
     return "".join(shown.format())
@@ -60,10 +63,11 @@ def check_text(what: str, text: str) -> str:
     return text
 
 
-def _shortened(text: object) -> object:
-    if not isinstance(text, str) or len(text) <= MAX_MESSAGE_CHARS:
+def _shortened(text: object, margin: str) -> object:
+    if not isinstance(text, str):
         return text
-    return f"{text[:MAX_MESSAGE_CHARS]}... ({len(text):,} characters)"
+    shown = text if len(text) <= MAX_MESSAGE_CHARS else f"{text[:MAX_MESSAGE_CHARS]}... ({len(text):,} characters)"
+    return shown.replace("\n", f"\n{margin}")
 
 
 def _escaped(found: re.Match[str]) -> str:

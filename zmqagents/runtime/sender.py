@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Coroutine
 from contextlib import ExitStack
 from contextvars import Context
@@ -13,6 +12,7 @@ from autogen_core import AgentId, CancellationToken, MessageContext, TopicId
 from autogen_core.exceptions import MessageDroppedException
 from autogen_core.logging import DeliveryStage, MessageKind
 
+from zmqagents._logging import get_logger
 from zmqagents._tasks import catch_exit, result_or_exit
 from zmqagents._text import printable
 from zmqagents.errors import CallTimeoutError
@@ -29,7 +29,7 @@ from zmqagents.runtime.messaging.rpc_client import Call
 from zmqagents.runtime.messaging.streaming import Inbox
 from zmqagents.runtime.services import Services
 
-logger = logging.getLogger("autogen_core")
+logger = get_logger("autogen_core")
 
 
 class Sender:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import warnings
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -19,6 +18,7 @@ from typing import Any, TypeAlias, cast
 
 from autogen_core import Agent, AgentId, AgentInstantiationContext, AgentRuntime, AgentType
 
+from zmqagents._logging import get_logger
 from zmqagents._tasks import create_task, raise_if_interrupted
 from zmqagents._text import printable
 from zmqagents.errors import StateError
@@ -37,7 +37,7 @@ from zmqagents.runtime.serialization.state import decode_state
 from zmqagents.runtime.telemetry.event_log import EventLog
 from zmqagents.state.group_commit import GroupCommit
 
-logger = logging.getLogger("autogen_core")
+logger = get_logger("autogen_core")
 
 Factory: TypeAlias = (
     Callable[[], Agent | Awaitable[Agent]] | Callable[[AgentRuntime, AgentId], Agent | Awaitable[Agent]]

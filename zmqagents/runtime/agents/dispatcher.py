@@ -6,7 +6,6 @@ It is the same for messages from this process and from others, so that an agent 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -15,6 +14,7 @@ from autogen_core import Agent, AgentId, MessageContext
 from autogen_core.exceptions import MessageDroppedException
 from autogen_core.logging import DeliveryStage, MessageKind
 
+from zmqagents._logging import get_logger
 from zmqagents._text import printable
 from zmqagents.errors import StateError
 from zmqagents.protocol.wire.ids import AgentKey
@@ -30,7 +30,7 @@ from zmqagents.runtime.serialization.exceptions import cancelled_itself
 from zmqagents.runtime.telemetry.event_log import EventLog
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
-logger = logging.getLogger("autogen_core")
+logger = get_logger("autogen_core")
 
 _TRY_AGAIN_S = (0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 5.0)
 """Before each new try of an event whose agent's state could not be loaded or kept."""
