@@ -51,9 +51,9 @@ async def test_handler_that_blocks_is_reported_once_with_its_line(
     assert (held.to, held.message, held.handler) == ("researcher", "Number", "Researcher.on_number")
     assert held.place == f"test_held_loop.py:{line}"
     assert held.longest_s >= HELD_S - 0.1
-    told = [record.message for record in caplog.records if "held the event loop" in record.message]
+    told = [record.message for record in caplog.records if "blocked the event loop" in record.message]
     assert len(told) == 1
-    assert re.match(rf"Researcher\.on_number \(researcher, Number\) held .* s at test_held_loop\.py:{line}", told[0])
+    assert re.match(rf"Researcher\.on_number \(researcher, Number\) blocked .* s at test_held_loop\.py:{line}", told[0])
 
 
 async def test_handler_that_waits_as_it_should_is_not_reported(cluster: Cluster) -> None:
@@ -84,4 +84,4 @@ def test_watching_thread_ends_with_the_event_loop_also_if_nobody_has_stopped_the
     thread = asyncio.run(main())
     thread.join(30)
     assert not thread.is_alive()
-    assert "held the event loop" not in caplog.text
+    assert "blocked the event loop" not in caplog.text

@@ -1,10 +1,10 @@
-"""Looks at all processes of a cluster again and again, and tells what happens in between."""
+"""Polls the statistics of a cluster's processes, and derives rates and percentiles from the samples."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
 from itertools import zip_longest
 
 from autogen_core.exceptions import UndeliverableException
@@ -13,15 +13,17 @@ from msgspec import Struct, ValidationError, field
 from zmqagents.errors import CallTimeoutError, DeliveryError
 from zmqagents.runtime.peer_info import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.telemetry.stats import Row, Run, Stats, quantile_s
+from zmqagents.runtime.telemetry.histogram import merged, percentile_s
+from zmqagents.runtime.telemetry.stats import CANCELLED, Row, Run, Stats
 
 ANSWER_S = 1.0  # for a process whose event loop turns
 REMEMBERED_S = 60.0
+WINDOW_S = 30.0  # of percentiles: in a single second, few slow handlers end
 MAX_CALLS = 50
 CALLERS_SEE = {"AgentNotFound", "BackpressureError", "CallTimeoutError", "PeerLost", "UndeliverableException"}
 """Calls may end so before a handler begins."""
 NO_FIGURES = (DeliveryError, UndeliverableException, LookupError, ValidationError)
-"""What asking a process for its figures may raise: it has gone, does not answer, or tells none or other ones."""
+"""What a poll may raise: the process has left, does not respond, or has no statistics that we can read."""
 
 
 class Traffic(Struct):
@@ -30,15 +32,17 @@ class Traffic(Struct):
     handled: int = 0
     """By agents; for an agent type, also calls that have reached none."""
     failed: int = 0
-    """How many of those ended with an exception."""
+    """How many of those raised an exception or timed out. A cancellation is not a failure."""
     per_s: float = 0.0
-    """Since the last look, as all that follows."""
+    """Since the previous sample."""
     failed_per_s: float = 0.0
     median_s: float = 0.0
     most_s: float = 0.0
-    """Within which 99 % ended."""
+    """The 99th percentile. Like the median, it covers up to ``WINDOW_S`` and excludes cancelled messages."""
     running: int = 0
     waiting: int = 0
+    """For delivery, or for a concurrency limit."""
+    cancelled: int = 0
 
 
 class ProcessLook(Struct):
@@ -47,7 +51,7 @@ class ProcessLook(Struct):
     process: str
     node: str
     state: str
-    """As in ``PeerInfo``; ``"blocked"`` if it does not answer, and then the rest is as it was, without rates."""
+    """As in ``PeerInfo``; ``"blocked"`` if it does not respond, and then the rest is as it was, without rates."""
     traffic: Traffic
     agents: dict[str, int] = field(default_factory=dict)
     cpu: float = 0.0
@@ -72,6 +76,22 @@ class CallLook(Struct):
     run: Run
 
 
+class QueueLook(Struct):
+    """The concurrency queue and the job queue of one agent type, in all processes; see ``Queue`` and ``Backlog``."""
+
+    type: str
+    depth: int
+    running: int
+    limit: int
+    """0 if a host has no limit."""
+    oldest_s: float
+    median_wait_s: float
+    p99_wait_s: float
+    refused: int
+    jobs: int
+    oldest_job_s: float
+
+
 class Look(Struct):
     """The cluster at one moment."""
 
@@ -80,13 +100,30 @@ class Look(Struct):
     """The busiest first."""
     calls: list[CallLook]
     """The failed and the slowest ones of the last minute by turns, each the slowest first."""
+    queues: list[QueueLook] = field(default_factory=list)
+    """The longest first."""
 
 
 class _Seen(Struct):
-    """A process as it has last told of itself, and how it was before."""
+    """The latest samples of a process."""
 
     now: Stats
     before: Stats | None = None
+    window: list[Stats] = field(default_factory=list)
+    """The earlier samples of the last ``WINDOW_S``, oldest first."""
+
+    def followed_by(self, now: Stats) -> _Seen:
+        window = [sample for sample in self.window if now.now_ms - sample.now_ms <= WINDOW_S * 1_000]
+        return _Seen(now, self.now, [*window, self.now])
+
+    def latencies(self, name: str | None) -> Counter[int]:
+        return self._in_window(lambda stats: merged(row for row in _to(stats.handled, name) if row.error != CANCELLED))
+
+    def waits(self, name: str) -> Counter[int]:
+        return self._in_window(lambda stats: merged(queue for queue in stats.queues if queue.to == name))
+
+    def _in_window(self, histogram: Callable[[Stats], Counter[int]]) -> Counter[int]:
+        return histogram(self.now) - histogram(self.window[0]) if self.window else histogram(self.now)
 
     @property
     def seconds(self) -> float:
@@ -112,10 +149,11 @@ class ClusterWatch:
             [self._process(peer, state) for peer, state in zip(peers, states, strict=True)],
             self._types(),
             self._slowest(),
+            self._queues(),
         )
 
     async def _ask(self, peer: PeerInfo) -> str:
-        """Learn the process's figures. Returns its state."""
+        """Poll the process. Returns its state."""
         before = self._seen.get(peer.node_id)
         last = 0 if before is None or before.now.runs is None else before.now.runs.last
         try:
@@ -126,10 +164,13 @@ class ClusterWatch:
             return "blocked"
         except NO_FIGURES:
             return peer.state
-        self._seen[peer.node_id] = _Seen(now, None if before is None else before.now)
+        self._seen[peer.node_id] = _Seen(now) if before is None else before.followed_by(now)
         if now.runs is not None:
-            self._failed.extend(CallLook(now.process, run) for run in now.runs.ended if run.error)
-            self._slow.extend(CallLook(now.process, run) for run in now.runs.ended if not run.error and _is_slow(run))
+            for run in now.runs.ended:
+                if _is_failure(run.error):
+                    self._failed.append(CallLook(now.process, run))
+                elif _is_slow(run):
+                    self._slow.append(CallLook(now.process, run))
         return "up" if peer.state == "known" else peer.state
 
     def _process(self, peer: PeerInfo, state: str) -> ProcessLook:
@@ -142,7 +183,7 @@ class ClusterWatch:
             peer.instance_id,
             peer.node_id,
             state,
-            _traffic([(now.handled, before.handled if before else [], seen.seconds)], _waiting(now, None)),
+            _traffic([seen], None),
             now.agents,
             round(cpu, 3),
             now.memory_bytes,
@@ -156,27 +197,48 @@ class ClusterWatch:
         names.update(one.to for seen in self._seen.values() for one in seen.now.waiting if one.to)
         found = []
         for name in names:
-            rows = [
-                (_to(seen.now.handled, name), _to(seen.before.handled if seen.before else [], name), seen.seconds)
-                for seen in self._seen.values()
-            ]
-            waiting = sum(_waiting(seen.now, name) for seen in self._seen.values())
             having = [seen.now.agents[name] for seen in self._seen.values() if name in seen.now.agents]
-            traffic = _traffic(rows, waiting)
+            traffic = _traffic(self._seen.values(), name)
             self._add_unhandled(traffic, name)
             found.append(TypeLook(name, traffic, sum(having), len(having)))
         return sorted(found, key=lambda one: (-one.traffic.per_s, -one.traffic.handled, one.type))
 
     def _add_unhandled(self, traffic: Traffic, name: str) -> None:
-        count = _unhandled((seen.now for seen in self._seen.values()), name)
-        traffic.handled += count
-        traffic.failed += count
+        failed, cancelled = _caller_failures((seen.now for seen in self._seen.values()), name)
+        traffic.handled += failed - cancelled
+        traffic.failed += failed
+        traffic.cancelled -= cancelled
         twice = [(seen.now, seen.before) for seen in self._seen.values() if seen.before is not None and seen.seconds]
         if twice:
-            lately = _unhandled((now for now, _ in twice), name) - _unhandled((before for _, before in twice), name)
-            per_s = round(max(lately, 0) / max(seen.seconds for seen in self._seen.values()), 1)
-            traffic.per_s = round(traffic.per_s + per_s, 1)
-            traffic.failed_per_s = round(traffic.failed_per_s + per_s, 1)
+            failed, cancelled = _caller_failures((now for now, _ in twice), name)
+            failed_before, cancelled_before = _caller_failures((before for _, before in twice), name)
+            failed, cancelled = failed - failed_before, cancelled - cancelled_before
+            seconds = max(seen.seconds for seen in self._seen.values())
+            traffic.failed_per_s = round(traffic.failed_per_s + max(failed, 0) / seconds, 1)
+            traffic.per_s = max(round(traffic.per_s + max(failed - cancelled, 0) / seconds, 1), traffic.failed_per_s)
+
+    def _queues(self) -> list[QueueLook]:
+        names = {queue.to for seen in self._seen.values() for queue in seen.now.queues}
+        names.update(jobs.to for seen in self._seen.values() for jobs in seen.now.backlogs if jobs.depth)
+        return sorted(map(self._queue, names), key=lambda one: (-one.depth - one.jobs, one.type))
+
+    def _queue(self, name: str) -> QueueLook:
+        processes = self._seen.values()
+        queues = [queue for seen in processes for queue in seen.now.queues if queue.to == name]
+        backlogs = [jobs for seen in processes for jobs in seen.now.backlogs if jobs.to == name]
+        waits = sum((seen.waits(name) for seen in processes), Counter[int]())
+        return QueueLook(
+            name,
+            depth=sum(queue.depth for queue in queues),
+            running=sum(queue.running for queue in queues),
+            limit=sum(queue.limit for queue in queues) if all(queue.limit for queue in queues) else 0,
+            oldest_s=max((queue.oldest_s for queue in queues), default=0.0),
+            median_wait_s=percentile_s(waits, 50),
+            p99_wait_s=percentile_s(waits, 99),
+            refused=sum(queue.refused for queue in queues),
+            jobs=max((jobs.depth for jobs in backlogs), default=0),  # every host reports the same stored queue
+            oldest_job_s=max((jobs.oldest_s for jobs in backlogs), default=0.0),
+        )
 
     def _slowest(self) -> list[CallLook]:
         running = [
@@ -188,7 +250,7 @@ class ClusterWatch:
         latest_ms = max((seen.now.now_ms for seen in self._seen.values()), default=0)
         failed, slow = (
             sorted(
-                (call for call in calls if latest_ms - call.run.began_ms < REMEMBERED_S * 1_000 or not call.run.number),
+                (call for call in calls if _is_recent(call.run, latest_ms)),
                 key=lambda call: -call.run.taken_s,
             )
             for calls in (self._failed, [*running, *self._slow])
@@ -201,49 +263,54 @@ def _is_slow(run: Run) -> bool:
     return run.taken_s >= 0.05
 
 
-def _unhandled(told: Iterable[Stats], name: str) -> int:
-    """How many calls to the type have failed for their callers, but in no handler.
+def _is_recent(run: Run, now_ms: int) -> bool:
+    return not run.number or (now_ms - run.began_ms) / 1_000 - run.taken_s < REMEMBERED_S
 
-    A handler may fail with the same exception, which then reaches its caller; and a call that times out cancels its.
+
+def _is_failure(error: str) -> bool:
+    return error.partition(":")[0] not in ("", CANCELLED)
+
+
+def _caller_failures(samples: Iterable[Stats], name: str) -> tuple[int, int]:
+    """How many calls to the type failed only for their callers, and how many of those count as cancelled handlers.
+
+    A handler may raise the same exception that its caller sees. Release 0.1.0 counts a timeout as a cancellation.
     """
     called: Counter[str] = Counter()
     handled: Counter[str] = Counter()
-    for figures in told:
-        for row in _to(figures.called, name):
+    for stats in samples:
+        for row in _to(stats.called, name):
             if row.error in CALLERS_SEE:
                 called[row.error] += row.count
-        for row in _to(figures.handled, name):
+        for row in _to(stats.handled, name):
             if row.kind == "call":
-                handled["CallTimeoutError" if row.error == "CancelledError" else row.error] += row.count
-    return sum((called - handled).values())
+                handled[row.error] += row.count
+    failed = called - handled
+    return failed.total(), min(failed["CallTimeoutError"], handled[CANCELLED])
 
 
-def _to(rows: Iterable[Row], name: str) -> list[Row]:
-    return [row for row in rows if row.to == name]
+def _to(rows: Iterable[Row], name: str | None) -> list[Row]:
+    return [row for row in rows if name in (None, row.to)]
 
 
-def _waiting(figures: Stats, name: str | None) -> int:
-    return sum(waiting.count for waiting in figures.waiting if name is None or waiting.to == name)
-
-
-def _traffic(rows: Sequence[tuple[list[Row], list[Row], float]], waiting: int) -> Traffic:
-    """What the rows of several processes say, each with those of the look before and the seconds in between."""
-    traffic = Traffic(waiting=waiting)
-    lately: dict[int, int] = defaultdict(int)
-    for now, before, seconds in rows:
-        handled, failed = _count(now), _count(row for row in now if row.error)
-        traffic.handled += handled
-        traffic.failed += failed
-        traffic.running += sum(row.running for row in now)
-        if seconds:
-            traffic.per_s += (handled - _count(before)) / seconds
-            traffic.failed_per_s += (failed - _count(row for row in before if row.error)) / seconds
-        for place, count in enumerate(_buckets(now)):
-            lately[place] += count
-        for place, count in enumerate(_buckets(before)):
-            lately[place] -= count
-    buckets = [lately[place] for place in range(len(lately))]
-    traffic.median_s, traffic.most_s = quantile_s(buckets, 0.5), quantile_s(buckets, 0.99)
+def _traffic(processes: Iterable[_Seen], name: str | None) -> Traffic:
+    """The traffic of these processes to one agent type, or to all."""
+    traffic = Traffic()
+    latencies: Counter[int] = Counter()
+    for seen in processes:
+        rows = _to(seen.now.handled, name)
+        traffic.handled += _count(rows)
+        traffic.failed += _failures(rows)
+        traffic.cancelled += _count(row for row in rows if row.error == CANCELLED)
+        traffic.running += sum(row.running for row in rows)
+        traffic.waiting += sum(waiting.count for waiting in seen.now.waiting if name in (None, waiting.to))
+        traffic.waiting += sum(queue.depth for queue in seen.now.queues if name in (None, queue.to))
+        if seen.before is not None and seen.seconds:
+            before = _to(seen.before.handled, name)
+            traffic.per_s += (_count(rows) - _count(before)) / seen.seconds
+            traffic.failed_per_s += (_failures(rows) - _failures(before)) / seen.seconds
+        latencies += seen.latencies(name)
+    traffic.median_s, traffic.most_s = percentile_s(latencies, 50), percentile_s(latencies, 99)
     traffic.per_s, traffic.failed_per_s = round(traffic.per_s, 1), round(traffic.failed_per_s, 1)
     return traffic
 
@@ -252,5 +319,5 @@ def _count(rows: Iterable[Row]) -> int:
     return sum(row.count for row in rows)
 
 
-def _buckets(rows: Iterable[Row]) -> list[int]:
-    return [sum(counts) for counts in zip_longest(*(row.buckets for row in rows), fillvalue=0)]
+def _failures(rows: Iterable[Row]) -> int:
+    return _count(row for row in rows if _is_failure(row.error))

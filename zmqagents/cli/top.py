@@ -1,10 +1,12 @@
-"""``zmqagents top``: what the processes of a cluster do, again each second."""
+"""``zmqagents top``: a cluster's statistics in the terminal, refreshed every second."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from os.path import commonprefix
 from typing import NamedTuple
 
 from msgspec import to_builtins
@@ -14,20 +16,21 @@ from rich.table import Table
 from rich.text import Text
 
 from zmqagents._text import counted, printable
-from zmqagents.admin.monitor import CallLook, ClusterWatch, Look, ProcessLook, TypeLook
+from zmqagents.admin.monitor import CallLook, ClusterWatch, Look, ProcessLook, QueueLook, TypeLook
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.peers import settled_peers
 from zmqagents.cli.target import Target
 from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.telemetry.stats import BOUNDS_S
+from zmqagents.runtime.telemetry.stats import BOUNDS_S, CANCELLED
 
 PERIOD_S = 1.0
-HEADS = 6  # lines that are no rows: the title, and a heading and an empty line for each table
-LATE_S = 0.2  # a lag that agents feel
+OTHER_COLUMNS_CHARS = 56  # what the columns beside a process name need
+MIN_NAME_CHARS = 12
+MAX_CELL_CHARS = 18
 
 
 class _Part(NamedTuple):
-    """A table: its headings, and its rows. The first column takes what room there is."""
+    """A table: its headings, and its rows. The first column takes the remaining width."""
 
     headings: tuple[str, ...]
     rows: list[tuple[str, ...]]
@@ -40,13 +43,13 @@ async def show_top(target: Target, *, wait_s: float, as_json: bool) -> None:
         watch = ClusterWatch(runtime)
         await watch.look()
         if as_json or not sys.stdout.isatty():
-            await asyncio.sleep(PERIOD_S)  # what happens in a second takes one
+            await asyncio.sleep(PERIOD_S)  # a rate needs two samples
             _print(await watch.look(), runtime.config.cluster, as_json=as_json)
             return
-        with Live(Text("looking..."), console=Console(), screen=True, auto_refresh=False) as live:
+        with Live(Text("connecting..."), console=Console(), screen=True, auto_refresh=False) as live:
             while True:
                 look = await watch.look()
-                live.update(_drawn(look, runtime.config.cluster, live.console.height), refresh=True)
+                live.update(_drawn(look, runtime.config.cluster, *live.console.size), refresh=True)
                 await asyncio.sleep(PERIOD_S)
 
 
@@ -54,21 +57,21 @@ def _print(look: Look, cluster: str, *, as_json: bool) -> None:
     if as_json:
         print_json({"cluster": cluster, **to_builtins(look)})
         return
-    for part in _parts(look):
+    for part in _parts(look, sys.maxsize):
         if part.rows:
             print_table(part.headings, part.rows)
     if not look.processes:
-        print_note(f"nobody else is in cluster {cluster!r}; `zmqagents doctor` looks for reasons")
+        print_note(f"no processes found in cluster {cluster!r}; run `zmqagents doctor` to find out why")
 
 
-def _drawn(look: Look, cluster: str, height: int) -> Group:
+def _drawn(look: Look, cluster: str, width: int, height: int) -> Group:
     """All of it, in as many lines as there are."""
     agents = sum(one.agents for one in look.types)
     processes, types = counted(len(look.processes), "process"), counted(len(look.types), "type")
-    title = f"{cluster}: {processes}, {counted(agents, 'agent')} of {types}. Ctrl-C ends"
-    parts = _parts(look)
+    title = f"{cluster}: {processes}, {counted(agents, 'agent')} of {types}. Ctrl-C to quit"
+    parts = _parts(look, max(width - OTHER_COLUMNS_CHARS, MIN_NAME_CHARS))
     drawn: list[Table | Text] = [Text(printable(title), style="bold")]
-    left = height - 1 - HEADS
+    left = height - 1 - len(parts)  # the title and the headings
     for place, part in enumerate(parts):
         share = max(left // (len(parts) - place), 1)
         shown = part.rows[:share]
@@ -82,7 +85,7 @@ def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
     first, *others = headings
     table.add_column(first, ratio=1, no_wrap=True, overflow="ellipsis")
     for heading in others:
-        table.add_column(heading, justify="right", no_wrap=True, max_width=18)
+        table.add_column(heading, justify="right", no_wrap=True, max_width=None if heading == "ON" else MAX_CELL_CHARS)
     for row in rows:
         table.add_row(*(Text(printable(cell), style=_style(cell)) for cell in row))
     return table
@@ -92,24 +95,56 @@ def _style(cell: str) -> str:
     return "bold red" if cell in ("blocked", "busy", "suspected", "unreachable") or cell.endswith("Error") else ""
 
 
-def _parts(look: Look) -> list[_Part]:
+def _parts(look: Look, name_chars: int) -> list[_Part]:
     processes = sorted(look.processes, key=lambda one: (one.state != "blocked", -one.cpu, one.process))
+    labels = _labels({one.process for one in processes} | {call.process for call in look.calls}, name_chars)
+    queues = _Part(
+        ("QUEUE", "SLOTS", "DEPTH", "OLDEST", "WAIT P50", "WAIT P99", "REFUSED", "JOBS", "JOB AGE"),
+        [*map(_queue, look.queues)],
+    )
     return [
         _Part(
-            ("PROCESS", "STATE", "AGENTS", "MSG/S", "RUN", "WAIT", "CPU", "MEMORY", "LAG"), [*map(_process, processes)]
+            ("PROCESS", "STATE", "AGENTS", "MSG/S", "RUN", "WAIT", "CPU", "MEMORY", "LAG"),
+            [_process(one, labels[one.process]) for one in processes],
         ),
         _Part(
-            ("AGENT TYPE", "AGENTS", "ON", "MSG/S", "RUN", "WAIT", "MEDIAN", "99 %", "FAILED"),
-            [*map(_type, look.types)],
+            ("AGENT TYPE", "AGENTS", "HOSTS", "MSG/S", "RUN", "WAIT", "P50", "P99", "FAILED"), [*map(_type, look.types)]
         ),
-        _Part(("SLOW AND FAILED", "MESSAGE", "ON", "TOOK", "ENDED"), [*map(_call, look.calls)]),
+        *([queues] if queues.rows else []),
+        _Part(
+            ("SLOW AND FAILED", "MESSAGE", "ON", "TIME", "STATUS"),
+            [_call(one, labels[one.process]) for one in look.calls],
+        ),
     ]
 
 
-def _process(one: ProcessLook) -> tuple[str, ...]:
+def _labels(names: Iterable[str], chars: int) -> dict[str, str]:
+    """Shorten names in the middle. Those that would then look alike lose their common prefix instead."""
+    head = chars // 3
+    alike: defaultdict[str, list[str]] = defaultdict(list)
+    for name in names:
+        alike[name if len(name) <= chars else f"{name[:head]}…{name[head + 1 - chars :]}"].append(name)
+    labels = {}
+    for label, group in alike.items():
+        if len(group) == 1:
+            labels[group[0]] = label
+        else:
+            start = len(commonprefix(group))  # noqa: RUF071 - names, not paths
+            rests = _labels([name[start:] for name in group], chars - 1) if start else {name: name for name in group}
+            labels.update({name: f"…{rests[name[start:]]}" for name in group})
+    return labels
+
+
+def _queue(one: QueueLook) -> tuple[str, ...]:
+    slots = f"{one.running:,}/{one.limit:,}" if one.limit else "-"
+    waits = map(_time, (one.oldest_s, one.median_wait_s, one.p99_wait_s))
+    return (one.type, slots, f"{one.depth:,}", *waits, f"{one.refused:,}", f"{one.jobs:,}", _time(one.oldest_job_s))
+
+
+def _process(one: ProcessLook, label: str) -> tuple[str, ...]:
     traffic = one.traffic
     counts = f"{sum(one.agents.values()):,}", f"{traffic.per_s:,.0f}", f"{traffic.running:,}", f"{traffic.waiting:,}"
-    return (one.process, one.state, *counts, f"{one.cpu:.0%}", f"{one.memory_bytes >> 20:,} M", _time(one.lag_s))
+    return (label, one.state, *counts, f"{one.cpu:.0%}", f"{one.memory_bytes >> 20:,} M", _time(one.lag_s))
 
 
 def _type(one: TypeLook) -> tuple[str, ...]:
@@ -125,9 +160,10 @@ def _type(one: TypeLook) -> tuple[str, ...]:
     return (one.type, *counts, _time(traffic.median_s), _time(traffic.most_s), f"{failed:.1%}")
 
 
-def _call(one: CallLook) -> tuple[str, ...]:
-    ended = one.run.error.partition(":")[0] or ("answered" if one.run.number else "at work")
-    return one.run.agent, one.run.message, one.process, _time(one.run.taken_s), ended
+def _call(one: CallLook, label: str) -> tuple[str, ...]:
+    error = one.run.error.partition(":")[0]
+    status = "cancelled" if error == CANCELLED else error or ("ok" if one.run.number else "running")
+    return one.run.agent, one.run.message, label, _time(one.run.taken_s), status
 
 
 def _time(seconds: float) -> str:

@@ -458,9 +458,9 @@ class ZmqAgentRuntime(AgentRuntime):
     async def stats(
         self, of: PeerInfo | None = None, *, runs_behind: int | None = None, agent: str = "", timeout_s: float = 2.0
     ) -> Stats:
-        """What this process counts about itself, or another one, which may be a PeerInfo of ``peers``.
+        """The statistics of this process, or of one of its ``peers``.
 
-        ``runs_behind`` asks for single handlers, too: 0 for the first look, and then ``stats.runs.last``;
+        ``runs_behind`` also requests individual handlers: 0 for the first poll, and then ``stats.runs.last``;
         ``agent``, as ``type/key``, whether the process has that one. Raises
         CallTimeoutError, as for a process whose event loop is blocked, PeerLost or UndeliverableException.
         """
@@ -469,9 +469,8 @@ class ZmqAgentRuntime(AgentRuntime):
         if of is None or of.node_id == running.node.node_id.hex():
             return running.stats.take(asked)
         node_id = bytes.fromhex(of.node_id)
-        return convert(
-            await running.operations.ask_node(node_id, Operation.FIGURES, to_builtins(asked), timeout_s), Stats
-        )
+        response = await running.operations.ask_node(node_id, Operation.FIGURES, to_builtins(asked), timeout_s)
+        return convert(response, Stats, str_keys=True)
 
     figures = stats
     """An alias of ``stats``."""

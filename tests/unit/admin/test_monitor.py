@@ -11,7 +11,7 @@ import pytest
 from zmqagents import ZmqAgentRuntime
 from zmqagents.admin.monitor import ClusterWatch, Look
 from zmqagents.errors import CallTimeoutError
-from zmqagents.runtime.telemetry.stats import Row, Run, Runs, Stats, Waiting
+from zmqagents.runtime.telemetry.stats import Backlog, Queue, Row, Run, Runs, Stats, Waiting
 
 
 def figures(now_s: float, answered: int, failed: int = 0, *, process: str = "field-1", **more: Any) -> Stats:
@@ -117,3 +117,24 @@ async def test_first_look_has_no_rates(seconds: float) -> None:
     look = await Cluster("field-1").look(figures(seconds, 5))
     assert [one.traffic.per_s for one in look.processes] == [0.0]
     assert not any(math.isnan(one.cpu) for one in look.processes)
+
+
+async def test_concurrency_queues_are_added_up_and_the_shared_job_queue_is_not():
+    queue = Queue("browser", depth=10, running=4, limit=4, oldest_s=7.0, histogram_us={3_000_000: 9, 6_000_000: 1})
+    stats = figures(1.0, 5, queues=[queue], backlogs=[Backlog("browser", 30, 12.0)])
+    look = await Cluster("field-1", "field-2").look(stats, stats)
+    [shown] = look.queues
+    assert (shown.depth, shown.limit, shown.oldest_s, shown.median_wait_s, shown.p99_wait_s) == (20, 8, 7, 3, 6)
+    assert (shown.jobs, shown.oldest_job_s, look.types[0].traffic.waiting) == (30, 12, 20)
+
+
+async def test_percentiles_cover_half_a_minute():
+    cluster = Cluster("field-1")
+    looks = [await cluster.look(figures(now_s, count)) for now_s, count in [(0, 0), (1, 5), (20, 5), (40, 5)]]
+    assert [look.types[0].traffic.most_s for look in looks] == [0, 0.002, 0.002, 0]
+
+
+async def test_call_that_took_minutes_is_listed_after_its_end():
+    run = Run("browser/1", "Fetch", "call", began_ms=0, taken_s=120.0, number=1)
+    look = await Cluster("field-1").look(figures(121.0, 1, runs=Runs(1, [run], [], 0)))
+    assert [call.run for call in look.calls] == [run]

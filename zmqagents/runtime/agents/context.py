@@ -22,6 +22,7 @@ from typing import Any, Protocol
 from autogen_core import MessageContext
 from msgspec import Struct
 
+from zmqagents.errors import CallTimeoutError
 from zmqagents.protocol.agents.call_chains import Chains
 from zmqagents.protocol.causality.ancestry import Ancestry
 from zmqagents.protocol.causality.idle import Activity
@@ -30,6 +31,8 @@ from zmqagents.protocol.wire.ids import AgentKey, ChainId
 from zmqagents.runtime.agents.pool import Lineage, Turn
 from zmqagents.runtime.telemetry.counters import Counts, Tally
 from zmqagents.runtime.telemetry.runs import Runs
+
+DEADLINE_SKEW_S = 0.1  # a remote caller's deadline is earlier than ours by the request's time in transit
 
 
 class PartSender(Protocol):
@@ -57,7 +60,7 @@ class RunningHandler(Struct, eq=False):
     tally: Tally | None = None
     """Where it is counted."""
     runs: Runs | None = None
-    """Where it is recorded, while somebody looks."""
+    """Where it is recorded for viewers."""
     began_s: float = 0.0
     lineage: Lineage = ()
     """The turns that wait for this handler, and its own; see ``pool.py``."""
@@ -80,10 +83,8 @@ class RunningHandler(Struct, eq=False):
         tally.begun += 1
         if counts.held.wants_wake:
             counts.held.wake()
-        if counts.runs.watched:
-            self.runs = counts.runs
-            counts.runs.begin(self, self.key, message, context)
-        self.began_s = monotonic()
+        self.runs = counts.runs
+        self.began_s = counts.runs.begin(self, self.key, message, context)
 
     def call(self) -> ChainId | None:
         """The chain for a call that the handler makes now; None once it has ended."""
@@ -115,13 +116,24 @@ class RunningHandler(Struct, eq=False):
             self.turn = None
         tally = self.tally
         if tally is not None:
-            if self.error is not None:
-                tally = tally.failed(self.error)
+            error = self.error
+            if error is not None:
+                error = _as_counted(error)
+                tally = tally.failed(error)
             tally.add(monotonic() - self.began_s)
             if self.runs is not None:
-                self.runs.end(self, self.error, self.own_chain)
+                self.runs.end(self, error, self.own_chain)
         if self.joined and self.own_chain is not None:
             self.chains.leave(self.key, self.own_chain)
+
+
+def _as_counted(error: BaseException) -> BaseException:
+    """A cancellation at the handler's deadline counts as a timeout, which is a failure; other cancellations are not."""
+    deadline_s = _deadline_s.get()
+    if deadline_s is None or not isinstance(error, asyncio.CancelledError):
+        return error
+    is_due = asyncio.get_running_loop().time() >= deadline_s - DEADLINE_SKEW_S
+    return CallTimeoutError("the handler was cancelled at its deadline") if is_due else error
 
 
 _handler: ContextVar[RunningHandler | None] = ContextVar("zmqagents_handler", default=None)

@@ -207,7 +207,8 @@ class Pool:
         self._holders.add(turn)
         self._active.add(turn)
         if turn.granted is None:
-            self._waits.buckets[0] += not turn.started
+            if not turn.started:
+                self._waits.add(0.0)
         else:
             if not turn.started:
                 del self.queued[turn]
@@ -278,9 +279,10 @@ class Pool:
             limit=0 if self._slots == math.inf else int(self._slots),
             oldest_s=0.0 if oldest is None else monotonic() - oldest.queued_s,
             refused=self.refused,
-            count=sum(self._waits.buckets),
+            count=self._waits.count,
             total_s=self._waits.total_s,
-            buckets=list(self._waits.buckets),
+            buckets=self._waits.buckets,
+            histogram_us=dict(self._waits.histogram_us),
         )
 
 

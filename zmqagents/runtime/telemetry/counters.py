@@ -6,21 +6,22 @@ asks. *Rejected:* OpenTelemetry's histograms, which take ten times as long for e
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections import Counter
+from bisect import bisect_right
+from collections import Counter, defaultdict
 from time import monotonic
 from typing import TypeAlias
 
 from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.telemetry.histogram import BIN_ENDS_S, BINS_US, buckets_of
 from zmqagents.runtime.telemetry.runs import Runs
-from zmqagents.runtime.telemetry.stats import BOUNDS_S, Lag, Row
+from zmqagents.runtime.telemetry.stats import Lag, Row
 from zmqagents.runtime.telemetry.watchdog import Watchdog
 
 MAX_ROWS = 1_000  # in each table, and as many topic types; what comes then is counted in one row for all others
 MAX_KEYS = 10_000  # of names as they came, with their UUIDs
 MAX_ERRORS = 20  # classes of exceptions in each row
 OTHERS = "(others)"
-LAG_S = 5.0  # for how long the longest lag is told, at least
+LAG_S = 5.0  # for how long the longest lag is reported, at least
 
 Key: TypeAlias = "tuple[str | None, str, type, bool]"
 """The agent type that sent the message, if one did; the agent type or topic type it goes to; the message's class; and
@@ -30,20 +31,32 @@ whether it is a call."""
 class Tally:
     """The messages of one row that ended alike: how many, and how long they took."""
 
-    __slots__ = ("begun", "buckets", "errors", "total_s")
+    __slots__ = ("begun", "count", "errors", "histogram_us", "total_s")
 
     def __init__(self) -> None:
         self.begun = 0
         """How many have begun, including those that ended with an exception."""
         self.total_s = 0.0
-        self.buckets = [0] * (len(BOUNDS_S) + 1)
+        self.count = 0
+        self.histogram_us: defaultdict[int, int] = defaultdict(int)
         self.errors: dict[str, Tally] = {}
         """Those that ended with an exception, by the name of its class."""
 
     def add(self, taken_s: float) -> None:
         """One has ended."""
         self.total_s += taken_s
-        self.buckets[bisect_left(BOUNDS_S, taken_s)] += 1
+        self.count += 1
+        self.histogram_us[BINS_US[bisect_right(BIN_ENDS_S, taken_s)]] += 1
+
+    @property
+    def buckets(self) -> list[int]:
+        """The counts by ``BOUNDS_S``, without trailing zeros."""
+        return buckets_of(self.histogram_us)
+
+    @property
+    def running(self) -> int:
+        """How many have not ended; any thread may ask."""
+        return self.begun - self.count - sum(failed.count for failed in list(self.errors.values()))
 
     def failed(self, error: BaseException) -> Tally:
         """The tally of those that end with such an exception."""
@@ -75,32 +88,23 @@ class Table(dict[Key, Tally]):
 
     def is_idle(self) -> bool:
         """Whether nothing runs; any thread may ask."""
-        return not any(row.running for row in self.rows())
+        return not any(tally.running for tally in list(self._rows.values()))
 
     def rows(self) -> list[Row]:
         """What was counted, as others read it."""
         found = []
         for (sender, place, message, is_call), tally in list(self._rows.items()):
             kind = "call" if is_call else "event"
-            running = tally.begun - sum(tally.buckets)
             for error, failed in list(tally.errors.items()):
-                running -= sum(failed.buckets)
                 found.append(_row(Row(place, message, kind, sender, error), failed))
-            found.append(_row(Row(place, message, kind, sender, "", running), tally))
+            found.append(_row(Row(place, message, kind, sender, "", tally.running), tally))
         return [row for row in found if row.count or row.running]
 
 
 def _row(row: Row, tally: Tally) -> Row:
-    row.count, row.total_s, row.buckets = sum(tally.buckets), round(tally.total_s, 6), _trimmed(tally.buckets)
+    row.count, row.total_s = tally.count, round(tally.total_s, 6)
+    row.buckets, row.histogram_us = tally.buckets, dict(tally.histogram_us)
     return row
-
-
-def _trimmed(buckets: list[int]) -> list[int]:
-    """Without the zeros at its end."""
-    found = list(buckets)
-    while found and not found[-1]:
-        found.pop()
-    return found
 
 
 class LagMeter:
@@ -127,7 +131,7 @@ class LagMeter:
     def lag(self) -> Lag:
         """What was measured."""
         self._turn()
-        buckets = _trimmed(self._tally.buckets)
+        buckets = self._tally.buckets
         longest_s = max(self._longest_s, self._before_s)
         return Lag(round(longest_s, 6), sum(buckets), round(self._tally.total_s, 6), buckets)
 

@@ -1,4 +1,4 @@
-"""The figures of a process as metrics, whatever carries them away.
+"""The statistics of a process as metrics, independent of the exporter.
 
 Names, units and attributes are those of OpenTelemetry's semantic conventions where these have one:
 https://opentelemetry.io/docs/specs/semconv/rpc/ and https://opentelemetry.io/docs/specs/semconv/messaging/. The rest
@@ -56,52 +56,52 @@ class Metric(NamedTuple):
     values: Mapping[Attributes, float | Times]
 
 
-def metrics_of(figures: Stats) -> list[Metric]:
+def metrics_of(stats: Stats) -> list[Metric]:
     """All metrics, also those without a value."""
-    calls = [row for row in figures.handled if row.kind == "call"]
-    events = [row for row in figures.handled if row.kind == "event"]
-    lag = figures.lag
+    calls = [row for row in stats.handled if row.kind == "call"]
+    events = [row for row in stats.handled if row.kind == "event"]
+    lag = stats.lag
     return [
-        _times("rpc.server.call.duration", "Calls that agents of this process have handled.", calls, _call),
-        _times(
-            "rpc.client.call.duration", "Calls to other processes, as their callers saw them.", figures.called, _call
-        ),
-        _times("messaging.process.duration", "Events that agents of this process have handled.", events, _processed),
-        _count("messaging.client.sent.messages", "{message}", "Events published.", figures.published, _published),
-        _count("zmqagents.messages", "{message}", "Who talks to whom: messages handled.", figures.handled, _edge),
-        _gauge("zmqagents.handlers.running", "{handler}", "Handlers at work.", _running(figures)),
-        _gauge("zmqagents.agents", "{agent}", "Agents in this process.", _by(AGENT, figures.agents)),
-        _gauge("zmqagents.calls.pending", "{call}", "Calls to others, unanswered.", {(): figures.calls_pending}),
-        _gauge("zmqagents.events.unfinished", "{event}", "Events not handled yet.", {(): figures.events_unfinished}),
-        _gauge("zmqagents.messages.waiting", "{message}", "Messages that can't go on.", _waiting(figures)),
-        *_queues(figures.queues),
-        *_backlogs(figures.backlogs),
-        _gauge("zmqagents.peers", "{process}", "Other processes.", _peers(figures)),
+        _times("rpc.server.call.duration", "Latency of calls handled by this process.", calls, _call),
+        _times("rpc.client.call.duration", "Latency of calls to other processes.", stats.called, _call),
+        _times("messaging.process.duration", "Duration of event handlers.", events, _processed),
+        _count("messaging.client.sent.messages", "{message}", "Events published.", stats.published, _published),
+        _count("zmqagents.messages", "{message}", "Messages handled, by sender and recipient.", stats.handled, _edge),
+        _gauge("zmqagents.handlers.running", "{handler}", "Running handlers.", _running(stats)),
+        _gauge("zmqagents.agents", "{agent}", "Agents in this process.", _by(AGENT, stats.agents)),
+        _gauge("zmqagents.calls.pending", "{call}", "Calls awaiting a response.", {(): stats.calls_pending}),
+        _gauge("zmqagents.events.unfinished", "{event}", "Events not handled yet.", {(): stats.events_unfinished}),
+        _gauge("zmqagents.messages.waiting", "{message}", "Messages awaiting delivery.", _waiting(stats)),
+        *_queues(stats.queues),
+        *_backlogs(stats.backlogs),
+        _gauge("zmqagents.peers", "{process}", "Other processes.", _peers(stats)),
         Metric(
             "zmqagents.dead_letters",
             "{event}",
             Kind.COUNTER,
-            "Events that reached no agent.",
-            _by("messaging.destination.name", figures.dead_letters),
+            "Undeliverable events.",
+            _by("messaging.destination.name", stats.dead_letters),
         ),
         Metric(
             "zmqagents.event_loop.lag",
             "s",
             Kind.HISTOGRAM,
-            "How late the event loop calls a timer.",
+            "Delay of the event loop's timers.",
             {(): _as_times(lag)},
         ),
-        Metric("process.cpu.time", "s", Kind.COUNTER, "CPU time.", {(): figures.cpu_s}),
-        _gauge("process.memory.usage", "By", "Memory in use.", {(): figures.memory_bytes}),
+        Metric("process.cpu.time", "s", Kind.COUNTER, "CPU time.", {(): stats.cpu_s}),
+        _gauge("process.memory.usage", "By", "Memory in use.", {(): stats.memory_bytes}),
     ]
 
 
 def _queues(queues: list[Queue]) -> list[Metric]:
     depths = _by(AGENT, {queue.to: queue.depth for queue in queues})
+    ages: dict[Attributes, float] = {((AGENT, queue.to),): queue.oldest_s for queue in queues}
     refused = _by(AGENT, {queue.to: queue.refused for queue in queues})
     waits = _sums((((AGENT, queue.to),), _as_times(queue)) for queue in queues)
     return [
         _gauge("zmqagents.queue.depth", "{message}", "Messages that wait for a concurrency limit.", depths),
+        _gauge("zmqagents.queue.oldest_age", "s", "How long the oldest queued message has waited.", ages),
         Metric("zmqagents.queue.wait.duration", "s", Kind.HISTOGRAM, "Time waited for a concurrency limit.", waits),
         Metric("zmqagents.queue.refused", "{call}", Kind.COUNTER, "Calls that a full queue refused.", refused),
     ]
@@ -167,16 +167,16 @@ def _by(attribute: str, counts: Mapping[str, int]) -> dict[Attributes, int]:
     return {((attribute, name),): count for name, count in counts.items()}
 
 
-def _running(figures: Stats) -> dict[Attributes, int]:
-    return _sums((((AGENT, row.to),), row.running) for row in figures.handled)
+def _running(stats: Stats) -> dict[Attributes, int]:
+    return _sums((((AGENT, row.to),), row.running) for row in stats.handled)
 
 
-def _waiting(figures: Stats) -> dict[Attributes, int]:
-    return _sums((((AGENT, one.to), ("zmqagents.reason", one.why)), one.count) for one in figures.waiting)
+def _waiting(stats: Stats) -> dict[Attributes, int]:
+    return _sums((((AGENT, one.to), ("zmqagents.reason", one.why)), one.count) for one in stats.waiting)
 
 
-def _peers(figures: Stats) -> dict[Attributes, int]:
+def _peers(stats: Stats) -> dict[Attributes, int]:
     return {
         (("zmqagents.peer.state", peers.state), ("zmqagents.peer.path", peers.path)): peers.count
-        for peers in figures.peers
+        for peers in stats.peers
     }

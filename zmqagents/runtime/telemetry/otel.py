@@ -1,4 +1,4 @@
-"""The figures of a process for OpenTelemetry's SDK (extra ``otel``)."""
+"""The statistics of a process for OpenTelemetry's SDK (extra ``otel``)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _CUMULATIVE = sdk.AggregationTemporality.CUMULATIVE
 
 
 class StatsProducer(sdk.MetricProducer):
-    """Asks for the figures whenever a reader collects; before the runtime is started, ``take`` gives None."""
+    """Asks for the statistics whenever a reader collects; before the runtime is started, ``take`` gives None."""
 
     def __init__(self, take: Callable[[float], Stats | None]) -> None:
         """``take`` may be called from any thread, and raises TimeoutError after so many seconds."""
@@ -24,11 +24,11 @@ class StatsProducer(sdk.MetricProducer):
 
     def produce(self, timeout_millis: float = 10_000) -> Iterable[sdk.ScopeMetrics]:
         """See MetricProducer."""
-        figures = self._take(timeout_millis / 1_000)
-        if figures is None:
+        stats = self._take(timeout_millis / 1_000)
+        if stats is None:
             return
-        times = figures.started_ms * 1_000_000, time.time_ns()
-        metrics = [_metric(metric, times) for metric in metrics_of(figures) if metric.values]
+        times = stats.started_ms * 1_000_000, time.time_ns()
+        metrics = [_metric(metric, times) for metric in metrics_of(stats) if metric.values]
         yield sdk.ScopeMetrics(InstrumentationScope("zmqagents", __version__), metrics, "")
 
 

@@ -1,4 +1,4 @@
-"""The figures of a process for Prometheus, at an address of its own (extra ``prometheus``)."""
+"""The statistics of a process for Prometheus, at an address of its own (extra ``prometheus``)."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class PrometheusPage:
             self._server, _ = start_http_server(int(port), host.strip("[]"), registry)
         except OSError as error:
             why = error.strerror or error
-            logger.warning("no metrics at %s: %s. Give each process a port of its own", address, why)
+            logger.warning("no metrics at %s: %s. Give each process its own port", address, why)
             return
         close_in_children(self, PrometheusPage._descriptors)
         self.url = f"http://{host}:{self._server.server_port}/metrics"
@@ -59,17 +59,17 @@ class PrometheusPage:
         from prometheus_client.core import GaugeMetricFamily  # noqa: PLC0415 - an extra
 
         try:
-            figures = self._take()
+            stats = self._take()
         except TimeoutError:
-            figures = None
-        blocked = "1 while the event loop does not answer; then there are no other metrics."
-        yield GaugeMetricFamily("zmqagents_event_loop_blocked", blocked, int(figures is None))
-        if figures is not None:
+            stats = None
+        blocked = "1 while the event loop is blocked; no other metrics are reported then."
+        yield GaugeMetricFamily("zmqagents_event_loop_blocked", blocked, int(stats is None))
+        if stats is not None:
             about = GaugeMetricFamily("target", "This process.", labels=["service_instance_id", "host_name", "version"])
             about.name = "target_info"
-            about.add_metric([figures.process, figures.host, figures.version], 1)
+            about.add_metric([stats.process, stats.host, stats.version], 1)
             yield about
-            yield from map(_family, metrics_of(figures))
+            yield from map(_family, metrics_of(stats))
 
 
 def _family(metric: Metric) -> Any:

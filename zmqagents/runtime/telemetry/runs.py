@@ -1,15 +1,16 @@
-"""Records single handlers, while somebody looks.
+"""Records individual handlers for viewers.
 
-A process may handle tens of thousands of messages in a second, and nobody can see so many. So of short runs that end
-well only some are kept; slow ones and those that fail have places of their own.
+Running handlers are always tracked, because a viewer may arrive in the middle of a minute-long one. Ended handlers are
+recorded only while a viewer polls, and sampled: fast, slow, long and failed ones each have a quota.
 """
 
 from __future__ import annotations
 
 import time
-from collections import deque
+from asyncio import CancelledError
+from collections import Counter, deque
 from time import monotonic
-from typing import Any, NamedTuple
+from typing import Any, TypeAlias
 
 from autogen_core import MessageContext
 
@@ -17,22 +18,18 @@ from zmqagents.protocol.wire.ids import AgentKey, ChainId
 from zmqagents.runtime.serialization.exceptions import wire_text
 from zmqagents.runtime.telemetry import stats as document
 
-WATCHED_S = 10.0  # after the last look, recording ends
-MAX_ENDED = 2_000  # some 400 KB as JSON, if a viewer has not looked for long
-MAX_RUNNING = 500  # told at a time, the oldest first
+WATCHED_S = 10.0  # after the last poll, recording ends
+MAX_ENDED = 2_000  # some 400 KB as JSON, if a viewer has not polled for long
+MAX_RUNNING = 500  # reported at a time, the oldest first
 SLOT_S = 0.1
 MAX_IN_SLOT = 20  # of each sort that end within SLOT_S
 SLOW_S = 0.05
+LONG_S = 1.0  # viewers have seen such a handler running, so they get its end too, up to MAX_RUNNING a slot
 MAX_ERROR_CHARS = 200
 
 
-class Begun(NamedTuple):
-    """A run that has not ended."""
-
-    agent: AgentKey
-    message: str
-    context: MessageContext
-    began_s: float
+Begun: TypeAlias = tuple[AgentKey, type, MessageContext, float]
+"""Agent, message class, context and start time of a running handler. A plain tuple: one is made for every message."""
 
 
 class Runs:
@@ -40,48 +37,53 @@ class Runs:
 
     def __init__(self) -> None:
         self.watched = False
-        """Whether runs are to be recorded."""
+        """Whether ended runs are to be recorded."""
         self._until_s = 0.0
         self._running: dict[object, Begun] = {}
         self._ended: deque[document.Run] = deque(maxlen=MAX_ENDED)
         self._last = 0
         self._left_out = 0
         self._slot = 0
-        self._in_slot = [0, 0, 0]
+        self._in_slot: Counter[str] = Counter()
 
-    def begin(self, handler: object, agent: AgentKey, message: Any, context: MessageContext) -> None:
-        """A handler begins, while ``watched``."""
-        self._running[handler] = Begun(agent, type(message).__name__, context, monotonic())
+    def begin(self, handler: object, agent: AgentKey, message: Any, context: MessageContext) -> float:
+        """A handler begins. Returns the time."""
+        began_s = monotonic()
+        self._running[handler] = agent, type(message), context, began_s
+        return began_s
 
     def end(self, handler: object, error: BaseException | None, chain: ChainId | None) -> None:
         """It has ended; ``chain`` is that of its calls."""
-        now_s = monotonic()
         run = self._running.pop(handler, None)
-        if run is None or now_s > self._until_s:
+        if run is None or not self.watched:
+            return
+        now_s = monotonic()
+        if now_s > self._until_s:
             self._stop_if_alone(now_s)
             return
-        if not self._has_room(now_s, 2 if error is not None else int(now_s - run.began_s >= SLOW_S)):
+        if not self._is_sampled(now_s, now_s - run[-1], error):
             self._left_out += 1
             return
         self._last += 1
-        told = self._told(run, now_s)
-        told.number = self._last
+        report = self._report(run, now_s)
+        report.number = self._last
         if error is not None:
-            told.error = f"{type(error).__name__}: {wire_text(error)[:MAX_ERROR_CHARS]}"
-        told.chain = "" if chain is None else f"{chain:016x}"
-        self._ended.append(told)
+            report.error = f"{type(error).__name__}: {wire_text(error)[:MAX_ERROR_CHARS]}"
+        report.chain = "" if chain is None else f"{chain:016x}"
+        self._ended.append(report)
 
-    def _has_room(self, now_s: float, sort: int) -> bool:
+    def _is_sampled(self, now_s: float, taken_s: float, error: BaseException | None) -> bool:
         slot = int(now_s / SLOT_S)
         if slot != self._slot:
-            self._slot, self._in_slot = slot, [0, 0, 0]
+            self._slot, self._in_slot = slot, Counter()
+        speed = "long" if taken_s >= LONG_S else "slow" if taken_s >= SLOW_S else "fast"
+        sort = speed if error is None or isinstance(error, CancelledError) else "failed"
         self._in_slot[sort] += 1
-        return self._in_slot[sort] <= MAX_IN_SLOT
+        return self._in_slot[sort] <= (MAX_RUNNING if speed == "long" else MAX_IN_SLOT)
 
     def _stop_if_alone(self, now_s: float) -> None:
         if self.watched and now_s > self._until_s:
             self.watched = False
-            self._running.clear()
             self._ended.clear()
 
     def since(self, last: int) -> document.Runs:
@@ -90,14 +92,15 @@ class Runs:
         self._stop_if_alone(now_s)
         self.watched, self._until_s = True, now_s + WATCHED_S
         ended = [run for run in self._ended if run.number > last]
-        running = [self._told(run, now_s) for run, _ in zip(self._running.values(), range(MAX_RUNNING), strict=False)]
+        running = [self._report(run, now_s) for run, _ in zip(self._running.values(), range(MAX_RUNNING), strict=False)]
         return document.Runs(self._last, ended, running, self._left_out)
 
     @staticmethod
-    def _told(run: Begun, now_s: float) -> document.Run:
-        taken_s = now_s - run.began_s
+    def _report(run: Begun, now_s: float) -> document.Run:
+        agent, message_class, context, began_s = run
+        taken_s = now_s - began_s
         began_ms = round((time.time() - taken_s) * 1_000, 1)
-        kind, sender = "call" if run.context.is_rpc else "event", run.context.sender
-        told = document.Run(wire_text(run.agent), run.message, kind, began_ms, round(taken_s, 6))
-        told.sender = "" if sender is None else wire_text(sender)
-        return told
+        kind, sender = "call" if context.is_rpc else "event", context.sender
+        report = document.Run(wire_text(agent), message_class.__name__, kind, began_ms, round(taken_s, 6))
+        report.sender = "" if sender is None else wire_text(sender)
+        return report

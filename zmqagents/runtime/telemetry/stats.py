@@ -1,7 +1,6 @@
-"""What a process tells about itself (SPEC.md section 8.4, operation FIGURES).
+"""The statistics of a process (SPEC.md section 8.4, operation FIGURES).
 
-Counts begin with the process, and only grow: who wants to know what happens in a second looks twice. So a process
-keeps nothing for those who look, and they don't disturb each other.
+Counters are cumulative: subtract two samples to get a rate. A process therefore holds no state for its viewers.
 """
 
 from __future__ import annotations
@@ -14,12 +13,15 @@ BOUNDS_S = (
 )
 """The upper bounds of the buckets in which times are counted; there is one more bucket above."""
 
+CANCELLED = "CancelledError"
+"""The ``error`` of a message that was cancelled, as when a reader leaves a stream. It is not a failure."""
+
 
 class Asked(Struct, omit_defaults=True):
-    """What somebody wants to know beside the figures."""
+    """The optional parts of a request for statistics."""
 
     runs: int | None = None
-    """The handlers that have run since the one of this number, 0 for the first look. None asks for none."""
+    """The handlers that have run since the one of this number, 0 for the first poll. None asks for none."""
     agent: str = ""
     """``type/key`` of an agent: whether the process has it."""
 
@@ -36,19 +38,21 @@ class Row(Struct, omit_defaults=True):
     sender: str = ""
     """The agent type that sent them; empty if a program did, outside of agents."""
     error: str = ""
-    """The class of the exception that they ended with; empty for those that ended well."""
+    """The class of the exception that they ended with; empty for those that succeeded."""
     running: int = 0
     """How many have not ended; only where ``error`` is empty."""
     count: int = 0
     """How many have ended."""
     total_s: float = 0.0
-    """The sum of the times that those took."""
+    """The sum of their durations."""
     buckets: list[int] = field(default_factory=list)
-    """How many took how long, by ``BOUNDS_S``, without the zeros at the end."""
+    """Counts by duration, in the buckets of ``BOUNDS_S``, without trailing zeros."""
+    histogram_us: dict[int, int] = field(default_factory=dict)
+    """Counts by duration in microseconds, rounded down to two significant digits."""
 
 
 class Lag(Struct):
-    """How late the event loop is with its timers."""
+    """Event loop lag: the delay of its timers."""
 
     longest_s: float = 0.0
     """Within the last 5 to 10 seconds."""
@@ -58,16 +62,16 @@ class Lag(Struct):
 
 
 class Waiting(Struct):
-    """Messages that can't go on."""
+    """Messages that are waiting to be delivered."""
 
     to: str
     """The agent type that they are for; empty if that isn't known."""
     why: str
-    """``"room"``: a process accepts no more of them; ``"host"``: no process has the agent, or it is on the move;
-    ``"agent"``: the agent is being created; ``"turn"``: intervention handlers look at messages one by one."""
+    """``"room"``: the receiver is at capacity; ``"host"``: no process has the agent, or it is migrating;
+    ``"agent"``: the agent is being created; ``"turn"``: intervention handlers inspect messages one by one."""
     count: int
     process: str = ""
-    """The process that accepts no more."""
+    """The receiver that is at capacity."""
 
 
 class Queue(Struct):
@@ -91,6 +95,8 @@ class Queue(Struct):
     """The sum of their waiting times."""
     buckets: list[int] = field(default_factory=list)
     """Their waiting times, by ``BOUNDS_S``."""
+    histogram_us: dict[int, int] = field(default_factory=dict)
+    """Counts by waiting time in microseconds, rounded down to two significant digits."""
 
 
 class Backlog(Struct):
@@ -107,7 +113,7 @@ class Backlog(Struct):
 
 
 class Peers(Struct):
-    """Other processes that this one sees alike; see ``PeerInfo`` for the words."""
+    """The number of peers with one state and path; see ``PeerInfo``."""
 
     state: str
     path: str
@@ -115,7 +121,7 @@ class Peers(Struct):
 
 
 class Held(Struct):
-    """A handler that has kept the event loop from everything else."""
+    """A handler that has blocked the event loop."""
 
     to: str
     """The agent type."""
@@ -131,7 +137,7 @@ class Held(Struct):
 
 
 class Run(Struct, omit_defaults=True):
-    """One handler at work."""
+    """One execution of a handler."""
 
     agent: str
     """``type/key``."""
@@ -144,7 +150,7 @@ class Run(Struct, omit_defaults=True):
     sender: str = ""
     """``type/key`` of the agent that sent the message, if one did."""
     error: str = ""
-    """The class of its exception, and the text behind a colon."""
+    """The class of its exception, a colon, and the exception's message."""
     chain: str = ""
     """The same for a handler and all that its calls have led to, in all processes; empty if it is alone."""
     number: int = 0
@@ -152,18 +158,18 @@ class Run(Struct, omit_defaults=True):
 
 
 class Runs(Struct):
-    """Handlers that have ended since the last look, and those that run."""
+    """Handlers that have ended since the last poll, and those that are running."""
 
     last: int
-    """The number of the last one: ask for those behind it next time."""
+    """The number of the last one: pass it as ``runs_behind`` in the next poll."""
     ended: list[Run]
     running: list[Run]
     left_out: int
-    """How many more have ended since somebody looks: of many short ones, only some are recorded."""
+    """How many more ended but were not recorded: at high rates, handlers are sampled."""
 
 
 class Stats(Struct):
-    """One process at one moment."""
+    """A sample of the statistics of one process."""
 
     process: str
     """Its instance id."""
@@ -175,22 +181,22 @@ class Stats(Struct):
     pid: int = 0
     started_ms: int = 0
     now_ms: int = 0
-    """When these figures were taken, by its own clock, in milliseconds since 1970."""
+    """When the sample was taken, by its own clock, in milliseconds since 1970."""
     cpu_s: float = 0.0
     """The CPU time that the process has taken so far."""
     memory_bytes: int = 0
-    """What it has in memory now; 0 where that isn't known."""
+    """Resident memory; 0 if unknown."""
     lag: Lag = field(default_factory=Lag)
     agents: dict[str, int] = field(default_factory=dict)
-    """How many it has of each type."""
+    """Active agents, by type."""
     handled: list[Row] = field(default_factory=list)
     """What its agents have handled, whoever sent it."""
     called: list[Row] = field(default_factory=list)
-    """Calls that it has made to other processes, and those that reached nobody. Times are those of the callers."""
+    """Its calls to other processes, including undeliverable ones, with the latency that the callers measured."""
     published: list[Row] = field(default_factory=list)
     """The events that it has published."""
     calls_pending: int = 0
-    """Calls to other processes that have no answer yet."""
+    """Calls to other processes that have no response yet."""
     events_unfinished: int = 0
     """Events to other processes whose handlers have not all ended."""
     waiting: list[Waiting] = field(default_factory=list)
@@ -198,7 +204,7 @@ class Stats(Struct):
     dead_letters: dict[str, int] = field(default_factory=dict)
     """Events that did not reach an agent, by topic type."""
     held: list[Held] = field(default_factory=list)
-    """Handlers that have held the event loop for over a second."""
+    """Handlers that have blocked the event loop for over a second."""
     has_agent: bool = False
     """Whether the agent that was asked for is in the memory of the process."""
     runs: Runs | None = None
@@ -207,19 +213,6 @@ class Stats(Struct):
     """Of the agent types that have concurrency limits."""
     backlogs: list[Backlog] = field(default_factory=list)
     """Of the agent types that it hosts, if it has a store."""
-
-
-def quantile_s(buckets: list[int], part: float) -> float:
-    """The time within which that part of the messages ended, interpolated within its bucket; 0 without messages."""
-    rank = part * sum(buckets)
-    before = 0
-    for place, count in enumerate(buckets):
-        if count and before + count >= rank:
-            low_s = BOUNDS_S[place - 1] if place else 0.0
-            high_s = BOUNDS_S[place] if place < len(BOUNDS_S) else 2 * low_s
-            return low_s + (high_s - low_s) * (rank - before) / count
-        before += count
-    return 0.0
 
 
 Figures = Stats

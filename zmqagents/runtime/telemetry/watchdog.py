@@ -1,4 +1,4 @@
-"""Names the handler that holds the event loop, and the line where it is.
+"""Names the handler that blocks the event loop, and the line where it is.
 
 A handler that computes, or calls what blocks, keeps everything else in its process from going on. The loop can't tell
 that itself, so a thread looks whether it turns, and reads the stack of the loop's thread if it doesn't. The thread
@@ -27,8 +27,8 @@ from zmqagents.runtime.telemetry.stats import Held
 logger = logging.getLogger("zmqagents")
 
 HELD_S = 1.0
-TOLD_S = 10.0  # a handler that goes on is reported then, and others when they let go
-LOOK_S = 0.25
+REPORT_S = 10.0  # a handler that goes on is reported then, and others when they let go
+POLL_S = 0.25
 REST_S = 5.0  # without a handler; then the thread ends, also if nobody has stopped the runtime
 JOIN_S = 1.0  # it takes a fraction of a millisecond
 MAX_PLACES = 100
@@ -88,7 +88,7 @@ class Watchdog:
 
     def _watch(self) -> None:
         closing = self._closing
-        while not closing.wait(LOOK_S) and self._is_running():
+        while not closing.wait(POLL_S) and self._is_running():
             if monotonic() - self._turned_s >= HELD_S:
                 self._held()
             elif self.wants_wake and self._is_idle():  # nothing has begun since the last look
@@ -119,13 +119,13 @@ class Watchdog:
         held = None if frame is None else _holder(frame)
         if held is None:
             return
-        told = False
-        while self._turned_s == since_s and self._is_running() and not self._closing.wait(LOOK_S / 5):
-            if not told and monotonic() - since_s >= TOLD_S:
-                told = True
+        reported = False
+        while self._turned_s == since_s and self._is_running() and not self._closing.wait(POLL_S / 5):
+            if not reported and monotonic() - since_s >= REPORT_S:
+                reported = True
                 held = self._note(held, monotonic() - since_s)
         held_s = (monotonic() if self._turned_s == since_s else self._turned_s) - since_s
-        if told:
+        if reported:
             held.longest_s = max(held.longest_s, round(held_s, 1))
         else:
             self._note(held, held_s)
@@ -138,8 +138,8 @@ class Watchdog:
                 return held
             known = self._found[held.handler, held.place] = held
             logger.warning(
-                "%s (%s, %s) held the event loop for %.1f s at %s, and all agents of this process waited: await what it"
-                " does there, or use a thread (asyncio.to_thread)",
+                "%s (%s, %s) blocked the event loop for %.1f s at %s, which stalled every agent in this process: use an"
+                " async API there, or a thread (asyncio.to_thread)",
                 held.handler,
                 held.to or "no agent",
                 held.message or "no message",

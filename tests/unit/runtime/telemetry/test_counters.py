@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.telemetry.counters import MAX_ERRORS, MAX_KEYS, MAX_ROWS, OTHERS, Counts, Table, Tally
-from zmqagents.runtime.telemetry.stats import BOUNDS_S, Row, quantile_s
+from zmqagents.runtime.telemetry.histogram import percentile_s
+from zmqagents.runtime.telemetry.stats import BOUNDS_S, Row
 
 TEAM = "6b3c6f1e-0d5c-4a53-9a35-3f6f5a2f9d11"
 
@@ -42,7 +46,11 @@ def test_row_tells_who_called_whom_how_often_and_how_long() -> None:
     table = Table()
     handle(table, "writer", 0.0015)
     handle(table, f"writer_{TEAM}", 0.0015)
-    assert table.rows() == [Row("writer", "Ask", "call", "planner", count=2, total_s=0.003, buckets=[0, 0, 0, 0, 2])]
+    assert table.rows() == [
+        Row(
+            "writer", "Ask", "call", "planner", count=2, total_s=0.003, buckets=[0, 0, 0, 0, 2], histogram_us={1_500: 2}
+        )
+    ]
 
 
 def test_failures_have_rows_of_their_own_by_exception() -> None:
@@ -92,19 +100,21 @@ def test_dead_letters_are_counted_by_topic_type() -> None:
     assert counts.dead_letters == {"news": 2, "orders": 1}
 
 
-@pytest.mark.parametrize(("part", "least_s", "most_s"), [(0.5, 0.001, 0.002), (0.99, 0.5, 1.0), (1.0, 0.5, 1.0)])
-def test_quantile_lies_in_the_bucket_of_its_message(part: float, least_s: float, most_s: float) -> None:
+@given(st.lists(st.floats(1e-5, 86_400), min_size=1), st.sampled_from([50, 99, 100]))
+@example([21.0] * 160 + [29.0], 99)
+def test_percentile_is_the_true_one_rounded_down_to_two_digits(durations_s, percent):
     tally = Tally()
-    for taken_s in (0.0015, 0.0015, 0.0015, 0.7):
+    for taken_s in durations_s:
         tally.add(taken_s)
-    assert least_s <= quantile_s(tally.buckets, part) <= most_s
+    true_s = sorted(durations_s)[math.ceil(len(durations_s) * percent / 100) - 1]
+    assert 0.9 * true_s < percentile_s(tally.histogram_us, percent) <= true_s
 
 
-def test_quantile_of_no_messages_is_0() -> None:
-    assert quantile_s([], 0.5) == 0.0
+def test_percentile_of_no_messages_is_0() -> None:
+    assert percentile_s({}, 50) == 0.0
 
 
 def test_time_above_the_last_bound_is_counted() -> None:
     tally = Tally()
-    tally.add(10 * BOUNDS_S[-1])
-    assert quantile_s(tally.buckets, 0.5) > BOUNDS_S[-1]
+    tally.add(1e9)
+    assert tally.buckets == [0] * len(BOUNDS_S) + [1]

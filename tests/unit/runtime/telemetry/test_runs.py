@@ -93,3 +93,12 @@ def test_recording_ends_when_nobody_looks_any_more(runs: Runs, clock: Clock) -> 
     clock.now_s += WATCHED_S + 1.0
     end(runs, run)
     assert not runs.watched
+
+
+def test_long_handlers_are_all_reported_though_they_began_before_the_first_poll(runs, clock):
+    handlers = [begin(runs) for _ in range(161)]
+    clock.now_s += 20
+    assert [run.taken_s for run in runs.since(0).running] == [20] * 161
+    for handler in handlers:
+        end(runs, handler)
+    assert len(runs.since(0).ended) == 161
