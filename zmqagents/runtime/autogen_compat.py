@@ -1,13 +1,15 @@
 """Every patch of AutoGen and every use of its private names: the one module to check when AutoGen changes.
 
 Each patch wraps whatever is installed at that moment and calls it first, so an application's own patches stay in
-effect. Patches are used instead of subclasses because agents must not have to change their base class.
+effect. Patches are used instead of subclasses because agents must not have to change their base class. Those that
+need the optional AgentChat package are in ``agentchat/compat.py``.
 """
 
 from __future__ import annotations
 
 import importlib
 import logging
+import sys
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -35,6 +37,8 @@ __all__ = [
     "enter_handler",
     "extend_serializer_lookup",
     "extra_handled_types",
+    "patch",
+    "report_teams",
     "warn_of_unhandled_calls",
 ]
 
@@ -72,7 +76,7 @@ def extend_serializer_lookup(fallback: _Lookup) -> None:
     The agent's class runs it before any runtime is called, so the runtime can't catch the error.
     """
     for holder in map(importlib.import_module, _LOOKUP_HOLDERS):
-        _patch(holder, "try_get_known_serializers_for_type", partial(_with_fallback, fallback))
+        patch(holder, "try_get_known_serializers_for_type", partial(_with_fallback, fallback))
 
 
 def warn_of_unhandled_calls(runtime: AgentRuntime) -> None:
@@ -81,10 +85,33 @@ def warn_of_unhandled_calls(runtime: AgentRuntime) -> None:
     Events are exempt: a subscriber may handle only some of a topic's messages.
     """
     _warned[runtime] = set()
-    _patch(RoutedAgent, "on_unhandled_message", _with_warning)
+    patch(RoutedAgent, "on_unhandled_message", _with_warning)
 
 
-def _patch(owner: object, name: str, wrap: Callable[[Any], Any]) -> None:
+def report_teams() -> None:
+    """If AgentChat is imported, let its teams call ``_team_registered`` of a runtime that has it. Idempotent."""
+    team_class = getattr(sys.modules.get("autogen_agentchat.teams"), "BaseGroupChat", None)
+    if team_class is not None:
+        patch(team_class, "_init", _with_report)
+
+
+def _with_report(original: Callable[..., Any]) -> Callable[..., Any]:
+    async def _init(self: Any, runtime: AgentRuntime) -> None:
+        report = getattr(type(runtime), "_team_registered", None)
+        if report is None:
+            await original(self, runtime)
+            return
+        twin = object.__new__(type(self))  # for the factories to close over, or the runtime would keep the team alive
+        twin.__dict__ = self.__dict__
+        await original(twin, runtime)
+        types = [*self._participant_topic_types, self._group_chat_manager_topic_type]
+        report(runtime, self, [f"{agent_type}/{self._team_id}" for agent_type in types])
+
+    return _init
+
+
+def patch(owner: object, name: str, wrap: Callable[[Any], Any]) -> None:
+    """Replace an attribute by ``wrap`` of it, unless that was done before."""
     with _lock:
         current = getattr(owner, name)
         if not hasattr(current, _MARK):

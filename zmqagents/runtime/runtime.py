@@ -43,7 +43,8 @@ from zmqagents.runtime.agents.context import check_timeout, running_handler
 from zmqagents.runtime.agents.dead_letters import DeadLetter
 from zmqagents.runtime.agents.placement import hosted_type
 from zmqagents.runtime.agents.registry import Registry
-from zmqagents.runtime.autogen_compat import extend_serializer_lookup
+from zmqagents.runtime.agents.teams import Teams
+from zmqagents.runtime.autogen_compat import extend_serializer_lookup, report_teams
 from zmqagents.runtime.durable.job_client import JobClient
 from zmqagents.runtime.durable.jobs import Job, Retry, policy_of
 from zmqagents.runtime.durable.reminders import Reminder
@@ -105,6 +106,8 @@ class ZmqAgentRuntime(AgentRuntime):
         )
         self._lifecycle = Lifecycle(config, self._registry, ignore_unhandled=ignore_unhandled_exceptions)
         self._sender = Sender(self._lifecycle, self._registry)
+        self._teams = Teams(self._registry)
+        report_teams()
         self.config = self._lifecycle.config
 
     def __await__(self) -> Generator[Any, None, Self]:
@@ -304,8 +307,14 @@ class ZmqAgentRuntime(AgentRuntime):
         if limits:
             self._registry.limits[agent_type.type] = limits
         self._lifecycle.record_changed()
+        report_teams()  # AgentChat may have been imported since
         await self._lifecycle.types_changed()
         return agent_type
+
+    def _team_registered(self, team: object, agents: Sequence[str]) -> None:
+        running = self._lifecycle.running
+        self._teams.add(team, agents, None if running is None else running.node)
+        self._lifecycle.record_changed()
 
     async def register_agent_instance(self, agent_instance: Agent, agent_id: AgentId) -> AgentId:
         """Register one agent, which stays in this process."""
@@ -349,7 +358,6 @@ class ZmqAgentRuntime(AgentRuntime):
     def add_message_serializer(self, serializer: MessageSerializer[Any] | Sequence[MessageSerializer[Any]]) -> None:
         """Use this serializer for its message class; most classes need none."""
         self._registry.payloads.add(serializer)
-        self._lifecycle.record_changed()
 
     # -- agents ------------------------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from zmqagents.runtime.agents.tasks import Tasks
 from zmqagents.runtime.agents.turns import Turns
 from zmqagents.runtime.cluster import Cluster
 from zmqagents.runtime.durable.channel import Channel
+from zmqagents.runtime.durable.expiry import Expiry
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.messaging.causality import Causality
 from zmqagents.runtime.messaging.deadlocks import DeadlockDetector
@@ -74,6 +75,13 @@ class Services:
         self.subscriptions = SubscriptionHandoff(
             self.node, registry.subscriptions, self.operations, self.tasks, self.record_changed
         )
+        self._expiry = Expiry(
+            self.node,
+            registry.catalog,
+            self.durable.scheduler,
+            self.operations.background_tasks,
+            self.server.handoff.drop,
+        )
         self._conflicts = ConflictLog(self.node)
         self._record_stale = True
         self.driver.before_flush = self._publish_changes
@@ -121,6 +129,7 @@ class Services:
         self.subscriptions.poll()
         self.turns.hosts_changed()
         self.durable.hosts_changed()
+        self._expiry.poll()
 
     async def wait_while_agents_move(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         """As ``Driver.wait_until``, but the time starts again whenever an agent has moved to another process."""

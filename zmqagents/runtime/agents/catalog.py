@@ -26,9 +26,10 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import IN_MEMORY
 from zmqagents.runtime.agents.creation import Creation
-from zmqagents.runtime.agents.persistence import kept_every_s
+from zmqagents.runtime.agents.persistence import expire_s_of, kept_every_s
 from zmqagents.runtime.agents.state_manager import Activation, StateManager
 from zmqagents.runtime.agents.tasks import is_cancelled
+from zmqagents.runtime.agents.usage import Usage
 from zmqagents.runtime.autogen_compat import warn_of_unhandled_calls
 from zmqagents.runtime.identities import agent_id as parse_agent_id
 from zmqagents.runtime.identities import agent_key
@@ -70,6 +71,7 @@ class Catalog:
         self._keyless: set[str] = set()
         """Types whose agents live in all their hosts at once, so that no host's state is *the* state."""
         self.state_manager = None if store is None else StateManager(store, max_state_bytes, self._activation_ended)
+        self.usage = Usage(store)
         self._unloaded: set[AgentKey] = set()
         """Instances whose state has to be loaded from the store before their next message."""
         self._closing: set[asyncio.Task[None]] = set()
@@ -90,6 +92,16 @@ class Catalog:
         self.factory_classes[agent_type] = expected_class
         if not keyed:
             self._keyless.add(agent_type)
+        self._track_usage(agent_type, expected_class)
+
+    def remove_factory(self, agent_type: str) -> None:
+        """Stop hosting a type that has no instances."""
+        self._factories.pop(agent_type, None)
+        self.factory_classes.pop(agent_type, None)
+
+    def _track_usage(self, agent_type: str, cls: type[Agent] | None) -> None:
+        if agent_type in self._factories and agent_type not in self._keyless:
+            self.usage.add_type(agent_type, expire_s_of(cls))
 
     async def add_instance(self, agent: Agent, identity: AgentId) -> None:
         """Register an instance that stays in this process. Raises ValueError, as AutoGen does, if it can't."""
@@ -169,9 +181,13 @@ class Catalog:
         if key not in self.instances:
             self.by_type[agent_type_of(key)] += 1
         self.instances[key] = agent
+        if expire_s_of(type(agent)) is not None:
+            self._track_usage(agent_type_of(key), type(agent))
+            self.usage.mark(key)
 
     def _pop(self, key: AgentKey) -> Agent | None:
         agent = self.instances.pop(key, None)
+        self.usage.remove(key)
         if agent is not None:
             agent_type = agent_type_of(key)
             self.by_type[agent_type] -= 1
@@ -189,6 +205,7 @@ class Catalog:
     async def _forget(self, key: AgentKey) -> None:
         """End the agent, and delete what the store has of it."""
         agent = self.remove(key)
+        self.usage.erase(key)
         if self.state_manager is not None:
             await self.state_manager.delete(key)
         if agent is not None:
@@ -251,6 +268,8 @@ class Catalog:
 
     async def _activate(self, key: AgentKey, identity: AgentId, begun: Agent | Awaitable[Agent] | None) -> Agent:
         """The instance with its state. ``begun`` is what its factory has returned, if that was called already."""
+        if key in self.usage.deleting:
+            await self.usage.deleting[key].wait()
         state_manager = self.state_manager
         activation = self.activation(key)
         if state_manager is not None and activation is not None:
@@ -286,6 +305,7 @@ class Catalog:
             return None
         try:
             agent = await self.get(key)
+            self.usage.mark(key)
             if operation is Operation.METADATA:
                 return agent.metadata
             if operation is Operation.SAVE_STATE:

@@ -16,6 +16,7 @@ AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
 
 _CONCURRENCY = "__zmqagents_concurrency__"
+_SLOTS_OF = "__zmqagents_slots_of__"
 _INTERLEAVE = "__zmqagents_interleave__"
 
 
@@ -53,6 +54,11 @@ def interleave(handler: HandlerT) -> HandlerT:
     return handler
 
 
+def share_slots(cls: type[Agent], agent_type: str) -> None:
+    """Let the class use the queue and the slots of another type, if that has limits. It keeps its ``per_agent``."""
+    setattr(cls, _SLOTS_OF, agent_type)
+
+
 class TypeLimits:
     """The limits of one agent type: the settings override what its class says.
 
@@ -62,6 +68,7 @@ class TypeLimits:
     def __init__(self, config: RuntimeConfig, agent_type: str, cls: type[Any] | None) -> None:
         of_class = getattr(cls, _CONCURRENCY, Concurrency())
         self.concurrency = config.concurrency.get(agent_type, Concurrency()).over(of_class)
+        self.slots_of: str | None = getattr(cls, _SLOTS_OF, None)
         self._handlers = {} if cls is None else _interleaving_handlers(cls)
 
     def __bool__(self) -> bool:

@@ -178,6 +178,9 @@ class Dispatcher:
     ) -> Any:
         """The one place where handlers are called. The watchdog reads the first three arguments from the stack."""
         enter_handler(identity)
+        usage = self._catalog.usage
+        if usage.expire_ms:
+            usage.mark(str(identity))
         state_manager = self._catalog.state_manager
         activation = state_manager.get(str(identity)) if state_manager is not None and _is_exclusive() else None
         if activation is not None:
@@ -191,6 +194,8 @@ class Dispatcher:
             mark_executed(error)
             raise
         finally:
+            if usage.expire_ms:
+                usage.mark(str(identity))
             if state_manager is not None and activation is not None:
                 state_manager.end_turn(activation)
 

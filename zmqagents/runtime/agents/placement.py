@@ -10,6 +10,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, TypeVar
 
 from autogen_core import Agent, BaseAgent
@@ -75,6 +76,7 @@ def placement_of(cls: type[Any]) -> Placement:
     return placed if isinstance(placed, Placement) else Placement()
 
 
+@lru_cache(maxsize=1_024)
 def idempotent_messages(cls: type[Any]) -> frozenset[type[Any]]:
     """The classes of messages whose calls may run twice.
 

@@ -67,6 +67,8 @@ class Turn(Struct, eq=False):
     """Done when it may start, or resume."""
     awaited: int = 0
     """How many calls and jobs its handler awaits."""
+    per_agent: int | None = None
+    """Overrides the pool's limit, for a type that shares the slots of another."""
 
 
 _Line: TypeAlias = "OrderedDict[Turn, None]"
@@ -76,9 +78,10 @@ _Line: TypeAlias = "OrderedDict[Turn, None]"
 class _Agent:
     """The messages of one agent; it exists only while there are some."""
 
-    __slots__ = ("holders", "line", "parked", "turns")
+    __slots__ = ("holders", "line", "parked", "per_agent", "turns")
 
-    def __init__(self) -> None:
+    def __init__(self, per_agent: int | None) -> None:
+        self.per_agent = per_agent
         self.turns = 0
         self.holders: list[Turn] = []
         self.line: _Line = OrderedDict()
@@ -114,7 +117,7 @@ class Pool:
         """A message has arrived. It has ``started``, or else is to wait for ``granted``. ``remove`` must follow."""
         agent = self._agents.get(turn.key)
         if agent is None:
-            agent = self._agents[turn.key] = _Agent()
+            agent = self._agents[turn.key] = _Agent(turn.per_agent or self.limits.per_agent)
         agent.turns += 1
         if interleaves:
             turn.started = True
@@ -170,7 +173,7 @@ class Pool:
     # -- the agent's turn --------------------------------------------------------------------------------------
 
     def _request_turn(self, agent: _Agent, turn: Turn) -> None:
-        per_agent = self.limits.per_agent
+        per_agent = agent.per_agent
         is_reentrant = False
         if turn.lineage:
             is_reentrant = any(_descends(turn, holder) for holder in agent.holders)
@@ -184,11 +187,11 @@ class Pool:
 
     def _give_turn(self, agent: _Agent, turn: Turn) -> None:
         agent.holders.append(turn)
-        turn.exclusive = self.limits.per_agent == 1
+        turn.exclusive = agent.per_agent == 1
         self._request_slot(turn)
 
     def _serve_agent(self, agent: _Agent) -> None:
-        while agent.line and len(agent.holders) < (self.limits.per_agent or 0):
+        while agent.line and len(agent.holders) < (agent.per_agent or 0):
             self._give_turn(agent, agent.line.popitem(last=False)[0])
         if agent.parked and len(agent.parked) == agent.turns:
             parked, agent.parked = agent.parked, {}

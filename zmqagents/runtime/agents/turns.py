@@ -55,9 +55,12 @@ class Turns:
         limits = self.limits.get(agent_type)
         if limits is None:
             return
+        if limits.slots_of is not None and limits.slots_of in self.limits:
+            agent_type = limits.slots_of
         pool = self.pools.get(agent_type) or self._new_pool(agent_type)
         interleaves = limits.interleaves(message, context)
         turn = Turn(pool, pool.next_id(), handler.key, type(message), handler.lineage, handler.own_chain, movable)
+        turn.per_agent = limits.concurrency.per_agent
         handler.turn = turn
         handler.lineage += (turn.id,)
         pool.add(turn, interleaves=interleaves, passes_on=self._leaving and self._can_move(turn))

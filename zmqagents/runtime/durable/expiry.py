@@ -1,0 +1,129 @@
+"""Deletes agents that were unused for their ``expire_s``.
+
+Each host drops its own unused instances. An agent's home deletes its row, in one transaction with its usage record
+(``agents/usage.py``), so a use anywhere in the cluster prevents the deletion.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from itertools import takewhile
+
+from zmqagents.errors import StoreError
+from zmqagents.protocol.node import Node
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.protocol.wire.records import Phase
+from zmqagents.runtime.agents.catalog import Catalog
+from zmqagents.runtime.agents.tasks import Tasks
+from zmqagents.runtime.agents.usage import PREFIX, usage_record
+from zmqagents.runtime.durable.message import prefix_of
+from zmqagents.runtime.durable.scheduler import Scheduler
+from zmqagents.runtime.durable.storage import START, MessageStore, now_ms
+from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
+from zmqagents.state.store import Change
+
+logger = logging.getLogger("zmqagents")
+
+MAX_PAUSE_S = 60.0
+PAGE = 32  # rows are read with their states, which may be large
+MIN_RESCAN_MS = 3_600_000
+_SCANS = "@expire-scan/"
+
+
+class Expiry:
+    """Runs one task per expiring type. ``drop`` closes an instance."""
+
+    def __init__(
+        self, node: Node, catalog: Catalog, scheduler: Scheduler, tasks: Tasks, drop: Callable[[AgentKey], None]
+    ) -> None:
+        self._node = node
+        self._catalog = catalog
+        self._usage = catalog.usage
+        self._scheduler = scheduler
+        self._tasks = tasks
+        self._drop = drop
+        self._types: set[str] = set()
+
+    def poll(self) -> None:
+        """Start on the types that are new."""
+        if len(self._types) == len(self._usage.expire_ms) or self._node.record.phase is not Phase.ACTIVE:
+            return
+        for agent_type in self._usage.expire_ms.keys() - self._types:
+            self._types.add(agent_type)
+            self._tasks.spawn(self._run(agent_type, self._usage.expire_ms[agent_type]), self._tasks.context)
+
+    async def _run(self, agent_type: str, expire_ms: int) -> None:
+        store = self._usage.store
+        if store is None and self._catalog.state_manager is not None:
+            logger.warning("agents of type %r never expire: the store lacks the methods of RecordStore", agent_type)
+            return
+        while not self._scheduler.closed:
+            await self._drop_unused(agent_type, expire_ms)
+            if store is not None:
+                try:
+                    await self._adopt_rows(store, agent_type, expire_ms)
+                    await self._delete_unused(store, agent_type, now_ms() - expire_ms)
+                except StoreError as error:
+                    self._scheduler.warn(error)
+            await asyncio.sleep(min(expire_ms / 10_000, MAX_PAUSE_S))
+
+    def _is_busy(self, key: AgentKey) -> bool:
+        resident = self._node.agents.residents.get(key)
+        return (resident is not None and resident.running > 0) or self._catalog.is_making(key)
+
+    async def _drop_unused(self, agent_type: str, expire_ms: int) -> None:
+        """A long handler counts as a use, which is recorded well before another process could miss it."""
+        used, at_ms = self._usage.used_ms[agent_type], now_ms()
+        for key, used_ms in list(takewhile(lambda item: item[1] < at_ms - expire_ms // 2, used.items())):
+            if self._is_busy(key):
+                self._usage.mark(key)
+            elif used_ms < at_ms - expire_ms:
+                await self._catalog.is_written(key)  # a pending job may keep the row
+                agents = self._node.agents
+                if used.get(key) == used_ms and (key not in agents.residents or agents.retire(key)):
+                    self._drop(key)
+
+    async def _delete_unused(self, store: GroupCommit, agent_type: str, until_ms: int) -> None:
+        after = START
+        while due := [r for r in await store.queued_records(PREFIX + agent_type, after, PAGE) if r.due_ms < until_ms]:
+            for record in due:
+                if self._scheduler.is_home(record.key.removeprefix(PREFIX)):
+                    await self._expire(store, record, until_ms)
+            after = due[-1].due_ms, due[-1].key
+
+    async def _expire(self, store: GroupCommit, record: StoredRecord, until_ms: int) -> None:
+        key = record.key.removeprefix(PREFIX)
+        # A row's version is the time of its last load, also by a process that records no usage.
+        used_ms = next((row.version // 1_000 for row in await store.rows(key, "", 1) if row.key == key), 0)
+        async for page in MessageStore(store).with_prefix(prefix_of(key)):
+            if any(message.is_pending for message in page):
+                used_ms = now_ms()
+                break
+        if used_ms >= until_ms:
+            await store.transact([Transaction([Write(record.key, record.version, usage_record(key, used_ms))])])
+        elif key not in self._catalog.instances and not self._is_busy(key):
+            deleted = self._usage.deleting[key] = asyncio.Event()
+            try:
+                [row] = await store.claim([key])
+                deletion = Transaction([Write(record.key, record.version, None)], [Change(key, row.version, b"")])
+                await store.transact([deletion])
+            finally:
+                del self._usage.deleting[key]
+                deleted.set()
+
+    async def _adopt_rows(self, store: GroupCommit, agent_type: str, expire_ms: int) -> None:
+        """Now and then, one host starts the clock for rows that were imported, or written without ``expire_s``."""
+        name, prefix, after = _SCANS + agent_type, f"{agent_type}/", ""
+        if not self._scheduler.is_home(prefix):
+            return
+        [scan] = await store.get_records([name])
+        if scan is not None and scan.due_ms > now_ms() - max(expire_ms, MIN_RESCAN_MS):
+            return
+        while rows := await store.rows(prefix, after, PAGE):
+            records = [usage_record(row.key, now_ms()) for row in rows]
+            await store.transact([Transaction([Write(record.key, ABSENT, record)]) for record in records])
+            after = rows[-1].key
+        await store.transact([Transaction([Write(name, None, StoredRecord(name, 1, _SCANS, now_ms(), b""))])])
