@@ -12,7 +12,6 @@ others hear that it was there.
 from __future__ import annotations
 
 import asyncio
-import copy
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
@@ -41,7 +40,9 @@ except ModuleNotFoundError as error:
     ) from error
 from autogen_core import CancellationToken
 
-from zmqagents.agent_framework import Asked, StreamedAgent, as_stream
+from zmqagents.agent_framework.streams import Asked, StreamedAgent, as_stream
+from zmqagents.agentchat.compat import ChatToken
+from zmqagents.agentchat.seat import History, Seat
 
 
 class WorkflowParticipant(StreamedAgent):
@@ -54,7 +55,7 @@ class WorkflowParticipant(StreamedAgent):
         super().__init__(id=agent.name, name=agent.name, description=agent.description)
         self._agent = agent
         self._turn = asyncio.Lock()
-        self._initial: Mapping[str, Any] | None = None
+        self._seat = Seat(agent, is_shared=True)
 
     async def _updates(self, asked: Asked, said: list[AgentResponse[Any]]) -> AsyncIterator[AgentResponseUpdate]:
         """What the model streams, or else the answer. An agent of AgentChat has no use for the other arguments."""
@@ -65,10 +66,14 @@ class WorkflowParticipant(StreamedAgent):
             for message in asked.messages
             if message.text
         ]
-        session, key, is_streamed = asked.session, f"agentchat/{self.name}", False
-        async with self._turn:
-            await self._restore(None if session is None else session.state.get(key))
-            async with aclosing(self._agent.on_messages_stream(heard, CancellationToken())) as messages:
+        state = {} if asked.session is None else asked.session.state
+        key, token, is_streamed = f"agentchat/{self.name}", ChatToken(), False
+        async with self._turn:  # two runs of one session must not start from the same history
+            history = History(state.get(key), state.get(f"{key}/inner"))
+            async with (
+                self._seat.taken_by(history, token),
+                aclosing(self._agent.on_messages_stream(heard, token)) as messages,
+            ):
                 async for message in messages:
                     if isinstance(message, ModelClientStreamingChunkEvent):
                         is_streamed = True
@@ -78,17 +83,12 @@ class WorkflowParticipant(StreamedAgent):
                         if not is_streamed:
                             yield self._update(text)
                         said.append(AgentResponse(messages=[Message("assistant", [text], author_name=self.name)]))
-            if session is not None:
-                session.state[key] = copy.deepcopy(dict(await self._agent.save_state()))
+            state[key] = history.state
+            if history.inner:
+                state[f"{key}/inner"] = history.inner
 
     def _update(self, text: str) -> AgentResponseUpdate:
         return AgentResponseUpdate(contents=[Content.from_text(text)], role="assistant", author_name=self.name)
-
-    async def _restore(self, state: Mapping[str, Any] | None) -> None:
-        if self._initial is None:
-            self._initial = copy.deepcopy(await self._agent.save_state())
-        await self._agent.on_reset(CancellationToken())
-        await self._agent.load_state(copy.deepcopy(self._initial if state is None else state))
 
 
 class TeamParticipant(BaseChatAgent):

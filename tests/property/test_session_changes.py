@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 pytest.importorskip("agent_framework_orchestrations", reason="needs Python 3.11 and the extra agent-framework")
 
-from zmqagents.agent_framework import _change, _changes, _read, _snapshot, _written
+from zmqagents.agent_framework.sessions import apply_changes, changes_between, read_state, snapshot, write_state
 
 names = st.sampled_from("abc")
 values = st.recursive(
@@ -26,10 +26,10 @@ states = st.dictionaries(names, values, max_size=3)
 @given(states, states)
 def test_changes_lead_from_any_state_to_any_other(before: dict[str, Any], after: dict[str, Any]) -> None:
     there = copy.deepcopy(before)
-    _change(there, _read(json.loads(json.dumps(_written(_changes(_snapshot(before), after))))))
+    apply_changes(there, read_state(json.loads(json.dumps(write_state(changes_between(snapshot(before), after))))))
     assert json.dumps(there, sort_keys=True) == json.dumps(after, sort_keys=True)
 
 
 @given(states)
 def test_state_that_is_as_it_was_has_no_changes(state: dict[str, Any]) -> None:
-    assert _changes(_snapshot(state), state) == []
+    assert changes_between(snapshot(state), state) == []

@@ -1,0 +1,216 @@
+"""The calling side: a proxy for a hosted agent."""
+
+from __future__ import annotations
+
+import copy
+import uuid
+import zlib
+from collections.abc import AsyncIterator, Generator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from agent_framework import AgentResponse, AgentResponseUpdate, AgentSession, normalize_messages
+from autogen_core import AgentId
+from pydantic import BaseModel
+from pydantic.json_schema import GenerateJsonSchema
+from pydantic_core.core_schema import ModelSchema
+from typing_extensions import Self
+
+from zmqagents.agent_framework.sessions import (
+    apply_changes,
+    changes_between,
+    is_same,
+    read_state,
+    snapshot,
+    write_state,
+)
+from zmqagents.agent_framework.streams import Asked, Inputs, StreamedAgent
+from zmqagents.agent_framework.wire import (
+    EXCEPTIONS,
+    RESPONSE_SERIALIZERS,
+    FrameworkAnswer,
+    FrameworkSession,
+    FrameworkTask,
+    FrameworkTurn,
+    agent_type,
+    conversation_type,
+    response_of,
+    to_dict,
+)
+from zmqagents.hosting.jobs import TurnJob
+from zmqagents.hosting.objects import copied
+from zmqagents.hosting.recent import check_turn_id
+from zmqagents.runtime.durable.jobs import Retry
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+SLOTS = 64
+"""The sessions of callers are spread over this many Core agents, so that several processes share them."""
+
+
+@dataclass
+class _Known:
+    """What the host has of a session."""
+
+    revision: str
+    state: Any
+
+
+class RemoteAgent(StreamedAgent):
+    """An agent that another process hosts under this name, for everything that takes an agent of the framework.
+
+    ``await RemoteAgent(...)`` fetches the description, which some workflows use to choose the next speaker; it fails as
+    a call does if nobody hosts the name. With ``conversation``, the hosts persist the history under that name, and the
+    ``session`` of ``run`` is not used.
+
+    ``run`` takes the framework's ``options``, except ``tools``. It raises what a call raises, and the framework's own
+    exceptions as a local agent would.
+    """
+
+    def __init__(self, runtime: ZmqAgentRuntime, name: str, *, conversation: str | None = None) -> None:
+        super().__init__(id=name, name=name, description=f"The agent {name}")
+        runtime.register_exception(*EXCEPTIONS)
+        self._runtime = runtime
+        self._remote_name = name
+        self._known: WeakKeyDictionary[AgentSession, _Known] = WeakKeyDictionary()
+        self._turn_id = ""
+        self.conversation = conversation
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self._described().__await__()
+
+    async def _described(self) -> Self:
+        self.description = (await self._runtime.agent_metadata(self._slot("")))["description"]
+        return self
+
+    def with_turn_id(self, turn_id: str) -> Self:
+        """A proxy for one turn of the conversation. A second send gets the first one's response, without updates."""
+        self._conversation_id()
+        proxy = copy.copy(self)
+        proxy._turn_id = check_turn_id(turn_id)  # noqa: SLF001
+        return proxy
+
+    async def submit(
+        self,
+        messages: Inputs,
+        *,
+        turn_id: str | None = None,
+        options: Mapping[str, Any] | None = None,
+        retry: Retry | None = None,
+        retention_s: float = 86_400.0,
+    ) -> TurnJob[AgentResponse[Any]]:
+        """Run a turn of the conversation as a job, which outlives this process and its host. Returns once it is stored.
+
+        ``turn_id`` is the job's id, so a second send joins the first. See ``ZmqAgentRuntime.submit`` for the rest.
+        """
+        turn_id = (self._turn_id or uuid.uuid4().hex) if turn_id is None else turn_id
+        job = self.job(turn_id, response_format=(options or {}).get("response_format"))
+        asked = Asked(normalize_messages(messages), None, {"options": dict(options)} if options else {}, streamed=True)
+        task = FrameworkTask(job.id, is_job=True, turn=self._turn(asked))
+        await self._runtime.submit(task, self._conversation_id(), job_id=job.id, retry=retry, retention_s=retention_s)
+        return job
+
+    def job(self, turn_id: str, *, response_format: Any = None) -> TurnJob[AgentResponse[Any]]:
+        """A handle to a turn of the conversation that any process has submitted."""
+        self._runtime.add_message_serializer(RESPONSE_SERIALIZERS)
+        return TurnJob(
+            self._runtime.job(self._conversation_id(), check_turn_id(turn_id)),
+            lambda part: AgentResponseUpdate.from_dict(part.update),
+            partial(response_of, expected=response_format),
+        )
+
+    async def fetch_session(self) -> AgentSession:
+        """A copy of the conversation's session, as of its last successful turn."""
+        state = await self._runtime.agent_save_state(self._conversation_id())
+        return AgentSession.from_dict(copied(state["session"]))
+
+    async def forget(self) -> None:
+        """Delete the conversation and its jobs."""
+        await self._runtime.forget(self._conversation_id())
+
+    def _conversation_id(self) -> AgentId:
+        if not self.conversation:
+            raise ValueError(f"this needs a named conversation: RemoteAgent(runtime, {self.name!r}, conversation=...)")
+        return AgentId(conversation_type(self._remote_name), self.conversation)
+
+    def _turn(self, asked: Asked) -> FrameworkTurn:
+        arguments, options = asked.arguments, asked.arguments.get("options", {})
+        if options.get("tools"):
+            raise TypeError(f"tools run where {self.name!r} is: give them to the agent in the process that hosts it")
+        expected = options.get("response_format")
+        if isinstance(expected, type) and issubclass(expected, BaseModel):
+            schema = expected.model_json_schema(schema_generator=_StrictSchema)
+            arguments = arguments | {"options": options | {"response_format": schema}}
+        return FrameworkTurn(self._remote_name, list(map(to_dict, asked.messages)), None, arguments, asked.streamed)
+
+    def _updates(self, asked: Asked, said: list[AgentResponse[Any]]) -> AsyncIterator[AgentResponseUpdate]:
+        return self._answers(asked, self._turn(asked), said)
+
+    async def _answers(
+        self, asked: Asked, turn: FrameworkTurn, said: list[AgentResponse[Any]]
+    ) -> AsyncIterator[AgentResponseUpdate]:
+        message: FrameworkTurn | FrameworkTask = turn
+        session, agent = asked.session, self._slot_of(asked.session)
+        if self.conversation:
+            message = FrameworkTask(self._turn_id, is_job=False, turn=turn)
+            session, agent = None, self._conversation_id()
+        answer = sent = None
+        for _ in range(2):  # the host may find that it needs the whole session
+            sent = self._send_session(turn, session)
+            async with self._runtime.stream(message, agent) as parts:
+                async for part in parts:
+                    yield AgentResponseUpdate.from_dict(part.update)
+                answer = await parts.answer()
+            if not _is_incomplete(answer):
+                break
+        said.append(self._response(answer, session, sent, asked.arguments.get("options", {}).get("response_format")))
+
+    def _slot_of(self, session: AgentSession | None) -> AgentId:
+        return self._slot(uuid.uuid4().hex if session is None else session.session_id)
+
+    def _slot(self, text: str) -> AgentId:
+        return AgentId(agent_type(self._remote_name), str(zlib.crc32(text.encode()) % SLOTS))
+
+    def _send_session(self, turn: FrameworkTurn, session: AgentSession | None) -> Any:
+        """Put the session into the turn: what has changed, if the host has the rest. Returns a snapshot of it.
+
+        The host's copy is taken for lost until its answer has come.
+        """
+        if session is None:
+            return None
+        known = self._known.pop(session, None)
+        state = session.state if known is None else changes_between(known.state, session.state)
+        revision = "" if known is None else known.revision
+        turn.session = FrameworkSession(session.session_id, session.service_session_id, revision, write_state(state))
+        return snapshot(session.state)
+
+    def _response(self, answer: Any, session: AgentSession | None, sent: Any, expected: Any) -> AgentResponse[Any]:
+        if not isinstance(answer, FrameworkAnswer) or answer.response is None:
+            raise TypeError(
+                f"{self.name!r} is no agent that zmqagents.agent_framework.host() hosts: it has answered {answer!r:.80}"
+            )
+        if session is not None and answer.session is not None:
+            is_as_sent = is_same(sent, session.state)
+            apply_changes(session.state, read_state(answer.session.state))
+            session.service_session_id = answer.session.service_session_id
+            if is_as_sent:
+                self._known[session] = _Known(answer.session.revision, snapshot(session.state))
+        return response_of(answer, expected)
+
+
+class _StrictSchema(GenerateJsonSchema):
+    """As OpenAI's strict mode demands it: each field is given, and no other. Locally, their client sees to that."""
+
+    def field_is_required(self, *_: Any, **__: Any) -> bool:
+        """See GenerateJsonSchema."""
+        return True
+
+    def model_schema(self, schema: ModelSchema) -> dict[str, Any]:
+        """See GenerateJsonSchema."""
+        return {**super().model_schema(schema), "additionalProperties": False}
+
+
+def _is_incomplete(answer: Any) -> bool:
+    """Whether the host needs the whole session first."""
+    return isinstance(answer, FrameworkAnswer) and answer.response is None

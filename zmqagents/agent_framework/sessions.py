@@ -1,0 +1,85 @@
+"""Transfers only what has changed in a session that belongs to the caller.
+
+The host caches a copy, and both sides know its revision. If the copy is gone or differs, for instance because a
+checkpoint was restored, the host asks for the whole state once.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from agent_framework import AgentSession, Message
+
+
+class _SeenMessage(NamedTuple):
+    """A message, and its properties at that time: the framework's compaction changes them in place."""
+
+    message: Message
+    properties: dict[str, Any]
+
+
+def snapshot(value: Any) -> Any:
+    """What a state is compared with later: dictionaries and lists copied, everything else as it is."""
+    if type(value) is dict:
+        return {key: snapshot(item) for key, item in value.items()}
+    if type(value) is list:
+        return [snapshot(item) for item in value]
+    return _SeenMessage(value, dict(value.additional_properties)) if type(value) is Message else value
+
+
+def is_same(before: Any, now: Any) -> bool:
+    """Whether a state equals its snapshot."""
+    if type(before) is _SeenMessage:
+        return before.message is now and before.properties == now.additional_properties
+    if before is now:
+        return True
+    if type(before) is not type(now):
+        return False
+    if type(now) is dict:
+        return before.keys() == now.keys() and all(is_same(before[key], now[key]) for key in now)
+    if type(now) is list:
+        return len(before) == len(now) and all(map(is_same, before, now))
+    return isinstance(now, str | int | float) and before == now
+
+
+def changes_between(before: Any, now: Any, path: tuple[str | int, ...] = ()) -> list[list[Any]]:
+    """What leads from a snapshot to this state: ``["set" | "drop" | "extend", path, value]`` each."""
+    if type(before) is dict and type(now) is dict:
+        found = [["drop", [*path, key], None] for key in before if key not in now]
+        for key, item in now.items():
+            found += (
+                changes_between(before[key], item, (*path, key)) if key in before else [["set", [*path, key], item]]
+            )
+        return found
+    if type(before) is list and type(now) is list and len(before) <= len(now):
+        other = [index for index, item in enumerate(before) if not is_same(item, now[index])]
+        if len(other) <= len(before) // 2:  # else the whole list is hardly longer
+            found = [["set", [*path, index], now[index]] for index in other]
+            return found + ([["extend", list(path), now[len(before) :]]] if len(now) > len(before) else [])
+    return [] if is_same(before, now) else [["set", list(path), now]]
+
+
+def apply_changes(state: dict[str, Any], changes: list[list[Any]]) -> None:
+    """Apply the result of ``changes_between``."""
+    for action, (*parents, name), value in changes:
+        place: Any = state
+        for parent in parents:
+            place = place[parent]
+        if action == "set":
+            place[name] = value
+        elif action == "drop":
+            place.pop(name, None)
+        else:
+            place[name] = [*place[name], *value]
+
+
+def write_state(value: Any) -> Any:
+    """A part of a session's state as JSON, as the framework writes it."""
+    session = AgentSession(session_id="written")
+    session.state = {"value": value}
+    return session.to_dict()["state"]["value"]
+
+
+def read_state(value: Any) -> Any:
+    """The inverse of ``write_state``."""
+    return AgentSession.from_dict({"session_id": "read", "state": {"value": value}}).state["value"]

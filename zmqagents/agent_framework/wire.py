@@ -1,0 +1,123 @@
+"""The messages between a ``RemoteAgent`` and its host."""
+
+from __future__ import annotations
+
+import datetime as dt
+import inspect
+import re
+from dataclasses import dataclass
+from decimal import Decimal
+from types import NoneType
+from typing import Any
+from uuid import UUID
+
+from agent_framework import AgentResponse, exceptions
+from pydantic import BaseModel
+
+from zmqagents.hosting.objects import copied
+from zmqagents.runtime.serialization.json_codecs import JsonSerializer
+from zmqagents.runtime.serialization.names import class_key, is_class, loaded_subclass
+
+EXCEPTIONS = [cls for _, cls in inspect.getmembers(exceptions, inspect.isclass) if issubclass(cls, Exception)]
+
+_SCALARS = {NoneType, bool, int, float, str, bytes, dt.datetime, dt.date, dt.time, dt.timedelta, Decimal, UUID}
+
+
+@dataclass
+class FrameworkSession:
+    """A session: all of it, or what has changed."""
+
+    session_id: str
+    service_session_id: Any
+    revision: str
+    """Of a turn: what the changes are based on, empty for all of the state. Of an answer: what the host has now."""
+    state: Any
+
+
+@dataclass
+class FrameworkTurn:
+    """The arguments of ``run``."""
+
+    agent: str
+    messages: list[dict[str, Any]]
+    session: FrameworkSession | None
+    arguments: dict[str, Any]
+    streamed: bool
+
+
+@dataclass
+class FrameworkUpdate:
+    """A part of a streamed answer."""
+
+    update: dict[str, Any]
+
+
+@dataclass
+class FrameworkAnswer:
+    """What ``run`` has returned; None if the host needs the whole session first."""
+
+    response: dict[str, Any] | None
+    session: FrameworkSession | None
+    response_format: Any = None
+    """The key of the class that ``value`` is parsed as, or a JSON schema."""
+
+
+@dataclass
+class FrameworkTask:
+    """A turn of a named conversation. ``id`` may be empty."""
+
+    id: str
+    is_job: bool
+    turn: FrameworkTurn
+
+
+RESPONSE_SERIALIZERS: list[JsonSerializer[Any]] = [JsonSerializer(FrameworkUpdate), JsonSerializer(FrameworkAnswer)]
+"""For a process that reads a job without having sent anything."""
+
+
+def agent_type(name: str) -> str:
+    """The agent type of a name, which may have characters that AutoGen's types can't have: Research_Agent."""
+    return re.sub(r"[^\w.-]", "_", name)
+
+
+def conversation_type(name: str) -> str:
+    """The agent type of its named conversations."""
+    return f"{agent_type(name)}.conversations"
+
+
+def answer_of(response: AgentResponse[Any]) -> FrameworkAnswer:
+    """The response, without a session."""
+    expected = getattr(response, "_response_format", None)
+    return FrameworkAnswer(to_dict(response), None, class_key(expected) if is_class(expected) else expected)
+
+
+def response_of(answer: FrameworkAnswer, expected: Any = None) -> AgentResponse[Any]:
+    """The inverse of ``answer_of``. ``expected`` is the caller's own ``response_format``."""
+    expected = expected or answer.response_format
+    if isinstance(expected, str):  # without the class, the value is plain data
+        expected = loaded_subclass(BaseModel, expected) or {"type": "object"}
+    return AgentResponse.from_dict({**(answer.response or {}), **({"response_format": expected} if expected else {})})
+
+
+def to_dict(value: Any) -> dict[str, Any]:
+    """The framework's ``to_dict``, plus the values that it drops or turns into text, such as bytes and dates."""
+    written: dict[str, Any] = value.to_dict()
+    _restore_values(value, written)
+    return written
+
+
+def _restore_values(value: Any, written: dict[str, Any]) -> None:
+    for name in ("additional_properties", "arguments"):
+        items = getattr(value, name, None)
+        if items and type(items) is dict and name in written:
+            written[name] |= {key: copied(item) for key, item in items.items() if _is_standard(item)}
+    for name in ("messages", "contents", "items"):
+        for inner, inner_written in zip(getattr(value, name, None) or (), written.get(name, ()), strict=False):
+            if hasattr(inner, "to_dict"):
+                _restore_values(inner, inner_written)
+
+
+def _is_standard(value: Any) -> bool:
+    if type(value) is dict:
+        return all(map(_is_standard, value.items()))
+    return all(map(_is_standard, value)) if type(value) in (list, tuple, set, frozenset) else type(value) in _SCALARS

@@ -1,0 +1,121 @@
+"""The messages between a ``RemoteAgent`` and its host.
+
+An AgentChat message travels as the key of its class and its JSON, which release 0.1.0 reads with pydantic. What plain
+JSON would lose is in a duplicate first member, which that release skips (see ``serialization/state.py``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Any, TypeAlias
+
+from autogen_agentchat.messages import BaseChatMessage, BaseMessage, ModelClientStreamingChunkEvent, TextMessage
+from pydantic import BaseModel
+
+from zmqagents.errors import SerializationError
+from zmqagents.hosting.turn import digest_of
+from zmqagents.runtime.serialization import json_text
+from zmqagents.runtime.serialization.json_codecs import JsonSerializer, TaggedJsonSerializer
+from zmqagents.runtime.serialization.names import class_key, loaded_subclass
+from zmqagents.runtime.serialization.state import join_state, split_state
+
+Written: TypeAlias = tuple[str, str]
+
+_PLAIN = frozenset({TextMessage, ModelClientStreamingChunkEvent})  # the frequent ones, which plain JSON holds in full
+_GENERATED = ("id", "created_at")
+
+
+@dataclass
+class ChatTurn:
+    """Asks for the next response in a conversation."""
+
+    messages: list[Written]
+    """Those since the last turn."""
+    goes_on: bool
+    """Whether there was a turn before."""
+
+
+@dataclass
+class ChatTask:
+    """A turn with an id. Two sends of it are equal, although AgentChat gives each message its own id and time."""
+
+    id: str
+    digest: str
+    is_job: bool
+    messages: list[Written] = field(compare=False)
+
+    @classmethod
+    def of(cls, turn_id: str, messages: Sequence[BaseChatMessage], *, is_job: bool) -> ChatTask:
+        """Raises SerializationError."""
+        written = list(map(write, messages))
+        contents = [split_state(text.encode())[0] | dict.fromkeys(_GENERATED) for _, text in written]
+        return cls(turn_id, digest_of(contents), is_job, written)
+
+
+@dataclass
+class ChatTurnPart:
+    """What an agent streams before it responds."""
+
+    message: Written
+
+
+@dataclass
+class ChatTurnAnswer:
+    """The response of an agent."""
+
+    chat_message: Written
+    inner_messages: list[Written] | None
+
+
+@dataclass
+class ChatControl:
+    """``reset``, ``pause`` or ``resume``."""
+
+    action: str
+
+
+RESPONSE_SERIALIZERS: list[JsonSerializer[Any]] = [JsonSerializer(ChatTurnPart), JsonSerializer(ChatTurnAnswer)]
+"""For a process that reads a job without having sent anything."""
+
+
+def write(message: BaseMessage) -> Written:
+    """Raises SerializationError, which names the field."""
+    cls: Any = type(message)
+    plain, tagged = _serializers(cls)
+    if cls in _PLAIN:
+        with suppress(SerializationError):  # a lone surrogate
+            return class_key(cls), plain.serialize(message).decode()
+    document = json_text.decode(tagged.serialize(message))
+    return class_key(cls), join_state(document["value"], document | {"value": None}).decode()
+
+
+def read(written: Written) -> Any:
+    """The inverse of ``write``. Raises SerializationError."""
+    key, text = written
+    plain, tagged = _serializers(_class_of(key))
+    value, document = split_state(text.encode()) if '"$types"' in text else (None, None)
+    if document is None:
+        return plain.deserialize(text.encode())
+    return tagged.deserialize(json_text.encode(document | {"value": value}))
+
+
+@lru_cache(maxsize=256)
+def _serializers(cls: Any) -> tuple[JsonSerializer[Any], TaggedJsonSerializer[Any]]:
+    return JsonSerializer(cls), TaggedJsonSerializer(cls)
+
+
+def _class_of(key: str) -> Any:
+    """``StructuredMessage[X]`` exists only in processes that have evaluated it, so it is built from its parts."""
+    origin_key, bracket, argument_key = key.removesuffix("]").partition("[")
+    if bracket:
+        origin: Any = loaded_subclass(BaseMessage, origin_key)
+        argument = loaded_subclass(BaseModel, argument_key)
+        if origin is not None and argument is not None:
+            return origin[argument]
+    cls = loaded_subclass(BaseMessage, key)
+    if cls is None:
+        raise SerializationError(f"the message class {key!r} is unknown in this process: import the module that has it")
+    return cls

@@ -1,0 +1,1 @@
+"""What the AgentChat and Agent Framework integrations share: turns, their ids, their jobs and their limits."""

@@ -1,0 +1,39 @@
+"""Looks into the application's objects."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from types import NoneType
+from typing import Any
+
+_IMMUTABLE = frozenset({str, int, float, bool, NoneType})
+
+
+def copied(value: Any) -> Any:
+    """As ``copy.deepcopy``, which is several times slower for plain data."""
+    if type(value) is dict:
+        return {key: item if type(item) in _IMMUTABLE else copied(item) for key, item in value.items()}
+    if type(value) is list:
+        return [item if type(item) in _IMMUTABLE else copied(item) for item in value]
+    return copy.deepcopy(value)
+
+
+def referenced_by(function: Any) -> Iterator[Any]:
+    """The objects that a tool's function is bound to, closes over or names as globals."""
+    if isinstance(function, partial):
+        yield from function.args
+        yield from function.keywords.values()
+        yield from referenced_by(function.func)
+    elif inspect.ismethod(function):
+        yield function.__self__
+        yield from getattr(function.__self__, "__dict__", {}).values()
+    elif inspect.isfunction(function := inspect.unwrap(function)):
+        code, names = function.__code__, function.__globals__
+        for cell in function.__closure__ or ():
+            with suppress(ValueError):  # not assigned yet
+                yield cell.cell_contents
+        yield from (names[name] for name in code.co_names if name in names)

@@ -1,0 +1,109 @@
+"""One turn of a hosted agent: its identity, and the tasks that work on it."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from autogen_core import CancellationToken
+
+from zmqagents._tasks import Exit, catch_exit, create_task, result_or_exit
+
+T = TypeVar("T")
+
+CLEANUP_S = 2.0  # what a cancelled agent gets for its `finally` blocks
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """Identifies a turn of a hosted agent. It is the same in every attempt."""
+
+    agent: str
+    """The name of the hosted agent."""
+    conversation: str
+    """The name of the conversation, or the id of the caller's session."""
+    id: str
+    """The caller's ``turn_id``, or else the id of the message."""
+
+    @property
+    def idempotency_key(self) -> str:
+        """32 hexadecimal digits that differ between turns, also across conversations and agents."""
+        return digest_of([self.agent, self.conversation, self.id])
+
+
+_turn: ContextVar[Turn | None] = ContextVar("zmqagents_turn", default=None)
+
+
+def current_turn() -> Turn:
+    """The turn that has called this tool. Raises RuntimeError outside of a hosted agent."""
+    turn = _turn.get()
+    if turn is None:
+        raise RuntimeError("current_turn() works only during a turn of an agent that was passed to host()")
+    return turn
+
+
+def digest_of(value: Any) -> str:
+    """A hash of plain data."""
+    return hashlib.blake2b(json.dumps(value, default=repr).encode(), digest_size=16).hexdigest()
+
+
+class TurnToken(CancellationToken):
+    """Cancels the tasks of a turn as well as its linked futures, since agents are free to ignore a token."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._turn = _turn.get()
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def cancel(self) -> None:
+        """Abort the turn."""
+        if not self.is_cancelled():
+            for task in self._tasks:
+                task.cancel()
+            super().cancel()
+
+    @contextmanager
+    def including_this_task(self) -> Iterator[None]:
+        """The current task works on the turn during the block."""
+        if self.is_cancelled():
+            raise asyncio.CancelledError
+        _turn.set(self._turn)
+        task = asyncio.current_task()
+        added = set() if task is None or task in self._tasks else {task}
+        self._tasks |= added
+        try:
+            yield
+        finally:
+            self._tasks -= added
+
+    async def run(self, turn: Turn, work: Callable[[], Awaitable[T]], caller: CancellationToken) -> T:
+        """Run the turn in a task of its own, so that it can be abandoned if it ignores its cancellation."""
+
+        async def run() -> T | Exit:
+            with self.including_this_task():
+                return await catch_exit(work())
+
+        self._turn = turn
+        task = create_task(run())
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # nobody may be waiting any more
+        try:
+            result: T = result_or_exit(await caller.link_future(asyncio.shield(task)))
+        except (Exception, asyncio.CancelledError):
+            self.cancel()
+            await self.wait_stopped()
+            raise
+        return result
+
+    async def wait_stopped(self) -> bool:
+        """Wait a bounded time for the cancelled tasks. Returns False, and cancels them again, if some still run."""
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=CLEANUP_S)
+        for task in self._tasks:
+            task.cancel()
+        return not self._tasks
