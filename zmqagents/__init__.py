@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 from zmqagents._version import __version__
 
 if TYPE_CHECKING:
+    from zmqagents.blocking.client import BlockingClient
+    from zmqagents.blocking.handles import BlockingJob, BlockingStream
     from zmqagents.config import Concurrency, Placement, RuntimeConfig
     from zmqagents.errors import (
         BackpressureError,
@@ -61,10 +63,14 @@ _MODULES = (
     "runtime.telemetry.stats",
     "runtime.peer_info",
     "runtime.runtime",
+    "blocking.client",
 )
 
 __all__ = [
     "BackpressureError",
+    "BlockingClient",
+    "BlockingJob",
+    "BlockingStream",
     "CallTimeoutError",
     "CborSerializer",
     "Concurrency",

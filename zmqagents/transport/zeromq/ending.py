@@ -28,15 +28,18 @@ class Ending:
         self._admission = admission
         self._ended: asyncio.Future[None] = loop.create_future()
         self._thread = threading.Thread(target=self._end, name="zmqagents-transport-end", daemon=True)
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError:  # Python 3.12 starts no threads during exit
+            self._end()
 
     async def wait(self, linger_s: float) -> None:
         """Wait until the context has ended; logs an error if that takes far too long."""
         await asyncio.wait([self._ended], timeout=linger_s + _SPARE_S)
-        if self._ended.done():
-            self._thread.join()
-        else:
+        if not self._ended.done():
             _log.error("the ZeroMQ context did not end in time; its I/O thread stays until the process ends")
+        elif self._thread.is_alive():
+            self._thread.join()
 
     def _end(self) -> None:
         self._context.term()

@@ -1,0 +1,179 @@
+"""``BlockingClient``: one background runtime per process, started on first use."""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from autogen_core import AgentId, AgentType, InterventionHandler, MessageSerializer, TopicId
+from opentelemetry.trace import TracerProvider
+from typing_extensions import Self, Unpack
+
+from zmqagents._platform.forking import after_fork
+from zmqagents.blocking.handles import BlockingJob, BlockingStream
+from zmqagents.blocking.runtime_thread import CLOSED, RuntimeThread
+from zmqagents.config import Settings, make_config, new_instance_id
+from zmqagents.errors import RuntimeNotStartedError
+from zmqagents.runtime.agents.dead_letters import DeadLetter
+from zmqagents.runtime.durable.jobs import Retry
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+T = TypeVar("T")
+
+_PER_PROCESS: Settings = {"port": 0, "gossip_port": 0, "advertise": (), "metrics": None}
+"""Not read from the environment, which the processes of a web server share."""
+
+
+class BlockingClient:
+    """Calls agents from code without an event loop, such as Django, Flask, Streamlit or a script.
+
+    Create one and share it between threads. It joins the cluster on first use, separately in each process, so it may
+    be created before a fork. It is closed when the process exits.
+
+    The arguments are those of ``ZmqAgentRuntime``, except that ``instance_id`` is only a prefix. ``serializers`` takes
+    the place of ``add_message_serializer``. Raises ConfigError for an invalid setting.
+    """
+
+    def __init__(
+        self,
+        *,
+        serializers: Sequence[MessageSerializer[Any]] = (),
+        exceptions: Iterable[type[BaseException]] = (),
+        intervention_handlers: Sequence[InterventionHandler] | None = None,
+        tracer_provider: TracerProvider | None = None,
+        on_dead_letter: Callable[[DeadLetter], None] | None = None,
+        **settings: Unpack[Settings],
+    ) -> None:
+        settings = {**_PER_PROCESS, **settings}
+        self._prefix = make_config(settings).instance_id
+        self._serializers = serializers
+        self._factory = partial(
+            ZmqAgentRuntime,
+            exceptions=list(exceptions) if isinstance(exceptions, Iterable) else exceptions,
+            intervention_handlers=intervention_handlers,
+            tracer_provider=tracer_provider,
+            on_dead_letter=on_dead_letter,
+            **settings,
+        )
+        self._new_runtime()  # reports invalid arguments here, not in the first request
+        self._closed = False
+        self._reset()
+        _clients.add(self)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def call(
+        self,
+        message: Any,
+        recipient: AgentId,
+        *,
+        sender: AgentId | None = None,
+        message_id: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Any:
+        """Call an agent and return its response, as ``ZmqAgentRuntime.send_message``. Ctrl-C cancels the call."""
+        return self._run(
+            lambda runtime: runtime.send_message(
+                message, recipient, sender=sender, message_id=message_id, timeout_s=timeout_s
+            )
+        )
+
+    def stream(
+        self,
+        message: Any,
+        recipient: AgentId,
+        *,
+        sender: AgentId | None = None,
+        message_id: str | None = None,
+        timeout_s: float | None = None,
+    ) -> BlockingStream:
+        """As ``call``, for an agent that responds in parts. The call starts when the stream is entered or read."""
+        return BlockingStream(
+            self._connect,
+            lambda runtime: runtime.stream(
+                message, recipient, sender=sender, message_id=message_id, timeout_s=timeout_s
+            ),
+        )
+
+    def publish(
+        self, message: Any, topic_id: TopicId, *, sender: AgentId | None = None, message_id: str | None = None
+    ) -> None:
+        """Publish an event, as ``ZmqAgentRuntime.publish_message``."""
+        self._run(lambda runtime: runtime.publish_message(message, topic_id, sender=sender, message_id=message_id))
+
+    def submit(
+        self,
+        message: Any,
+        recipient: AgentId,
+        *,
+        job_id: str | None = None,
+        sender: AgentId | None = None,
+        in_s: float = 0.0,
+        retry: Retry | None = None,
+        retention_s: float = 86_400.0,
+    ) -> BlockingJob:
+        """Store a call as a job, as ``ZmqAgentRuntime.submit``."""
+        job = self._run(
+            lambda runtime: runtime.submit(
+                message, recipient, job_id=job_id, sender=sender, in_s=in_s, retry=retry, retention_s=retention_s
+            )
+        )
+        return BlockingJob(self._connect, job)
+
+    def job(self, agent: AgentId, job_id: str) -> BlockingJob:
+        """A handle to a job that any process has submitted."""
+        return BlockingJob(self._connect, self._connect().runtime.job(agent, job_id))
+
+    def wait_for_agents(self, agent_type: str | AgentType, /, count: int = 1, timeout_s: float = 30.0) -> None:
+        """Wait until ``count`` processes host the type, or raise TimeoutError."""
+        self._run(lambda runtime: runtime.wait_for_agents(agent_type, count, timeout_s))
+
+    def close(self) -> None:
+        """Deliver published events and leave the cluster. Unfinished and later calls raise RuntimeError."""
+        with self._lock:
+            self._closed = True
+        if self._thread is not None:
+            self._thread.close()
+
+    def _run(self, work: Callable[[ZmqAgentRuntime], Awaitable[T]]) -> T:
+        thread = self._connect()
+        return thread.run(partial(work, thread.runtime))
+
+    def _connect(self) -> RuntimeThread:
+        with self._lock:
+            if self._closed:
+                raise RuntimeNotStartedError(CLOSED)
+            if self._thread is None or self._thread.has_failed:
+                if self._finalizer is not None:
+                    self._finalizer.detach()
+                self._thread = RuntimeThread(self._new_runtime())
+                self._finalizer = weakref.finalize(self, self._thread.request_close)
+            return self._thread
+
+    def _new_runtime(self) -> ZmqAgentRuntime:
+        runtime = self._factory(instance_id=self._prefix and f"{self._prefix}-{new_instance_id()}")
+        runtime.add_message_serializer(self._serializers)
+        return runtime
+
+    def _reset(self) -> None:
+        self._lock = threading.RLock()
+        self._thread: RuntimeThread | None = None
+        self._finalizer: weakref.finalize[[], BlockingClient] | None = None
+
+
+_clients: weakref.WeakSet[BlockingClient] = weakref.WeakSet()
+
+
+def _reset_in_child() -> None:
+    for client in _clients:
+        client._reset()  # noqa: SLF001
+
+
+after_fork(_reset_in_child)

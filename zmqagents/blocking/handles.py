@@ -1,0 +1,101 @@
+"""The blocking counterparts of ``Stream`` and ``Job``."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from contextlib import nullcontext
+from typing import Any, TypeVar, cast
+
+from autogen_core import AgentId
+from typing_extensions import Self
+
+from zmqagents.blocking.runtime_thread import RuntimeThread
+from zmqagents.runtime.durable.jobs import Job, JobPart, JobStatus
+from zmqagents.runtime.messaging.streaming import Stream
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+T = TypeVar("T")
+
+_END = object()
+
+
+class BlockingStream:
+    """The parts of a response, from ``BlockingClient.stream``. Iterate over it, alone or in a ``with`` block.
+
+    Leaving the block, or the loop if there is no block, stops the handler. A slow reader slows it.
+    """
+
+    def __init__(self, connect: Callable[[], RuntimeThread], create: Callable[[ZmqAgentRuntime], Stream]) -> None:
+        self._connect = connect  # keeps the client alive
+        self._thread = connect()
+        self._stream = create(self._thread.runtime)
+        self._entered = False
+
+    def __enter__(self) -> Self:
+        self._thread.run(self._stream.__aenter__)
+        self._entered = True
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Generator[Any, None, None]:
+        with nullcontext() if self._entered else self:
+            yield from _iterate(self._thread, self._stream)
+
+    def answer(self) -> Any:
+        """Wait for what the handler returns. Drops the parts that have not been read."""
+        with nullcontext() if self._entered else self:
+            return self._thread.run(self._stream.answer)
+
+    def close(self) -> None:
+        """Stop the handler if it still runs. Doesn't wait for it."""
+        if self._entered:
+            self._thread.schedule(lambda: self._stream.__aexit__(None, None, None))
+
+
+class BlockingJob:
+    """A ``Job`` with blocking methods, from ``BlockingClient.submit`` or ``BlockingClient.job``."""
+
+    def __init__(self, connect: Callable[[], RuntimeThread], job: Job) -> None:
+        self._connect = connect
+        self.agent: AgentId = job.agent
+        self.id: str = job.id
+
+    def __repr__(self) -> str:
+        return f"BlockingJob({str(self.agent)!r}, {self.id!r})"
+
+    def status(self) -> JobStatus:
+        """As ``Job.status``."""
+        return self._run(Job.status)
+
+    def result(self, timeout_s: float | None = None) -> Any:
+        """As ``Job.result``. A timeout or an interruption doesn't cancel the job."""
+        return self._run(lambda job: job.result(timeout_s))
+
+    def cancel(self) -> bool:
+        """As ``Job.cancel``."""
+        return self._run(Job.cancel)
+
+    def retry(self) -> bool:
+        """As ``Job.retry``."""
+        return self._run(Job.retry)
+
+    def parts(self, after: int = 0) -> Generator[JobPart, None, None]:
+        """As ``Job.parts``."""
+        thread = self._connect()
+        yield from _iterate(thread, thread.runtime.job(self.agent, self.id).parts(after))
+
+    def _run(self, method: Callable[[Job], Awaitable[T]]) -> T:
+        thread = self._connect()
+        return thread.run(lambda: method(thread.runtime.job(self.agent, self.id)))
+
+
+def _iterate(thread: RuntimeThread, items: AsyncIterator[T]) -> Generator[T, None, None]:
+    async def advance() -> object:
+        async for item in items:
+            return item
+        return _END
+
+    while (item := thread.run(advance)) is not _END:
+        yield cast("T", item)

@@ -1,0 +1,135 @@
+"""A runtime and the thread that runs its event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future, wait
+from contextlib import closing
+from multiprocessing.util import Finalize
+from typing import Any, TypeVar
+
+from zmqagents._tasks import Exit, catch_exit, result_or_exit
+from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
+from zmqagents.runtime.process.host import require_native_threads, this_process
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+T = TypeVar("T")
+
+CLOSED = "the BlockingClient is closed"
+_WAKE_S = 0.2  # on Windows, Ctrl-C doesn't interrupt the wait for a lock
+
+_running: set[RuntimeThread] = set()
+"""Keeps a forked child from collecting these: their finalizers would change the epoll set of the parent."""
+
+
+class RuntimeThread:
+    """Starts the runtime, and stops it at ``close`` or when the process exits. Any thread may call its methods."""
+
+    def __init__(self, runtime: ZmqAgentRuntime) -> None:
+        require_native_threads()
+        self.runtime = runtime
+        self._process_id = this_process.id
+        self._lock = threading.RLock()  # the garbage collector and signal handlers may close it at any point
+        self._closing = False
+        self._stop = asyncio.Event()
+        self._started: Future[None] = Future()
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._run_loop, name="zmqagents-client", daemon=True)
+        _running.add(self)
+        self._thread.start()
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the runtime could not be started."""
+        return self._started.done() and self._started.exception() is not None
+
+    def run(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Await ``work()`` with the caller's context variables. Interrupting the caller cancels it."""
+        if self._process_id != this_process.id:
+            raise ForkedProcessError("this stream was opened before a fork: open a new one in this process")
+        if threading.current_thread() is self._thread:
+            raise RuntimeError("a BlockingClient can't be used by its own intervention handlers or callbacks")
+        _wait_for(self._started)
+        self._started.result()
+        future = self.schedule(work)
+        if future is None:
+            raise RuntimeNotStartedError(CLOSED)
+        try:
+            _wait_for(future)
+        finally:
+            future.cancel()
+        if future.cancelled():
+            raise RuntimeNotStartedError("the BlockingClient was closed during the call")
+        return result_or_exit(future.result())
+
+    def schedule(self, work: Callable[[], Awaitable[T]]) -> Future[T | Exit] | None:
+        """Start ``work()`` without waiting for it. None if this is closed, or belongs to the parent process."""
+
+        async def perform() -> T | Exit:
+            return await catch_exit(work())
+
+        if self._process_id != this_process.id:
+            return None
+        with self._lock:
+            return None if self._closing else asyncio.run_coroutine_threadsafe(perform(), self._loop)
+
+    def request_close(self) -> None:
+        """As ``close``, without waiting."""
+        if self._process_id != this_process.id:
+            return
+        with self._lock:
+            if not self._closing:
+                self._closing = True
+                self._loop.call_soon_threadsafe(self._stop.set)
+
+    def close(self) -> None:
+        """Deliver what was sent, leave the cluster and end the thread."""
+        self.request_close()
+        if self._process_id == this_process.id and threading.current_thread() is not self._thread:
+            self._thread.join()
+
+    def _run_loop(self) -> None:
+        """Not ``asyncio.run``, which may start a thread at its end: Python 3.12 refuses that during exit."""
+        at_child_exit = Finalize(None, self.close, exitpriority=0)  # children of multiprocessing skip atexit
+        with closing(self._loop):
+            try:
+                self._main = self._loop.create_task(self._serve())
+                self._loop.run_until_complete(self._main)
+            finally:
+                self.request_close()
+                self._loop.run_until_complete(_cancel_other_tasks())
+                self._loop.run_until_complete(self._loop.shutdown_asyncgens())
+                at_child_exit.cancel()
+                _running.discard(self)
+
+    async def _serve(self) -> None:
+        try:
+            await self.runtime.start()
+        except Exception as error:  # noqa: BLE001 - raised in the threads that wait
+            self._started.set_exception(error)
+            return
+        atexit.unregister(_close_all)
+        atexit.register(_close_all)  # last, to run before the hooks of the libraries that the start has imported
+        self._started.set_result(None)
+        await self._stop.wait()
+        await self.runtime.close()
+
+
+def _wait_for(future: Future[Any]) -> None:
+    while not future.done():
+        wait([future], _WAKE_S)
+
+
+async def _cancel_other_tasks() -> None:
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _close_all() -> None:
+    for thread in _running.copy():
+        thread.close()
