@@ -15,6 +15,7 @@ from zmqagents import RuntimeConfig
 from .peers.base import Adapter
 
 INSTALL_EXTRA = "not installed: pip install 'zmqagents[bench]'"
+MODEL_LIMIT = 8  # requests that a provider takes at once
 NO_CLUSTER_KEYS = "needs cluster keys, not in this version"
 
 
@@ -55,6 +56,7 @@ _GRPC = ("grpc", "autogen_ext")
 _TABLES = "agent_tables"
 _KEPT = "kept_agents"
 _JOBS = "zmqagents_jobs"
+_CHAT = "zmqagents_chat"
 _OWN = "zmqagents_runtime"
 
 _ALONE = ("caller",)
@@ -67,6 +69,10 @@ def _on_server(name: str, title: str, module: str, engine: str, *imports: str) -
     return Contender(
         name, title, module, {"engine": engine}, _WITH_HOST, imports=imports, program=program, package=package
     )
+
+
+def _limited(agent_type: str, **limits: int) -> dict[str, Any]:
+    return {"settings": {"concurrency": {agent_type: limits}}}
 
 
 _STORES: dict[str, dict[str, Any]] = {
@@ -94,6 +100,17 @@ _ALL = (
     Contender("zmqagents-beside", "zmqagents, beside 10,000 subscriptions", "zmqagents_subscriber", {}, _WITH_HOST),
     Contender("zmqagents-large", "zmqagents, beside 100 MiB", "zmqagents_large", {}, _WITH_HOST),
     Contender("zmqagents-streamed", "zmqagents, in parts", "zmqagents_streamed", {"in_parts": True}),
+    Contender("zmqagents-100-streams", "zmqagents, 100 streams", _CHAT, {"streams": 100}),
+    Contender("zmqagents-1000-streams", "zmqagents, 1,000 streams", _CHAT, {"streams": 1_000}),
+    Contender("zmqagents-limited", "zmqagents, with limits", _OWN, _limited("echo", per_agent=100, per_process=100)),
+    Contender("zmqagents-per-process", "one worker", _CHAT, _limited("chat", per_agent=1, per_process=MODEL_LIMIT)),
+    Contender(
+        "zmqagents-per-cluster",
+        "three workers",
+        _CHAT,
+        _limited("chat", per_agent=1, per_cluster=MODEL_LIMIT),
+        ("server", "server", "server", "caller"),
+    ),
     Contender("zmqagents-causal", "zmqagents, with causality", "zmqagents_causality", {"causality": True}),
     Contender("zmqagents-acausal", "zmqagents, causality patched out", "zmqagents_causality", {"causality": False}),
     Contender("zmqagents-turns", "zmqagents, RemoteAgent", "zmqagents_turns", imports=("autogen_agentchat",)),

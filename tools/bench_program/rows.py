@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from . import job_measures, measures, stores
-from .contenders import STORES
+from . import chat_measures, job_measures, measures, stores
+from .contenders import MODEL_LIMIT, STORES
 from .measures import AT_ONCE, ECHO_IN_FLIGHT, IN_FLIGHT, TEXT_SIZE, TURNS_AT_ONCE, Measure, MeasureAlone, Prepare
 from .results import Better, Goal
 
 MORE, LESS = Better.MORE, Better.LESS
 OWN, CEILING, AUTOGEN = "zmqagents", "pyzmq", "autogen-grpc"
+_LIMITED = ("zmqagents-per-process", "zmqagents-per-cluster")
+_STREAMS = ("zmqagents-1000-streams", "zmqagents-100-streams")
 _CALLED = (OWN, AUTOGEN, CEILING, "pyzmq-json", "grpc", "nats", "xoscar")
 
 
@@ -89,6 +91,44 @@ _ALL = (
         ("zmqagents-streamed", OWN),
         measures.delay_of_parts,
         goals=(Goal("zmqagents-streamed", OWN, aim=1.2),),
+    ),
+    Row(
+        "stream-cpu",
+        f"open streams, {chat_measures.PARTS_PER_S:,} parts a second in all, CPU of both sides per part",
+        "µs",
+        LESS,
+        _STREAMS,
+        chat_measures.cpu_per_part,
+        goals=(Goal(*_STREAMS, must=1.3, aim=1.0),),
+    ),
+    Row(
+        "stream-memory",
+        "open streams, memory of both sides per stream",
+        "KiB",
+        LESS,
+        _STREAMS,
+        how_alone=chat_measures.memory_per_stream,
+        goals=(Goal(*_STREAMS, must=1.3, aim=1.0),),
+        most_rounds=1,
+    ),
+    Row(
+        "limited-calls",
+        f"calls, {IN_FLIGHT} in flight, with an uncontended limit and with none",
+        "calls/s",
+        MORE,
+        ("zmqagents-limited", OWN),
+        measures.calls,
+        goals=(Goal("zmqagents-limited", OWN, must=0.85, aim=0.95),),
+    ),
+    Row(
+        "limited-turns",
+        f"{chat_measures.TURNS} persisted turns under a limit of {MODEL_LIMIT}, against model time / {MODEL_LIMIT}",
+        "x ideal",
+        LESS,
+        _LIMITED,
+        how_alone=chat_measures.limited_turns,
+        goals=tuple(Goal(name, "", must=1.3, aim=1.05) for name in _LIMITED),
+        most_rounds=1,
     ),
     Row(
         "turns",

@@ -1,0 +1,65 @@
+"""How the load of a chat backend is measured."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+
+from .contenders import MODEL_LIMIT, Contender
+from .measures import Bench, Sample
+from .stages import Stage, new_address, open_stage
+
+TURNS = 200
+PARTS_PER_S = 3_000  # of all streams together: at a higher rate, batching would flatter the larger number
+
+
+async def limited_turns(bench: Bench, contender: Contender) -> Sample:
+    """The time for TURNS persisted turns, as a multiple of their total model time divided by the limit."""
+    mean_s = 2 * bench.settings.seconds * MODEL_LIMIT / TURNS
+    with tempfile.TemporaryDirectory(prefix="zmqagents-bench-") as folder:
+        address = new_address(contender) | {"settings": {"state": f"sqlite://{folder}/states.db"}}
+        stage = Stage(bench.workers, contender, address)
+        try:
+            await stage.launch()
+            await stage.begin()
+            got = await stage.caller.ask("take_turns", count=TURNS, mean_s=mean_s, hosts=len(stage.servers))
+        finally:
+            await stage.close()
+    spans = got["spans"]
+    ideal_s = sum(ended_s - begun_s for begun_s, ended_s in spans) / MODEL_LIMIT
+    peak = max(sum(begun_s <= at_s < ended_s for begun_s, ended_s in spans) for at_s, _ in spans)
+    return Sample(got["seconds"] / ideal_s, {"most at once": peak, "ms a turn": mean_s * 1e3})
+
+
+async def cpu_per_part(stage: Stage, seconds: float) -> Sample:
+    """Microseconds of CPU time for a part, in the worker and the caller together."""
+
+    async def counters() -> tuple[float, int]:
+        cpu_s = sum([await side.ask("cpu_s") for side in (stage.caller, *stage.servers)])
+        return cpu_s, await stage.caller.ask("parts_read")
+
+    count = stage.contender.options["streams"]
+    await stage.caller.ask("open_streams", count=count, every_s=count / PARTS_PER_S)
+    before_s, before = await counters()
+    await asyncio.sleep(seconds)
+    after_s, after = await counters()
+    await stage.caller.ask("close_streams")
+    return Sample((after_s - before_s) / max(after - before, 1) * 1e6, {"parts/s": (after - before) / seconds})
+
+
+async def memory_per_stream(bench: Bench, contender: Contender) -> Sample:
+    """KiB for an open stream and its agent, in the worker and the caller together."""
+    count = contender.options["streams"]
+    stage = await open_stage(bench.workers, contender)
+    try:
+        sides = [stage.caller, *stage.servers]
+        await stage.caller.ask("open_streams", count=1, every_s=1)  # fills the caches
+        await stage.caller.ask("close_streams")
+        for side in sides:
+            await side.ask("trace_memory")
+        await stage.caller.ask("open_streams", count=count, every_s=1)
+        size_bytes = sum([await side.ask("traced_bytes") for side in sides])
+        await stage.caller.ask("close_streams")
+    finally:
+        await stage.close()
+    return Sample(size_bytes / count / 1024, {})
