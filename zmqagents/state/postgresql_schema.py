@@ -34,8 +34,8 @@ def record_id(key: str) -> str:
 
 
 # A plan that was made while a table was empty must not scan it when it has grown.
-_FUNCTION = """LANGUAGE plpgsql SET lock_timeout = '3ms'
-SET enable_seqscan = off SET plan_cache_mode = force_generic_plan SET jit = off"""
+_FUNCTION = """LANGUAGE plpgsql SET lock_timeout = '3ms' SET plan_cache_mode = force_generic_plan SET jit = off
+SET enable_seqscan = off SET enable_hashjoin = off SET enable_mergejoin = off SET enable_material = off"""
 _TICKET = "session bigint, request bigint, confirmed bigint"
 _NOW = "(extract(epoch FROM clock_timestamp()) * 1000000)::bigint"  # the versions are those of ``next_version``
 _KEPT_UNTIL = f"now() + interval '{OUTCOMES_KEPT_S} s'"
@@ -134,6 +134,7 @@ DECLARE
     earlier text := zmqagents_begin(session, request, confirmed);
     applied integer[] := array_fill(1, ARRAY[total::integer]);
     stored bigint;
+    written bigint := 0;
     present boolean[];
     pending boolean[];
 BEGIN
@@ -144,9 +145,18 @@ BEGIN
         present[i] := FOUND;
         IF expected[i] <> coalesce(stored, 0) THEN applied[record_of[i]] := 0; END IF;
     END LOOP;
+    IF names IS NULL AND total > 1 AND row_of = ARRAY(SELECT generate_series(1, total)) THEN  -- one row each, as usual
+        UPDATE zmqagents_agents AS agent SET value = given.state
+        FROM unnest(keys, versions, states) AS given (key, version, state)
+        WHERE agent.key = given.key AND agent.version = given.version AND given.state <> '';
+        GET DIAGNOSTICS written = ROW_COUNT;
+    END IF;
     FOR i IN 1 .. cardinality(keys) LOOP
+        EXIT WHEN written = total;
         CONTINUE WHEN applied[row_of[i]] = 0;
-        IF states[i] <> '' AND row_of[i + 1] IS DISTINCT FROM row_of[i] THEN  -- the transaction's last condition
+        IF states[i] <> '' AND written > 0 THEN
+            PERFORM FROM zmqagents_agents WHERE key = keys[i] AND version = versions[i];
+        ELSIF states[i] <> '' AND row_of[i + 1] IS DISTINCT FROM row_of[i] THEN  -- the transaction's last condition
             UPDATE zmqagents_agents SET value = states[i] WHERE key = keys[i] AND version = versions[i];
         ELSIF request = 0 THEN
             PERFORM FROM zmqagents_agents WHERE key = keys[i] AND version = versions[i];

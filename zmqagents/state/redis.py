@@ -10,6 +10,7 @@ import asyncio
 import hashlib
 import re
 import secrets
+import sys
 import time
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
@@ -76,16 +77,19 @@ class RedisStore(ServerEngine):
         return [Row(key, int(version), value or None) for key, (version, value) in zip(keys, rows, strict=True)]
 
     async def _send_transactions(self, ticket: Ticket, transactions: Sequence[Transaction]) -> str:
-        items, declared = [], []
-        for writes, changes in transactions:
-            rows = []
+        rows: list[object] = []
+        records: list[object] = []
+        declared, period = [], self._period()
+        for owner, (writes, changes) in enumerate(transactions, 1):
             for key, version, value, outcomes in changes:
                 declared.append(_row_key(key))
                 if outcomes:
-                    declared.append(_outcomes_key(key, self._period()))
+                    declared.append(_outcomes_key(key, period))
                 is_live = key in self._live and self._live[key].version == version
-                rows.append((key, str(version), _or_false(value), dict(outcomes) if outcomes else False, is_live))
-            items.append((rows, list(map(_encode_write, writes))))
+                rows += owner, key, str(version), _or_false(value), dict(outcomes) if outcomes else False, is_live
+            if writes:
+                records += ((owner, *_encode_write(write)) for write in writes)
+        items = len(transactions), rows, records
         return str(await self._run(scripts.TRANSACT, items, declared, ticket), "ascii")
 
     async def _send_reinstate(self, ticket: Ticket, rows: Sequence[ConfirmedRow]) -> list[bool]:
@@ -188,7 +192,11 @@ class RedisStore(ServerEngine):
 
     async def _within(self, timeout_s: float, request: Awaitable[T]) -> T:
         try:
-            return await asyncio.wait_for(request, timeout_s)
+            if sys.version_info >= (3, 11):  # without the task that wait_for makes
+                async with asyncio.timeout(timeout_s):
+                    return await request
+            else:
+                return await asyncio.wait_for(request, timeout_s)
         except asyncio.TimeoutError:
             raise UnavailableError(f"no response within {timeout_s:g} s") from None
 

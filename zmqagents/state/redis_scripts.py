@@ -94,64 +94,64 @@ end
 return reply(found)
 """
 
+# Changes are one flat list, which Lua unpacks faster; their owner is the number of their transaction.
 # A row that is missing but still listed was evicted, not forgotten.
 TRANSACT = f"""{_WRITE}
 if is_retry then
     advance(result)  -- WAIT covers only what this connection has written
     return reply(result)
 end
-local vanished = {{}}
-for i, transaction in ipairs(items) do
-    found[i] = '1'
-    for _, change in ipairs(transaction[1]) do
-        local key, version, _, outcomes, is_live = unpack(change)
-        change.row = next_key()
-        local stored = redis.call('HGET', change.row, 'version')
-        if stored ~= version then
-            found[i] = '0'
-            if is_live and (tonumber(stored) or 0) < tonumber(version) and redis.call('ZSCORE', agents, key) then
-                vanished[#vanished + 1] = key
-            end
-        end
-        if outcomes then
-            change.outcomes = next_key()
-            redis.call('HGET', change.outcomes, '')  -- fails now if it is no hash
+local total, changes, writes = unpack(items)
+local call, vanished, rows, hashes, old_heads = redis.call, {{}}, {{}}, {{}}, {{}}
+for i = 1, total do found[i] = '1' end
+for i = 1, #changes, 6 do
+    local owner, key, version, _, outcomes, is_live = unpack(changes, i, i + 5)
+    rows[i] = next_key()
+    local stored = call('HGET', rows[i], 'version')
+    if stored ~= version then
+        found[owner] = '0'
+        if is_live and (tonumber(stored) or 0) < tonumber(version) and call('ZSCORE', agents, key) then
+            vanished[#vanished + 1] = key
         end
     end
-    for _, write in ipairs(transaction[2]) do
-        write.head = redis.call('HGET', heads, write[1])
-        if write[2] and write[2] ~= string.match(write.head or '0', '^%d+') then found[i] = '0' end
+    if outcomes then
+        hashes[i] = next_key()
+        call('HGET', hashes[i], '')  -- fails now if it is no hash
     end
+end
+for i, write in ipairs(writes) do
+    local owner, key, expected = unpack(write)
+    old_heads[i] = call('HGET', heads, key)
+    if expected and expected ~= string.match(old_heads[i] or '0', '^%d+') then found[owner] = '0' end
 end
 if #vanished > 0 then return reply(vanished, latest) end
 
-local function apply_change(change)
-    local key, _, value, outcomes = unpack(change)
-    if value == '' then
-        redis.call('ZREM', agents, key)
-        redis.call('UNLINK', change.row)
-    elseif value then
-        redis.call('HSET', change.row, 'value', value)
-    end
-    if outcomes then
-        for id, outcome in pairs(outcomes) do redis.call('HSET', change.outcomes, id, outcome) end
-        redis.call('EXPIREAT', change.outcomes, expires)
-    end
-end
-local function apply_write(write)
-    local key, _, version, place, header, body = unpack(write)
-    if not version then return delete_record(key, write.head) end
-    if write.head then dequeue(key, write.head) else redis.call('ZADD', records, 0, key) end
-    redis.call('ZADD', queues, 0, place .. key)
-    redis.call('HSET', heads, key, version .. ' ' .. place .. ' ' .. header)
-    if body then redis.call('HSET', bodies, key, body) end
-end
 result = table.concat(found)
 advance(result)
-for i, transaction in ipairs(items) do
-    if found[i] == '1' then
-        for _, change in ipairs(transaction[1]) do apply_change(change) end
-        for _, write in ipairs(transaction[2]) do apply_write(write) end
+for i = 1, #changes, 6 do
+    local owner, key, _, value, outcomes = unpack(changes, i, i + 4)
+    if found[owner] == '1' then
+        if value == '' then
+            call('ZREM', agents, key)
+            call('UNLINK', rows[i])
+        elseif value then
+            call('HSET', rows[i], 'value', value)
+        end
+        if outcomes then
+            for id, outcome in pairs(outcomes) do call('HSET', hashes[i], id, outcome) end
+            call('EXPIREAT', hashes[i], expires)
+        end
+    end
+end
+for i, write in ipairs(writes) do
+    local owner, key, _, version, place, header, body = unpack(write)
+    if found[owner] == '1' and not version then
+        delete_record(key, old_heads[i])
+    elseif found[owner] == '1' then
+        if old_heads[i] then dequeue(key, old_heads[i]) else call('ZADD', records, 0, key) end
+        call('ZADD', queues, 0, place .. key)
+        call('HSET', heads, key, version .. ' ' .. place .. ' ' .. header)
+        if body then call('HSET', bodies, key, body) end
     end
 end
 return reply(result)
