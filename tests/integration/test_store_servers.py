@@ -16,6 +16,8 @@ from tests.databases import RedisServer, running
 from tests.integration.stored import hosting, live_row, opened, values
 from tests.replication import PgBouncer, TcpRedis, sql
 from zmqagents.errors import ConfigError, StateError, StoreError
+from zmqagents.state import Change
+from zmqagents.state.records import Transaction, Write
 
 pytestmark = pytest.mark.integration
 
@@ -147,3 +149,23 @@ async def test_damaged_redis_row_fails_alone(redis_server):
         a, b, c = await asyncio.gather(*(add(1, key) for key in "abc"), return_exceptions=True)
     assert (a, type(b), b.committed, c) == (2, StateError, False, 2)
     assert len(await values(redis_server.url)) == 3
+
+
+async def test_plans_made_for_small_tables_do_not_scan_them_when_they_have_grown(postgresql_server):
+    async def pages_read():
+        pages = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid))::int FROM pg_class WHERE relname ~ '^zmqagents'"
+        async with store.engine._connection.transaction():
+            [(before,)] = await store.engine._run(pages)
+            await store.commit([Change(row.key, row.version, b"state") for row in rows])
+            await store.transact([Transaction([Write("missing", None, None)])])
+            await store.queued_records("q", (5, "5"), 3)
+            return (await store.engine._run(pages))[0][0] - before
+
+    url, keys = postgresql_server.fresh_url(), "FROM generate_series(1, 20000) n, CAST(n::text AS bytea) AS key"
+    async with opened(url) as store:
+        rows = await store.claim(["a/1", "a/2"])
+        sql(url, "VACUUM ANALYZE zmqagents_agents, zmqagents_records")
+        assert await pages_read() > 0
+        sql(url, f"INSERT INTO zmqagents_agents SELECT key, 1 {keys}")
+        sql(url, f"INSERT INTO zmqagents_records SELECT key, '', key, 1, 'q', 5, '', '' {keys}")
+        assert await pages_read() < 70

@@ -28,6 +28,7 @@ from zmqagents.state.postgresql_schema import (
     ADDITIONS,
     HEAD_BYTES,
     LAYOUTS,
+    QUEUED_HEAD,
     SESSION_BUSY,
     TABLES,
     WRITES_LOST,
@@ -73,8 +74,9 @@ ORDER BY head, key LIMIT %s
 """
 
 _QUEUED_RECORDS = f"""
-SELECT {_RECORD} FROM zmqagents_records WHERE queue = %s AND (due_ms, head) >= (%s, %s) AND (due_ms <> %s OR key > %s)
-ORDER BY due_ms, head, key LIMIT %s
+SELECT {_RECORD} FROM zmqagents_records
+WHERE queue = %s AND (due_ms, {QUEUED_HEAD}) >= (%s, %s) AND (due_ms <> %s OR key > %s)
+ORDER BY due_ms, {QUEUED_HEAD}, key LIMIT %s
 """
 
 _QUEUE_SIZES = """

@@ -11,6 +11,7 @@ from zmqagents.state.server import FORGOTTEN
 from zmqagents.state.store import OUTCOMES_KEPT_S
 
 HEAD_BYTES = 1_000  # of a record's key are indexed, with a digest of the rest: an index entry is limited to 2,704
+QUEUED_HEAD = f"substr(key, 1, {HEAD_BYTES})"  # not the column, or a lookup by key might scan the index of the queues
 WRITES_LOST = "ZA001"
 SESSION_BUSY = "ZA002"
 TABLES = ("zmqagents_agents", "zmqagents_outcomes", "zmqagents_records", "zmqagents_sessions")
@@ -35,7 +36,7 @@ def record_id(key: str) -> str:
 
 # A plan that was made while a table was empty must not scan it when it has grown.
 _FUNCTION = """LANGUAGE plpgsql SET lock_timeout = '3ms' SET plan_cache_mode = force_generic_plan SET jit = off
-SET enable_seqscan = off SET enable_hashjoin = off SET enable_mergejoin = off SET enable_material = off"""
+SET enable_seqscan = off"""
 _TICKET = "session bigint, request bigint, confirmed bigint"
 _NOW = "(extract(epoch FROM clock_timestamp()) * 1000000)::bigint"  # the versions are those of ``next_version``
 _KEPT_UNTIL = f"now() + interval '{OUTCOMES_KEPT_S} s'"
@@ -47,7 +48,7 @@ CREATE TABLE IF NOT EXISTS zmqagents_records (
     head bytea, digest bytea, key bytea NOT NULL, version bigint NOT NULL, queue bytea NOT NULL,
     due_ms bigint NOT NULL, header bytea NOT NULL, body bytea NOT NULL, PRIMARY KEY (head, digest)
 );
-CREATE INDEX IF NOT EXISTS zmqagents_records_by_time ON zmqagents_records (queue, due_ms, head);
+CREATE INDEX IF NOT EXISTS zmqagents_records_by_time ON zmqagents_records (queue, due_ms, {QUEUED_HEAD});
 CREATE TABLE IF NOT EXISTS zmqagents_sessions (
     id bigint PRIMARY KEY, number bigint NOT NULL, result text NOT NULL, used timestamptz NOT NULL
 );
@@ -145,10 +146,10 @@ BEGIN
         present[i] := FOUND;
         IF expected[i] <> coalesce(stored, 0) THEN applied[record_of[i]] := 0; END IF;
     END LOOP;
-    IF names IS NULL AND total > 1 AND row_of = ARRAY(SELECT generate_series(1, total)) THEN  -- one row each, as usual
-        UPDATE zmqagents_agents AS agent SET value = given.state
-        FROM unnest(keys, versions, states) AS given (key, version, state)
-        WHERE agent.key = given.key AND agent.version = given.version AND given.state <> '';
+    -- The usual batch, one row a transaction, in one statement. A join could be planned as a scan of the table.
+    IF names IS NULL AND total BETWEEN 2 AND 128 AND row_of = ARRAY(SELECT generate_series(1, total)) THEN
+        UPDATE zmqagents_agents SET value = states[array_position(keys, key)] WHERE key = ANY (keys)
+            AND version = versions[array_position(keys, key)] AND states[array_position(keys, key)] <> '';
         GET DIAGNOSTICS written = ROW_COUNT;
     END IF;
     FOR i IN 1 .. cardinality(keys) LOOP
