@@ -9,14 +9,15 @@ import secrets
 import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
-from pathlib import Path
+from functools import cache
 from typing import Any, TypedDict
 
+from zmqagents._input import decode_text, listen_address, parse_flag, split_endpoints, split_list, strip_quotes
 from zmqagents._logging import get_logger
 from zmqagents._text import has_control
 from zmqagents.endpoints import ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
-from zmqagents.keys import check_key, curve_secret
+from zmqagents.keys import check_key, curve_secret, key_file_path
 
 logger = get_logger()
 
@@ -40,11 +41,12 @@ VARIABLES = {name: f"ZMQAGENTS_{name.upper()}" for name in (*_TEXTS, *_LISTS, *_
     "instance_id": "INSTANCE_ID",
     "broker_url": "BROKER_URL",
 }
-"""Their variables."""
+"""The environment variable of each setting that has one."""
 
 _MAX_KEY_FILE_BYTES = 4_096  # two keys and much white space; a larger file is the wrong one
 
-_LOOPBACK_ENDPOINT = re.compile(r"tcp://(127\.|\[::1\]|localhost:)")
+_LOOPBACK_ENDPOINT = re.compile(r"tcp://(127\.|\[::1\]|localhost:)", re.IGNORECASE)
+_INTERFACE_WORDS = {"all": "all", "loopback": "loopback", "localhost": "loopback"}
 _MAX_PORT = 65_535
 
 _ABOVE_0 = math.ulp(0.0)
@@ -67,7 +69,7 @@ class Placement:
             check_weight(self.weight)
 
     def over(self, other: Placement) -> Placement:
-        """This placement; what it leaves open is taken from ``other``."""
+        """This placement, with unset fields taken from ``other``."""
         return Placement(
             other.policy if self.policy is None else self.policy, other.weight if self.weight is None else self.weight
         )
@@ -93,7 +95,7 @@ class Concurrency:
                 check_number(name, value, least, math.inf, f"write a whole number, at least {least}", whole=True)
 
     def over(self, other: Concurrency) -> Concurrency:
-        """These limits; what they leave open is taken from ``other``."""
+        """These limits, with unset fields taken from ``other``."""
         return replace(other, **{name: value for name, value in asdict(self).items() if value is not None})
 
 
@@ -104,8 +106,8 @@ class RuntimeConfig:
     cluster: str = "default"
     """Only processes with the same cluster name see each other. Environment: ``ZMQAGENTS_CLUSTER``."""
     instance_id: str = ""
-    """This process's name in logs and ``peers()``. A process that restarts with the same name replaces its former
-    self at once, so no two running processes may share one. The default is unique: host name, process id and a
+    """This process's name in logs and ``peers()``. A process that restarts with the same name replaces its
+    predecessor, so no two running processes may share one. The default is unique: host name, process id and a
     random part. Environment: ``INSTANCE_ID``."""
     discovery: str = "mdns"
     """``"mdns"``, or ``"none"`` to use only ``seeds``. Environment: ``ZMQAGENTS_DISCOVERY``."""
@@ -120,8 +122,8 @@ class RuntimeConfig:
     addresses stands for all of them. Processes on the same forwarder find each other through it, and use it where
     they can't connect directly. None or empty means no forwarder. Environment: ``BROKER_URL``."""
     listen: tuple[str, ...] = ()
-    """Where to listen: ``"loopback"``; ``"all"`` interfaces at which other hosts reach this one (see
-    discovery/addresses.py); names of interfaces; or addresses, including the wildcards ``"0.0.0.0"`` and ``"::"``.
+    """Where to listen: ``"loopback"``; ``"all"`` interfaces through which other hosts can reach this one;
+    interface names; or addresses, including the wildcards ``"0.0.0.0"`` and ``"::"``.
     The default is ``"all"`` with a cluster key, and loopback without one. Without a key, nothing else is allowed
     unless ``insecure_lan`` is set. Environment: ``ZMQAGENTS_LISTEN``, separated by commas."""
     advertise: tuple[str, ...] = ()
@@ -129,15 +131,15 @@ class RuntimeConfig:
     mapping: addresses or host names, which are looked up at the start. Add the port if it differs
     (``"203.0.113.7:7000"``). Environment: ``ZMQAGENTS_ADVERTISE``, separated by commas."""
     insecure_lan: bool = False
-    """Allow ``listen`` beyond loopback without a cluster key. Then whoever can connect can call every agent, so use
-    it only in a network of your own. Environment: ``ZMQAGENTS_INSECURE_LAN=1``."""
+    """Allow ``listen`` beyond loopback without a cluster key. Anyone who can connect can then call every agent, so
+    use it only on a trusted network. Environment: ``ZMQAGENTS_INSECURE_LAN=1``."""
     cluster_key: str | None = field(default=None, repr=False)
     """The key shared by all processes of the cluster; ``zmqagents keygen`` prints one. With it, everything is
     encrypted, only processes with the key can connect, and other hosts can connect by default. It is never logged.
     Environment: ``ZMQAGENTS_CLUSTER_KEY``, or ``ZMQAGENTS_CLUSTER_KEY_FILE``, a file with the key in its first
     line."""
     other_cluster_key: str | None = field(default=None, repr=False)
-    """A second key that is accepted while keys are being replaced. Environment: ``ZMQAGENTS_OTHER_CLUSTER_KEY``, or
+    """A second key that is accepted during key rotation. Environment: ``ZMQAGENTS_OTHER_CLUSTER_KEY``, or
     the second line of the key file."""
     port: int = 0
     """The port that others connect to; 0 means any free port. Set it if this process is a seed. Environment:
@@ -147,16 +149,16 @@ class RuntimeConfig:
     mapping has to let it through. Environment: ``ZMQAGENTS_GOSSIP_PORT``."""
     discovery_timeout_s: float = 5.0
     """How long a call or an event waits for a process that hosts the agent's type before it is undeliverable. A
-    longer time bridges slow starts and restarts; a shorter one reports typing mistakes sooner."""
+    longer time bridges slow starts and restarts; a shorter one reports typos sooner."""
     join_timeout_s: float = 3.0
-    """How long ``start`` waits for the discovered peers to tell what they know. Then it goes on, and logs which
-    ones did not answer."""
+    """How long ``start`` waits for the discovered peers to send their membership tables. Then it continues, and logs
+    which ones did not respond."""
     settle_s: float | None = None
-    """How long ``start`` waits for the first mDNS answers. None means the measured default of the mDNS module."""
+    """How long ``start`` waits for the first mDNS responses. None means the measured default of the mDNS module."""
     call_timeout_s: float | None = None
     """The deadline of calls that don't set their own. None means no deadline, as in AutoGen."""
     send_timeout_s: float = 30.0
-    """How long a message waits for a peer that accepts nothing, before BackpressureError is raised."""
+    """How long a message waits for a peer that has no capacity, before BackpressureError is raised."""
     weight: int = 100
     """This process's share of the agents and messages of each type, relative to the other processes that host it:
     200 gets twice as much as 100, and 0 gets nothing while another process has weight. Environment:
@@ -170,23 +172,23 @@ class RuntimeConfig:
     """Whether the intervention handlers also see calls, events and responses from other processes. If unset they
     don't, and the first message that passes them is logged as a warning."""
     guest: bool = False
-    """Whether this process only looks into the cluster, as the command line does; views of it leave such out."""
+    """Whether this process is only an observer, like the command line. Cluster views omit observers."""
     metrics: str | None = None
-    """Where Prometheus reads this process's metrics: ``"127.0.0.1:9464"``. Port 0 takes a free one, which the log
-    names. Whoever can connect can read them. Environment: ``ZMQAGENTS_METRICS``."""
+    """Where Prometheus scrapes this process's metrics: ``"127.0.0.1:9464"``. Port 0 picks a free port, which is
+    logged. Anyone who can connect can read them. Environment: ``ZMQAGENTS_METRICS``."""
     traces: str = "standard"
     """The spans of messages, if there is a tracer provider: ``"standard"``, by OpenTelemetry's semantic conventions;
     ``"with_messages"``, the same with the messages themselves; or ``"autogen"``, those of AutoGen's own runtime, which
     have the messages, too. Environment: ``ZMQAGENTS_TRACES``."""
     state: Any = field(default=None, repr=False)  # its URL may have a password
-    """Where the states of agents are kept: ``"sqlite:///var/lib/shop.db"``, ``"redis://host"``,
-    ``"postgresql://host/database"``, or a store of your own, see ``zmqagents.state``. All processes that host a type
-    need the same one. None keeps states in memory. Environment: ``ZMQAGENTS_STATE``, ``memory`` for None."""
+    """Where agent state is persisted: ``"sqlite:///var/lib/shop.db"``, ``"redis://host"``,
+    ``"postgresql://host/database"``, or a custom store, see ``zmqagents.state``. All processes that host a type
+    need the same one. None keeps state in memory. Environment: ``ZMQAGENTS_STATE``, ``memory`` for None."""
     idle_s: float | None = None
-    """After how long without a message an agent leaves memory, if its state is kept in a store; the next message loads
-    it again. None means never."""
+    """The idle time after which a persisted agent is deactivated; the next message reactivates it.
+    None means never."""
     drain_timeout_s: float = 10.0
-    """How long ``stop`` waits for running handlers and for messages that have not arrived. The time starts again
+    """How long ``stop`` waits for running handlers and for messages in flight. The timeout restarts
     whenever another process has taken over an agent. Environment: ``ZMQAGENTS_DRAIN_TIMEOUT_S``."""
     idle_timeout_s: float = 600.0
     """How long ``stop_when_idle`` waits, once this process is idle, for the work that it caused in other processes.
@@ -201,7 +203,10 @@ class RuntimeConfig:
     """The interval of ZMTP PINGs. If one is not answered before the next is due, the connection counts as lost."""
 
     def __post_init__(self) -> None:
+        for name, value in _normalized(self).items():
+            object.__setattr__(self, name, value)
         _check_text("cluster", self.cluster, empty=False)
+        warn_of_literal_name(self.cluster)
         _check_text("instance_id", self.instance_id, empty=True)
         if self.discovery not in ("mdns", "none"):
             raise ConfigError(f'discovery={self.discovery!r}: write "mdns", or "none" to use seeds alone')
@@ -258,22 +263,21 @@ class RuntimeConfig:
         if self.other_cluster_key is not None:
             check_key(self.other_cluster_key, "other_cluster_key")
             if self.cluster_key is None:
-                raise ConfigError("other_cluster_key is set without cluster_key; while keys are changed, set both")
+                raise ConfigError("other_cluster_key is set without cluster_key; during key rotation, set both")
 
     def _read_broker_url(self) -> None:
         """Accept ``grpc://`` as a forwarder's address, since deployments of AutoGen's own runtime have it."""
-        if "grpc://" in (self.broker_url or ""):
-            url = str(self.broker_url).replace("grpc://", "tcp://")
-            text = (
-                "broker_url=%r is taken for %r, a zmqagents forwarder's address: AutoGen's gRPC host can't serve here"
-            )
+        given = ",".join(split_endpoints(self.broker_url or ""))
+        if "grpc://" in given:
+            url = given.replace("grpc://", "tcp://")
+            text = "broker_url=%r is treated as %r. It must be a zmqagents forwarder, not AutoGen's gRPC host"
             logger.warning(text, self.broker_url, url)
             object.__setattr__(self, "broker_url", url)
         self.forwarders()
 
     def forwarders(self) -> tuple[str, ...]:
-        """The endpoints in ``broker_url``, without duplicates. Raises ConfigError, saying what to write."""
-        given = [endpoint.strip() for endpoint in (self.broker_url or "").split(",") if endpoint.strip()]
+        """The endpoints in ``broker_url``, without duplicates. Raises ConfigError if one is invalid."""
+        given = split_endpoints(self.broker_url or "")
         for endpoint in given:
             try:
                 parse_endpoint(endpoint)
@@ -377,20 +381,53 @@ def make_config(settings: Mapping[str, Any], environment: Mapping[str, str] | No
         raise ConfigError("interfaces is empty: write 'loopback', 'all', or a list of names or addresses")
     for name in ("cluster", "instance_id", "discovery", "broker_url"):
         if not isinstance(merged.get(name) or "", str):
-            raise ConfigError(f"{name}={merged[name]!r}: write a text")
+            raise ConfigError(f"{name}={merged[name]!r}: write a string")
     return RuntimeConfig(**merged)
+
+
+def _normalized(config: RuntimeConfig) -> dict[str, Any]:
+    """The canonical spelling of the settings that have several. Invalid values are left to the checks."""
+    found: dict[str, Any] = {name: strip_quotes(key) for name in _KEYS if isinstance(key := getattr(config, name), str)}
+    for name in ("discovery", "traces"):
+        if isinstance(word := getattr(config, name), str):
+            found[name] = strip_quotes(word).lower()
+    if (enabled := parse_flag(found.get("discovery", ""))) is not None:
+        found["discovery"] = "mdns" if enabled else "none"
+    if isinstance(config.metrics, str):
+        found["metrics"] = None if parse_flag(config.metrics) is False else listen_address(config.metrics)
+    for name in _LISTS:
+        split = split_endpoints if name == "seeds" else split_list
+        texts = _texts(name, getattr(config, name) or ())
+        found[name] = tuple(item for text in texts for item in split(text) or (text,))
+    for name in ("listen", "interfaces"):
+        found[name] = tuple(map(_interface, found[name]))
+    return found
+
+
+def _interface(text: str) -> str:
+    bare = text.strip("[]")
+    return bare if ip_or_none(bare) else _INTERFACE_WORDS.get(text.lower(), text)
+
+
+@cache  # once per name
+def warn_of_literal_name(cluster: str) -> None:
+    """Log a warning if quotes or spaces surround the name. Removing them would select another default store."""
+    if cluster != strip_quotes(cluster):
+        text = "The cluster name %r includes quotes or spaces, so it is a different cluster from %r"
+        logger.warning(text, cluster, strip_quotes(cluster))
 
 
 def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     """The settings of the environment, except for the keys. Raises ConfigError, naming the variable."""
-    given = {name: environment[variable] for name, variable in VARIABLES.items() if environment.get(variable)}
+    given = {
+        name: text for name, variable in VARIABLES.items() if (text := strip_quotes(environment.get(variable, "")))
+    }
     found: dict[str, Any] = {name: given[name] for name in _TEXTS if name in given}
-    if found.get("state", "").strip().strip("'\"") == "memory":
+    if cluster := environment.get(VARIABLES["cluster"], "").strip("\r\n"):
+        found["cluster"] = cluster  # see warn_of_literal_name
+    if found.get("state", "").lower() == "memory":
         found["state"] = None
-    for name in _LISTS:
-        texts = tuple(text.strip() for text in given.get(name, "").split(",") if text.strip())
-        if texts:
-            found[name] = texts
+    found |= {name: items for name in _LISTS if (items := split_list(given.get(name, "")))}
     for name in _NUMBERS:
         if name in given:
             if not given[name].isdecimal():
@@ -398,44 +435,49 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
                 raise ConfigError(f"{VARIABLES[name]}={given[name]!r}: write {rule}")
             found[name] = int(given[name])
     if drain := given.get("drain_timeout_s"):
-        if not drain.strip().replace(".", "", 1).isdecimal():
+        if not drain.replace(".", "", 1).isdecimal():
             raise ConfigError(f"{VARIABLES['drain_timeout_s']}={drain!r}: write a number of seconds, such as 60")
         found["drain_timeout_s"] = float(drain)
     return {**found, "insecure_lan": insecure_lan_from(environment)}
 
 
 def insecure_lan_from(environment: Mapping[str, str]) -> bool:
-    """The setting in the environment. Raises ConfigError for anything but 1 and 0."""
-    insecure = environment.get("ZMQAGENTS_INSECURE_LAN", "").strip() or "0"
-    if insecure not in ("0", "1"):
-        raise ConfigError(f"ZMQAGENTS_INSECURE_LAN={insecure!r}: write 1 or 0")
-    return insecure == "1"
+    """The setting in the environment. Raises ConfigError if it is not a boolean."""
+    text = strip_quotes(environment.get("ZMQAGENTS_INSECURE_LAN", ""))
+    insecure = parse_flag(text or "0")
+    if insecure is None:
+        raise ConfigError(f"ZMQAGENTS_INSECURE_LAN={text!r}: write true or false")
+    return insecure
 
 
 def keys_from_environment(environment: Mapping[str, str]) -> dict[str, str]:
     """``cluster_key`` and ``other_cluster_key``, as far as they are set. Raises ConfigError for an invalid file."""
-    given = {name: key for name in _KEYS if (key := environment.get(VARIABLES[name], "").strip())}
-    path = environment.get("ZMQAGENTS_CLUSTER_KEY_FILE")
+    given = {name: key for name in _KEYS if (key := strip_quotes(environment.get(VARIABLES[name], "")))}
+    path = strip_quotes(environment.get("ZMQAGENTS_CLUSTER_KEY_FILE", ""))
     if not path:
         return given
     if given:
-        raise ConfigError("ZMQAGENTS_CLUSTER_KEY_FILE is set beside keys in the environment; unset one or the other")
+        raise ConfigError("ZMQAGENTS_CLUSTER_KEY_FILE and a key variable are both set; unset one or the other")
     return keys_from_file(path, f"ZMQAGENTS_CLUSTER_KEY_FILE={path!r}")
 
 
 def keys_from_file(path: str, setting: str) -> dict[str, str]:
-    """The same from a file with one or two lines that are not empty. Raises ConfigError, naming ``setting``."""
+    """The one or two keys in a file. Lines that start with ``#`` and a space are comments.
+
+    Raises ConfigError, naming ``setting``.
+    """
     try:
-        with Path(path).open("rb") as file:
+        with key_file_path(path).open("rb") as file:
             content = file.read(_MAX_KEY_FILE_BYTES + 1)
+        text = decode_text(content) if len(content) <= _MAX_KEY_FILE_BYTES else ""
     except OSError as error:
         raise ConfigError(f"{setting} can't be read: {error.strerror}") from None
-    lines = content.decode("utf-8", "replace").split()
-    if len(content) > _MAX_KEY_FILE_BYTES or not 1 <= len(lines) <= len(_KEYS):
-        raise ConfigError(
-            f"{setting} is not a file with one key, or, while keys are changed, two lines with a key each"
-        )
-    return dict(zip(_KEYS, lines, strict=False))
+    except ValueError as error:
+        raise ConfigError(f"{setting} can't be read: {error}") from None
+    keys = [strip_quotes(word) for line in text.splitlines() if line.split()[:1] != ["#"] for word in line.split()]
+    if not 1 <= len(keys) <= len(_KEYS):
+        raise ConfigError(f"{setting} is not a file with one key, or with two on separate lines for key rotation")
+    return dict(zip(_KEYS, keys, strict=False))
 
 
 def check_weight(weight: object) -> None:
@@ -479,7 +521,7 @@ def _texts(name: str, value: object) -> tuple[str, ...]:
     if isinstance(value, str):
         return (value,)
     if not isinstance(value, Sequence) or not all(isinstance(text, str) for text in value):
-        raise ConfigError(f"{name}={value!r}: write a list of texts")
+        raise ConfigError(f"{name}={value!r}: write a list of strings")
     return tuple(value)
 
 
@@ -494,11 +536,11 @@ def _check_text(name: str, value: str, *, empty: bool) -> None:
     try:
         size_bytes = len(value.encode())
     except UnicodeEncodeError:
-        raise ConfigError(f"{name}={value!r:.80}: write a text without lone surrogates") from None
+        raise ConfigError(f"{name}={value!r:.80}: write a string without lone surrogates") from None
     if size_bytes > MAX_LABEL_BYTES or (not value and not empty):
-        raise ConfigError(f"{name}={value!r:.80}: write a text of 1 to {MAX_LABEL_BYTES} bytes")
+        raise ConfigError(f"{name}={value!r:.80}: write a string of 1 to {MAX_LABEL_BYTES} bytes")
     if has_control(value):
-        raise ConfigError(f"{name}={value!r:.80}: write a text without line ends and other control characters")
+        raise ConfigError(f"{name}={value!r:.80}: write a string without line breaks or other control characters")
 
 
 def _check_listen(listen: tuple[str, ...], *, open_to_all: bool) -> None:
@@ -510,9 +552,9 @@ def _check_listen(listen: tuple[str, ...], *, open_to_all: bool) -> None:
             )
         if not open_to_all and not _is_loopback(one):
             raise ConfigError(
-                f"listen={one!r}: without a cluster key the runtime listens on loopback only, because whoever can"
+                f"listen={one!r}: without a cluster key the runtime listens on loopback only, because anyone who can"
                 " connect can call every agent; set cluster_key to one that `zmqagents keygen` prints, the same for all"
-                " processes, or write 'loopback' or '::1', or, on a network that nobody else is on, insecure_lan=True"
+                " processes, or write 'loopback' or '::1', or, on a trusted network, insecure_lan=True"
             )
 
 

@@ -1,7 +1,7 @@
-"""Cluster keys: a text that all processes of a cluster share, and nobody else knows (SPEC.md section 11).
+"""Cluster keys: a secret that all processes of a cluster share (SPEC.md section 11).
 
 A key is made by ``make_key``: ``zak1-`` and 48 characters of base64url, which contain 256 random bits and their CRC-32,
-so that a typing mistake can be told from a different key.
+so that a typo can be distinguished from a different key.
 
 A self-chosen key is accepted with a warning, because whoever records a handshake can try guesses against it offline.
 scrypt makes each guess expensive, and its output is written as a ``zak1-`` key, so that processes without scrypt (C#,
@@ -30,6 +30,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+from zmqagents._input import strip_quotes
 from zmqagents._logging import get_logger
 from zmqagents.errors import ConfigError
 
@@ -45,6 +46,7 @@ _SALT = b"zmqagents cluster key 1"
 _INFO = b"zmqagents CURVE key pair 1 "  # followed by the cluster's name
 
 _SELF_CHOSEN = re.compile(r"[!-~]{32,1024}")  # 32 hexadecimal digits hold 128 bits
+_GENERATED = re.compile(PREFIX + r"[\w-]{48}", re.IGNORECASE)
 _SCRYPT_SALT = b"zmqagents self-chosen key 1 "  # followed by the cluster's name
 _SCRYPT_COST = {"n": 1 << 14, "r": 8, "p": 5, "maxmem": 32 << 20}  # takes 16 MiB, which a small container can spare
 
@@ -70,6 +72,11 @@ def canonical_key(key: str, cluster: str) -> str:
 
 def check_key(key: object, setting: str) -> str:
     """Returns ``key`` if it is valid. Raises ConfigError, which names ``setting`` and doesn't contain the key."""
+    if isinstance(key, str) and is_self_chosen(key) and _GENERATED.search(key):
+        raise ConfigError(
+            f"{setting} contains a key made by `zmqagents keygen`, but must start with {PREFIX!r} in lower case:"
+            " remove any name or quote before it"
+        )
     if not isinstance(key, str) or (is_self_chosen(key) and not _SELF_CHOSEN.fullmatch(key)):
         raise ConfigError(
             f"{setting} is not a key made by `zmqagents keygen`, nor 32 to 1,024 printable ASCII characters without"
@@ -77,10 +84,15 @@ def check_key(key: object, setting: str) -> str:
         )
     if not is_self_chosen(key) and not _is_whole(key):
         raise ConfigError(
-            f"{setting} begins like a key made by `zmqagents keygen`, but a character of it is wrong, missing or"
-            " too many; copy it again, whole"
+            f"{setting} begins like a key made by `zmqagents keygen`, but its checksum is wrong: a character was"
+            " changed, lost or added; copy it again"
         )
     return key
+
+
+def key_file_path(path: str) -> Path:
+    """The path without quotes and with ``~`` expanded, which no shell has done if it is from an environment file."""
+    return Path(os.path.expanduser(strip_quotes(path)))  # noqa: PTH111 - Path.expanduser raises for an unknown user
 
 
 def readers_of(path: str) -> str:
@@ -88,8 +100,8 @@ def readers_of(path: str) -> str:
 
     A group may if the file belongs to another user: that is how containers get it.
     """
-    if sys.platform != "win32":  # there, the mode doesn't say who can read it
-        status = Path(path).stat()
+    if sys.platform != "win32" and strip_quotes(path):  # on Windows, the mode doesn't say who can read it
+        status = key_file_path(path).stat()
         if status.st_mode & stat.S_IRWXO:
             return "everybody on this host"
         if status.st_mode & stat.S_IRWXG and status.st_uid == os.geteuid():
@@ -117,8 +129,8 @@ def curve_secret(key: str, cluster: str) -> bytes:
 @cache  # once per process
 def _warn_of_self_chosen_key() -> None:
     logger.warning(
-        "A cluster key is self-chosen. Whoever records a connection can try to guess it offline: unless it is random,"
-        " replace it with one from `zmqagents keygen`"
+        "A cluster key is self-chosen. Anyone who records a handshake can brute-force it offline: unless it is"
+        " random, replace it with one from `zmqagents keygen`"
     )
 
 

@@ -300,7 +300,7 @@ async def test_failed_start_leaves_nothing_and_can_be_tried_again(cluster: Clust
 @pytest.mark.parametrize(
     ("settings", "text"),
     [
-        ({"seeds": ["localhost:7000"]}, r"localhost:7000.*tcp://"),
+        ({"seeds": ["localhost"]}, r"localhost.*tcp://"),
         ({"seeds": ["tcp://localhost"]}, r"endpoint 'tcp://localhost' has no port: write"),
         ({"seeds": ["tcp://0.0.0.0:7000"]}, r"0\.0\.0\.0:7000' is no address of one host: write"),
         ({"discovery": "mdns", "interfaces": ["no-such-interface"]}, r"no-such-interface"),

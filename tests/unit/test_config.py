@@ -17,22 +17,22 @@ from zmqagents.keys import curve_secret, make_key
 from zmqagents.protocol.members.placement import Policy
 
 WRONG: list[tuple[dict[str, Any], str]] = [
-    ({"cluster": ""}, "cluster='': write a text of 1 to 255 bytes"),
-    ({"cluster": "ü" * 128}, "write a text of 1 to 255 bytes"),
-    ({"cluster": 5}, "cluster=5: write a text"),
-    ({"instance_id": "x" * 256}, "write a text of 1 to 255 bytes"),
+    ({"cluster": ""}, "cluster='': write a string of 1 to 255 bytes"),
+    ({"cluster": "ü" * 128}, "write a string of 1 to 255 bytes"),
+    ({"cluster": 5}, "cluster=5: write a string"),
+    ({"instance_id": "x" * 256}, "write a string of 1 to 255 bytes"),
     ({"discovery": "bonjour"}, 'discovery=\'bonjour\': write "mdns", or "none" to use seeds alone'),
-    ({"seeds": [5]}, "seeds=[5]: write a list of texts"),
+    ({"seeds": [5]}, "seeds=[5]: write a list of strings"),
     ({"listen": []}, "listen is empty: write at least one address, such as listen=['127.0.0.1'], or 'all'"),
     ({"listen": ["127.0.0.1", ""]}, "listen='': write an address without port, such as '127.0.0.1' or '::1'"),
     ({"interfaces": []}, "interfaces is empty: write 'loopback', 'all', or a list"),
     ({"listen": "127.0.0.1:80"}, "write an address without port"),
     ({"listen": ["127.0.0.1", "0.0.0.0"]}, "listen='0.0.0.0': without a cluster key the runtime listens on loopback"),
-    ({"listen": "192.168.1.20"}, "or, on a network that nobody else is on, insecure_lan=True"),
+    ({"listen": "192.168.1.20"}, "or, on a trusted network, insecure_lan=True"),
     ({"listen": "all"}, "listen='all': without a cluster key the runtime listens on loopback only"),
     ({"listen": "eth0"}, "or write 'loopback' or '::1'"),
     ({"listen": "tcp://10.0.0.1", "insecure_lan": True}, "listen='tcp://10.0.0.1': write an address without port"),
-    ({"advertise": 5}, "advertise=5: write a list of texts"),
+    ({"advertise": 5}, "advertise=5: write a list of strings"),
     ({"gossip_port": 70_000}, "gossip_port=70000: write 0 for a free port"),
     ({"insecure_lan": "yes"}, "insecure_lan='yes': write True or False"),
     ({"insecure_lan": 1}, "insecure_lan=1: write True or False"),
@@ -53,9 +53,9 @@ WRONG: list[tuple[dict[str, Any], str]] = [
     ({"heartbeat_s": 0}, "heartbeat_s=0: write a number of seconds above 0"),
     ({"zmtp_heartbeat_s": -0.5}, "zmtp_heartbeat_s=-0.5: write a number of seconds above 0"),
     ({"zmtp_heartbeat_s": math.inf}, "zmtp_heartbeat_s=inf: write a number of seconds above 0, and at most 1,000"),
-    ({"cluster": "\ud800"}, "write a text without lone surrogates"),
-    ({"seeds": 5}, "seeds=5: write a list of texts"),
-    ({"listen": None}, "listen=None: write a list of texts"),
+    ({"cluster": "\ud800"}, "write a string without lone surrogates"),
+    ({"seeds": 5}, "seeds=5: write a list of strings"),
+    ({"listen": None}, "listen=None: write a list of strings"),
     ({"port": "80"}, "port='80': write 0 for a free port"),
     ({"port": True}, "port=True: write 0 for a free port"),
     ({"drain_timeout_s": "5"}, "drain_timeout_s='5': write a number of seconds, 0 or more"),
@@ -134,7 +134,7 @@ def test_what_is_passed_wins_over_the_environment() -> None:
     ("environment", "text"),
     [
         ({"ZMQAGENTS_PORT": "seven"}, "ZMQAGENTS_PORT='seven': write a number from 0 to 65535"),
-        ({"ZMQAGENTS_INSECURE_LAN": "yes"}, "ZMQAGENTS_INSECURE_LAN='yes': write 1 or 0"),
+        ({"ZMQAGENTS_INSECURE_LAN": "maybe"}, "ZMQAGENTS_INSECURE_LAN='maybe': write true or false"),
         ({"ZMQAGENTS_PORT": "-1"}, "ZMQAGENTS_PORT='-1': write a number"),
         ({"ZMQAGENTS_LISTEN": "all"}, "listen='all': without a cluster key"),
         ({"ZMQAGENTS_PORT": "70000"}, "port=70000: write 0 for a free port"),
@@ -313,7 +313,7 @@ def test_config_cannot_be_changed() -> None:
 
 @pytest.mark.parametrize(
     "url",
-    ["broker:50051", "http://broker:1", "tcp://", "broker", "ipc:///tmp/x", "tcp://a:0", "tcp://a:65536", "tcp://a"],
+    ["broker:x", "http://broker:1", "tcp://", "broker", "ipc:///tmp/x", "tcp://a:0", "tcp://a:65536", "tcp://a"],
 )
 def test_broker_url_of_another_kind_says_what_to_write(url: str) -> None:
     with pytest.raises(
@@ -344,4 +344,4 @@ def test_broker_url_of_autogens_documentation_is_taken_for_a_forwarders_address(
     config = make_config({}, {"BROKER_URL": "grpc://broker:50051"}).labelled()
     assert config.forwarders() == ("tcp://broker:50051",)
     assert len(caplog.messages) == 1
-    assert "broker_url='grpc://broker:50051' is taken for 'tcp://broker:50051'" in caplog.messages[0]
+    assert "broker_url='grpc://broker:50051' is treated as 'tcp://broker:50051'" in caplog.messages[0]

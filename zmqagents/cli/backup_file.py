@@ -13,6 +13,7 @@ import os
 from collections.abc import AsyncIterator
 from typing import Any, BinaryIO
 
+from zmqagents._input import BOM, text_decoder
 from zmqagents._platform.threads import in_daemon_thread
 from zmqagents.cli.session import CommandError
 
@@ -67,7 +68,7 @@ async def read_lines(file: BinaryIO, max_chars: int) -> AsyncIterator[tuple[int,
     async for text in _decoded(file):
         for index, part in enumerate(text.split("\n")):
             if index:
-                if line := "".join(parts).lstrip("\ufeff").strip():
+                if line := "".join(parts).lstrip(BOM).strip():
                     yield number, line
                 parts, number, length = [], number + 1, 0
             parts.append(part)
@@ -77,11 +78,11 @@ async def read_lines(file: BinaryIO, max_chars: int) -> AsyncIterator[tuple[int,
 
 
 async def _decoded(file: BinaryIO) -> AsyncIterator[str]:
-    """The text, and a final newline. Windows PowerShell redirects output as UTF-16, or with a byte order mark."""
+    """The text, and a final newline."""
     chunk = b""
     while len(chunk) < len(codecs.BOM_UTF32) and (more := await _read(file.fileno())):
         chunk += more
-    decoder = codecs.getincrementaldecoder(json.detect_encoding(chunk))()
+    decoder = text_decoder(chunk)
     try:
         while chunk:
             yield decoder.decode(chunk)

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import typer
 
+from zmqagents._input import BOM, decode_text
 from zmqagents.admin.raw import JSON, json_message
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.peer_info import PeerInfo
@@ -15,18 +16,20 @@ from zmqagents.runtime.serialization.content_types import TAGGED_JSON, read_as
 
 T = TypeVar("T")
 
+_LOST_QUOTES = ". The shell may have removed the double quotes: pass - and pipe the JSON to standard input"
 _MAX_NAMES = 20  # message types in a hint
 
 
 def read_message(text: str, type_name: str) -> Any:
     """The message from the arguments; "-" reads the standard input. Raises typer.BadParameter."""
-    content = sys.stdin.read() if text == "-" else text
     try:
+        content = decode_text(sys.stdin.buffer.read()) if text == "-" else text.lstrip(BOM)
         return json_message(type_name, content)
     except SerializationError as error:
         raise typer.BadParameter(str(error), param_hint="--message-type") from None
     except (ValueError, RecursionError) as error:
-        raise typer.BadParameter(f"not JSON: {error}", param_hint="MESSAGE") from None
+        hint = _LOST_QUOTES if "{" in text and '"' not in text else ""
+        raise typer.BadParameter(f"not JSON: {error}{hint}", param_hint="MESSAGE") from None
 
 
 def read_id(parse: Callable[[str], T], text: str, hint: str) -> T:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from zmqagents._input import strip_quotes
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._version import __version__
 from zmqagents.config import insecure_lan_from, keys_from_environment, keys_from_file
@@ -30,26 +31,26 @@ from zmqagents.transport.descriptors import allow_descriptors
 
 _DESCRIPTION = """\
 Relays between zmqagents processes that can't reach each other: behind NAT, or without multicast.
-It keeps nothing but who is attached, in memory; start as many as you like, they need not know of each other."""
+It persists nothing. Run several for failover; they need no coordination."""
 
 _EPILOG = """\
 examples:
-  zmqagents-forwarder                                     on this machine alone
-  zmqagents keygen > cluster.key                          a key for the cluster
+  zmqagents-forwarder                                     loopback only
+  zmqagents keygen > cluster.key                          generate a cluster key
   zmqagents-forwarder --bind tcp://0.0.0.0:50051 --key-file cluster.key
   zmqagents-forwarder --bind tcp://0.0.0.0:50051 --health 0.0.0.0:8080 --log-format json
   BROKER_URL=tcp://10.0.0.5:50051 ZMQAGENTS_CLUSTER_KEY_FILE=cluster.key python worker.py
 
-environment (an option wins over it):
+environment (options take precedence):
   ZMQAGENTS_CLUSTER_KEY, ZMQAGENTS_CLUSTER_KEY_FILE       the key; never an argument, which other users can see
-  ZMQAGENTS_OTHER_CLUSTER_KEY                             a second one, while keys are being changed
+  ZMQAGENTS_OTHER_CLUSTER_KEY                             a second key, during key rotation
   ZMQAGENTS_CLUSTER                                       --cluster
   ZMQAGENTS_FORWARDER_BIND (separated by commas), ZMQAGENTS_FORWARDER_MAX_PEERS, ZMQAGENTS_FORWARDER_HEALTH,
   ZMQAGENTS_FORWARDER_LOG_FORMAT, ZMQAGENTS_FORWARDER_LOG_LEVEL, ZMQAGENTS_FORWARDER_DRAIN, ZMQAGENTS_INSECURE_LAN=1
 
-probes: GET /healthz answers 200, and 503 while it drains; GET /metrics is for Prometheus. Off unless --health is given.
+probes: GET /healthz returns 200, or 503 while it drains; GET /metrics is for Prometheus. Off unless --health is given.
 
-exit status: 0 after SIGTERM or SIGINT, 1 if it can't do its work (a port that is taken), 2 for a wrong setting."""
+exit status: 0 after SIGTERM or SIGINT, 1 if it can't start (port in use), 2 for an invalid setting."""
 
 _VARIABLES = {
     "--bind": "ZMQAGENTS_FORWARDER_BIND",
@@ -94,17 +95,20 @@ def _parser(*, exit_on_error: bool = True) -> argparse.ArgumentParser:
     )
     add = parser.add_argument
     add(
-        "--bind", action="append", metavar="tcp://ADDRESS:PORT", help=f"where nodes attach; repeatable ({DEFAULT_BIND})"
+        "--bind",
+        action="append",
+        metavar="tcp://ADDRESS:PORT",
+        help=f"listen address; repeatable (default: {DEFAULT_BIND})",
     )
-    add("--cluster", metavar="NAME", help="name of the cluster (default)")
+    add("--cluster", metavar="NAME", help="cluster name (default: 'default')")
     add("--key-file", metavar="PATH", help="file with the cluster's key in its first line")
     add("--insecure-lan", action="store_true", default=None, help="listen beyond loopback without a key")
-    add("--max-peers", type=int, metavar="N", help=f"nodes that may be attached ({DEFAULT_MAX_PEERS:,})")
-    add("--health", metavar="ADDRESS:PORT", help="serve /healthz and /metrics there (off)")
-    drain = f"relay on so long while ending ({DEFAULT_DRAIN_S:g})"
+    add("--max-peers", type=int, metavar="N", help=f"maximum attached nodes (default: {DEFAULT_MAX_PEERS:,})")
+    add("--health", metavar="ADDRESS:PORT", help="serve /healthz and /metrics at this address (default: off)")
+    drain = f"grace period at shutdown (default: {DEFAULT_DRAIN_S:g})"
     add("--drain", dest="drain_s", type=float, metavar="SECONDS", help=drain)
-    add("--log-format", choices=LOG_FORMATS, help="text, or one JSON object a line (text)")
-    add("--log-level", choices=LOG_LEVELS, help="debug tells who attaches and leaves (info)")
+    add("--log-format", type=str.lower, choices=LOG_FORMATS, help="text, or one JSON object per line (default: text)")
+    add("--log-level", type=str.lower, choices=LOG_LEVELS, help="debug logs each node's arrival (default: info)")
     add("--version", action="version", version=f"zmqagents-forwarder {__version__}")
     return parser
 
@@ -115,6 +119,8 @@ def _options(given: argparse.Namespace, environment: Mapping[str, str]) -> dict[
     found = argparse.Namespace(insecure_lan=insecure_lan_from(environment), log_format="text", log_level="info")
     for option, variable in _VARIABLES.items():
         text = environment.get(variable, "").strip()
+        if option != "--cluster":  # its name is literal, as in the runtime
+            text = strip_quotes(text)
         try:
             parser.parse_args([f"{option}={text}"] if text else [], found)
         except argparse.ArgumentError as error:
@@ -130,7 +136,7 @@ def _settings(options: dict[str, Any], environment: Mapping[str, str]) -> Forwar
     if key_file:
         warn_of_readers(key_file)
     if "bind" in options:
-        options["bind"] = tuple(one.strip() for text in options["bind"] for one in text.split(",") if one.strip())
+        options["bind"] = tuple(options["bind"])
     return ForwarderSettings(**{**options, **keys})
 
 
@@ -159,7 +165,7 @@ def _raise_descriptors(nodes: int) -> None:
     allowed = allow_descriptors(wanted)
     if allowed < wanted:
         logging.getLogger("zmqagents.forwarder").warning(
-            "no more than %s descriptors are allowed (ulimit -Hn), and %s nodes may attach: some will find no room",
+            "the limit of %s file descriptors (ulimit -Hn) is too low for --max-peers %s",
             allowed,
             nodes,
         )

@@ -23,7 +23,7 @@ logger = get_logger("zmqagents.forwarder")
 
 
 class Forwarder:
-    """A forwarder. It listens from when it is made, in the running event loop, until ``stop``.
+    """A forwarder. It listens from its creation, in the running event loop, until ``stop``.
 
     Raises ConfigError, leaving nothing open, if an address can't be bound.
     """
@@ -65,7 +65,7 @@ class Forwarder:
             logger.warning("--insecure-lan without a cluster key: whoever can connect can call every agent")
 
     async def stop(self) -> None:
-        """Send the nodes to other paths, relay until they have gone (at most for the drain time), and close."""
+        """Shut down gracefully: relay until the nodes have failed over, for at most ``drain_s``, and close."""
         relay = self.relay
         if not relay.draining:
             logger.info("draining: %s nodes are attached", f"{len(relay.attached):,}")

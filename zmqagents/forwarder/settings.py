@@ -5,6 +5,8 @@ from __future__ import annotations
 import ipaddress
 from dataclasses import dataclass, field
 
+from zmqagents._input import listen_address, split_endpoints, strip_quotes
+from zmqagents.config import warn_of_literal_name
 from zmqagents.errors import ConfigError
 from zmqagents.keys import check_key, curve_secret
 
@@ -22,26 +24,35 @@ _MAX_CLUSTER_BYTES = 255  # SPEC.md section 6.1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ForwarderSettings:
-    """All settings of ``Forwarder``. Raises ConfigError, saying what to write, if one is wrong."""
+    """All settings of ``Forwarder``. Raises ConfigError if one is invalid."""
 
     bind: tuple[str, ...] = (DEFAULT_BIND,)
-    """Where nodes connect: ``tcp://ADDRESS:PORT`` with a numeric address; 0.0.0.0 and [::] are wildcards."""
+    """Where nodes connect: ``[tcp://]ADDRESS:PORT``, numeric or localhost; 0.0.0.0 and [::] are wildcards."""
     cluster: str = "default"
     """Nodes of other clusters are refused."""
     cluster_key: str | None = field(default=None, repr=False)
     """The cluster's key. Without one, only loopback addresses are allowed, unless ``insecure_lan`` is set."""
     other_cluster_key: str | None = field(default=None, repr=False)
-    """A second key that is accepted while keys are being replaced."""
+    """A second key that is accepted during key rotation."""
     insecure_lan: bool = False
-    """Listen beyond loopback without a key. Then whoever can connect can attach."""
+    """Listen beyond loopback without a key. Anyone who can connect can then attach."""
     max_peers: int = DEFAULT_MAX_PEERS
     """How many nodes may be attached at the same time."""
     health: str | None = None
     """``ADDRESS:PORT`` for ``/healthz`` and ``/metrics``; None turns them off."""
     drain_s: float = DEFAULT_DRAIN_S
-    """How long it goes on relaying after SIGTERM, so that nodes can change to other paths."""
+    """How long it keeps relaying after SIGTERM, so that nodes can fail over to other paths."""
 
     def __post_init__(self) -> None:
+        endpoints = (one for text in self.bind for one in split_endpoints(text) or (text,))
+        object.__setattr__(self, "bind", tuple(map(listen_address, endpoints)))
+        for name in ("cluster_key", "other_cluster_key"):
+            if isinstance(key := getattr(self, name), str):
+                object.__setattr__(self, name, strip_quotes(key))
+        warn_of_literal_name(self.cluster)
+        self._check()
+
+    def _check(self) -> None:
         if not self.bind:
             raise ConfigError(f"--bind is empty; write for example {DEFAULT_BIND}")
         addresses = [parse_bind(endpoint)[0] for endpoint in self.bind]
@@ -52,13 +63,13 @@ class ForwarderSettings:
         if self.other_cluster_key is not None:
             check_key(self.other_cluster_key, "the other cluster key")
             if self.cluster_key is None:
-                raise ConfigError("there is another cluster key but no cluster key; while keys are changed, set both")
+                raise ConfigError("the other cluster key is set without a cluster key; during key rotation, set both")
         exposed = [str(address) for address in addresses if not address.is_loopback]
         if exposed and self.cluster_key is None and not self.insecure_lan:
             raise ConfigError(
-                f"--bind {_SCHEME}{exposed[0]}: without a cluster key only loopback is listened on, because whoever"
+                f"--bind {_SCHEME}{exposed[0]}: without a cluster key only loopback is allowed, because anyone who"
                 " can connect could call every agent. Set ZMQAGENTS_CLUSTER_KEY_FILE or --key-file"
-                " (`zmqagents keygen` prints a key), or say --insecure-lan"
+                " (`zmqagents keygen` prints a key), or pass --insecure-lan"
             )
         if not 1 <= self.max_peers <= MAX_PEERS:
             raise ConfigError(f"--max-peers {self.max_peers}: write a number from 1 to {MAX_PEERS:,}")
@@ -82,13 +93,13 @@ def parse_bind(endpoint: str) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Add
             return parsed
     raise ConfigError(
         f"--bind {shown}: write tcp://ADDRESS:PORT with a numeric address of this host, such as"
-        " tcp://0.0.0.0:50051, tcp://[::]:50051 or tcp://127.0.0.1:50051; port 0 is a free one"
+        " tcp://0.0.0.0:50051, tcp://[::]:50051 or tcp://127.0.0.1:50051; port 0 picks a free port"
     )
 
 
 def parse_health(text: str) -> tuple[str, int]:
     """Address and port of ``ADDRESS:PORT``. Raises ConfigError."""
-    parsed = _address_and_port(text)
+    parsed = _address_and_port(listen_address(text))
     if parsed is None:
         raise ConfigError(f"--health {text[:128]!r}: write ADDRESS:PORT, such as 0.0.0.0:8080 or 127.0.0.1:8080")
     return str(parsed[0]), parsed[1]

@@ -12,6 +12,8 @@ import sys
 from pathlib import Path
 from urllib.parse import quote, unquote
 
+from zmqagents._input import strip_quotes
+
 SQLITE_FORMS = "sqlite:///absolute/path.db or sqlite:relative/path.db"
 MALFORMED = (
     "write scheme://user:password@host:port/database?option=value&option=value, and / ? # @ & % and spaces within a"
@@ -30,10 +32,7 @@ _MISPLACED_SECRET = re.compile(rf"{_KEYWORD}|(?<!\b[a-z]):.*@|:[^/\\].*@", re.IG
 
 def normalize(text: str) -> str:
     """Without the spaces and quotes that environment files leave, and without SQLAlchemy's name of a driver."""
-    text = text.strip()
-    if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'":
-        text = text[1:-1].strip()
-    scheme, colon, rest = text.partition(":")
+    scheme, colon, rest = strip_quotes(text).partition(":")
     return re.sub(r"^(postgres(?:ql)?|sqlite)\+\w+$", r"\1", scheme.lower()) + colon + rest
 
 

@@ -75,7 +75,7 @@ def test_environment_fills_in_what_the_arguments_leave_open(served: list[Forward
         ("ZMQAGENTS_FORWARDER_MAX_PEERS", "many"),
         ("ZMQAGENTS_FORWARDER_DRAIN", "soon"),
         ("ZMQAGENTS_FORWARDER_LOG_LEVEL", "loud"),
-        ("ZMQAGENTS_INSECURE_LAN", "yes"),
+        ("ZMQAGENTS_INSECURE_LAN", "maybe"),
         ("ZMQAGENTS_CLUSTER_KEY", "short"),
     ],
 )

@@ -25,9 +25,9 @@ def test_endpoint_of_a_numeric_address_is_taken(endpoint: str) -> None:
     [
         "",
         "tcp://",
-        "0.0.0.0:5",
+        "0.0.0.0",
         "tcp://*:5",
-        "tcp://localhost:5",
+        "tcp://example.org:5",
         "tcp://1.2.3.4",
         "tcp://1.2.3.4:70000",
         "tcp://::1:5",
@@ -45,7 +45,7 @@ def test_other_endpoint_is_an_error_that_says_what_to_write(endpoint: str) -> No
     assert len(str(caught.value)) < 400
 
 
-@pytest.mark.parametrize("text", ["", "8080", "localhost:8080", "127.0.0.1:x", "127.0.0.1"])
+@pytest.mark.parametrize("text", ["", "8080", "example.org:8080", "127.0.0.1:x", "127.0.0.1"])
 def test_health_address_is_numeric(text: str) -> None:
     with pytest.raises(ConfigError, match="--health"):
         ForwarderSettings(health=text)

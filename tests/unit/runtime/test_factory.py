@@ -30,7 +30,7 @@ def test_environment_fills_in_the_instance_id(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("how", ["argument", "environment"])
-@pytest.mark.parametrize("url", ["localhost:50051", "http://host:1", "tcp://host"])
+@pytest.mark.parametrize("url", ["localhost", "http://host:1", "tcp://host"])
 def test_broker_url_that_cannot_be_used_says_what_to_write(monkeypatch: pytest.MonkeyPatch, how: str, url: str) -> None:
     arguments: dict[str, Any] = {}
     if how == "argument":

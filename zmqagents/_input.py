@@ -1,0 +1,62 @@
+"""Reads files and settings as editors, shells and environment files leave them. Validation is the caller's job."""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+
+BOM = "\ufeff"
+_QUOTES = "\"'"
+_FLAGS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
+
+
+def text_decoder(start: bytes) -> codecs.IncrementalDecoder:
+    """The decoder for a file that starts with these four or more bytes: UTF-8, UTF-16 or UTF-32.
+
+    Windows PowerShell redirects output as UTF-16, or with a byte order mark. Without a mark, the first character must
+    be ASCII.
+    """
+    return codecs.getincrementaldecoder(json.detect_encoding(start))()
+
+
+def decode_text(content: bytes) -> str:
+    """The text of a whole file. Raises ValueError, which doesn't quote the content."""
+    try:
+        return text_decoder(content).decode(content, final=True).lstrip(BOM)
+    except UnicodeDecodeError as error:
+        raise ValueError(f"byte {error.start} is not valid {error.encoding}; save the file as UTF-8") from None
+
+
+def strip_quotes(text: str) -> str:
+    """Without the spaces and the pair of quotes that ``docker --env-file`` and ``set`` in cmd.exe pass on."""
+    text = text.lstrip(BOM).strip()
+    is_quoted = len(text) > 1 and text[0] == text[-1] and text[0] in _QUOTES
+    return text[1:-1].strip() if is_quoted else text
+
+
+def parse_flag(text: str) -> bool | None:
+    """The meaning of ``1``, ``true``, ``no``, ``off`` and the like; None for anything else."""
+    return _FLAGS.get(strip_quotes(text).lower())
+
+
+def split_list(text: str) -> tuple[str, ...]:
+    """The non-empty items of a comma-separated list, without quotes. An item may contain spaces."""
+    return tuple(item for part in text.split(",") if (item := part.strip().strip(_QUOTES).strip()))
+
+
+def split_endpoints(text: str) -> tuple[str, ...]:
+    """The endpoints in a list, with ``tcp://`` before a bare ``host:port``. Spaces and semicolons separate too."""
+    return tuple(map(_with_scheme, split_list(re.sub(r"[\s;]", ",", text))))
+
+
+def listen_address(text: str) -> str:
+    """``[tcp://]ADDRESS:PORT`` with a numeric address in place of ``localhost``."""
+    return re.sub(r"(?i)^(tcp://)?localhost:", r"\g<1>127.0.0.1:", strip_quotes(text))
+
+
+def _with_scheme(endpoint: str) -> str:
+    scheme, separator, rest = endpoint.partition("://")
+    if separator:
+        return f"{scheme.lower()}://{rest.removesuffix('/')}"
+    return f"tcp://{endpoint}" if ":" in endpoint else endpoint
