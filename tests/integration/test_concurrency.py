@@ -267,6 +267,25 @@ async def test_stopping_process_passes_queued_calls_to_the_next_home(scene):
     assert await new.send_message(Status(), AgentId("a", "1")) == "began x, ended x, began y, ended y"
 
 
+@pytest.mark.parametrize("scene", ["remote"], indirect=True)
+async def test_host_with_a_queue_leases_idle_slots_and_returns_them(scene):
+    busy = await scene.host("a", per_cluster=6)
+    await scene.host("a", per_cluster=6)
+    scene.open("where")
+    agents = {await scene.call(f"a/{key}", "where") == busy.config.instance_id: f"a/{key}" for key in range(30)}
+    scene.started.clear()
+    calls = [scene.call(agents[True], name) for name in "xxyyyyy"]
+    await scene.reaches(started=5, queued=2)
+    calls += [scene.call(agents[False], "z") for _ in range(3)]
+    await scene.reaches(started=6, queued=4)
+    await eventually(lambda: busy._lifecycle.running.turns.pools["a"].stats().limit == 3)
+    assert len(scene.started) == 6
+    scene.open("x")
+    await scene.reaches(started=8, queued=2)
+    assert "".join(scene.started) == "xxyyyzzz"
+    assert succeeded(await scene.finish(*calls))
+
+
 async def test_settings_override_the_class_which_overrides_its_base(cluster):
     base = concurrency(per_agent=1, per_process=2, max_queued=3)(type("Base", (Worker,), {}))
     derived = concurrency(per_process=4)(type("Derived", (base,), {}))

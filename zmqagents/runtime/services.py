@@ -26,6 +26,7 @@ from zmqagents.runtime.messaging.operations import Operations
 from zmqagents.runtime.messaging.pubsub import PubSub
 from zmqagents.runtime.messaging.rpc_client import RpcClient
 from zmqagents.runtime.messaging.rpc_server import RpcServer
+from zmqagents.runtime.messaging.slot_leases import SlotLeases
 from zmqagents.runtime.messaging.startup_queue import StartupQueue
 from zmqagents.runtime.messaging.streaming import PartsOut
 from zmqagents.runtime.messaging.subscription_handoff import SubscriptionHandoff
@@ -72,6 +73,8 @@ class Services:
         self.operations.serve(Operation.FIGURES, self.stats.serve)
         deadlocks = DeadlockDetector(self.node, self.turns, self.operations)
         self.tasks.sentry.add_done_callback(lambda _: deadlocks.close())
+        leases = SlotLeases(self.node, self.turns, self.operations)
+        self.tasks.sentry.add_done_callback(lambda _: leases.close())
         self.subscriptions = SubscriptionHandoff(
             self.node, registry.subscriptions, self.operations, self.tasks, self.record_changed
         )

@@ -106,6 +106,7 @@ class Operation(IntEnum):
     INTERRUPT_JOB = 22
     FORGET_MESSAGES = 23
     WAITS = 32
+    LEASE_SLOTS = 33
     SUBSCRIBE = 40
     UNSUBSCRIBE = 41
 

@@ -31,6 +31,7 @@ from msgspec import Struct
 
 from zmqagents.config import Concurrency
 from zmqagents.protocol.wire.ids import AgentKey, ChainId
+from zmqagents.runtime.agents.cluster_share import ClusterShare
 from zmqagents.runtime.telemetry.counters import Tally
 from zmqagents.runtime.telemetry.stats import Queue
 
@@ -110,6 +111,19 @@ class Pool:
         self._line: _Line = OrderedDict()
         self._waits = Tally()
         self.refused = 0
+        self.share = ClusterShare()
+        """Used only with ``per_cluster``. ``resize`` must follow each change."""
+
+    @property
+    def running(self) -> int:
+        """How many messages have a slot."""
+        return len(self._holders)
+
+    @property
+    def demand(self) -> int:
+        """How many slots this process could use now."""
+        demand = len(self._holders) + len(self._line) + len(self._borrowing) + len(self._resuming)
+        return min(demand, self.limits.per_process or demand)
 
     # -- arriving and leaving ----------------------------------------------------------------------------------
 
@@ -161,9 +175,9 @@ class Pool:
         for turn in turns:
             self._serve_agent(self._agents[turn.key])
 
-    def resize(self, slots: int) -> None:
-        """Set this process's share of ``per_cluster``. Running handlers go on."""
-        self._slots = min(slots, self.limits.per_process or slots)
+    def resize(self) -> None:
+        """Apply this process's share of ``per_cluster``. Running handlers go on."""
+        self._slots = min(self.share.slots, self.limits.per_process or math.inf)
         self._serve_slots()
 
     def _leave_lines(self, agent: _Agent, turn: Turn) -> None:

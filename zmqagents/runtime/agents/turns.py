@@ -36,6 +36,7 @@ class Turns:
         """The lineages of handlers that await a job, each with that job's marker."""
         self.on_nested_wait: list[Callable[[], None]] = []
         """Called when a message is queued that others wait for, which is how a deadlock can begin."""
+        self.on_queued: list[Callable[[Pool], None]] = []
         self._leaving = False
 
     async def take(
@@ -76,6 +77,8 @@ class Turns:
                 f" {handler.key} was not executed",
                 peer=label,
             )
+        for notify in self.on_queued:
+            notify(pool)
         if turn.lineage:
             for listener in self.on_nested_wait:
                 listener()
@@ -108,6 +111,13 @@ class Turns:
                 pool.pass_on([turn for turn in pool.queued if self._can_move(turn)])
             self._share(pool)
 
+    def shared_pool(self, agent_type: str) -> Pool | None:
+        """The queue of a type with ``per_cluster``. None while stopping: the other hosts have divided this share."""
+        limits = self.limits.get(agent_type)
+        if limits is None or limits.concurrency.per_cluster is None or self._leaving:
+            return None
+        return self.pools.get(agent_type) or self._new_pool(agent_type)
+
     def _new_pool(self, agent_type: str) -> Pool:
         pool = self.pools[agent_type] = Pool(agent_type, self.limits[agent_type].concurrency)
         self._share(pool)
@@ -118,7 +128,8 @@ class Turns:
         if pool.limits.per_cluster is not None:
             hosts = sorted({self._node.node_id, *self._node.directory.hosts(pool.agent_type)})
             share, remainder = divmod(pool.limits.per_cluster, len(hosts))
-            pool.resize(max(share + (hosts.index(self._node.node_id) < remainder), 1))
+            pool.share.own = max(share + (hosts.index(self._node.node_id) < remainder), 1)
+            pool.resize()
 
     def _can_move(self, turn: Turn) -> bool:
         """Whether another process can take the message, and no handler that has to end here waits for it."""
