@@ -1,16 +1,19 @@
 """Messages as JSON under a type name, for tools that don't have the cluster's Python classes.
 
-An ``UnknownPayload`` carries a type name, a content type and bytes. It can be sent like any message; its answer may be
-one, too.
+An ``UnknownPayload`` carries a type name, a content type and bytes. It can be sent like any message; its response may
+be one, too.
 """
 
 from __future__ import annotations
 
 import base64
 import json
+from dataclasses import is_dataclass
 from typing import Any
 
-from autogen_core import AgentId, TopicId, UnknownPayload
+from autogen_core import AgentId, Image, TopicId, UnknownPayload
+from pydantic import BaseModel
+from pydantic_core import to_jsonable_python
 
 from zmqagents._text import check_text
 from zmqagents.runtime.identities import agent_id
@@ -39,7 +42,7 @@ def json_message(type_name: str, text: str) -> UnknownPayload:
 
 
 def describe_answer(answer: Any) -> dict[str, Any]:
-    """An answer as JSON: ``type`` and ``content_type`` if known, and ``reply``, or ``base64`` if it isn't JSON."""
+    """A response as JSON: ``type`` and ``content_type`` if known, and ``reply``, or ``base64`` if it isn't JSON."""
     if not isinstance(answer, UnknownPayload):  # a plain value, such as a text or a number
         if isinstance(answer, bytes):
             return {"type": "bytes", "content_type": content_types.OCTETS, "base64": _base64(answer)}
@@ -62,7 +65,16 @@ def describe_answer(answer: Any) -> dict[str, Any]:
 
 def _plain(value: Any) -> Any:
     """The value as JSON has it; ``repr`` for what JSON has not."""
-    return json.loads(json.dumps(value, default=repr, skipkeys=True))
+    return json.loads(json.dumps(value, default=_as_json, skipkeys=True))
+
+
+def _as_json(value: Any) -> Any:
+    """AutoGen's own classes arrive decoded, because they need no registration."""
+    if isinstance(value, Image):
+        return {"data": value.to_base64()}
+    if isinstance(value, BaseModel) or is_dataclass(value):
+        return to_jsonable_python(value, bytes_mode="base64", fallback=_as_json)
+    return repr(value)
 
 
 def _base64(content: bytes) -> str:

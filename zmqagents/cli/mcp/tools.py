@@ -1,0 +1,87 @@
+"""A message type as an MCP tool: its name, its input schema, and the call that given arguments stand for."""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import re
+from collections.abc import Container
+from dataclasses import dataclass
+from functools import reduce
+from operator import getitem
+from typing import Any
+
+from jsonschema import Draft202012Validator, ValidationError
+
+KEY = "agent_key"
+MAX_NAME_CHARS = 64  # what all clients accept
+_KEY_SCHEMA = {"type": "string", "description": "Selects the agent instance; each key has its own state."}
+
+
+def tool_name(agent_type: str, type_name: str, taken: Container[str]) -> str:
+    """``type-Message`` in the characters that clients accept; with a digest at its end if that is taken."""
+    name = re.sub(r"[^A-Za-z0-9_-]", "_", f"{agent_type}-{type_name}")[:MAX_NAME_CHARS]
+    while name in taken:
+        digest = hashlib.sha256(f"{name}/{agent_type}/{type_name}".encode()).hexdigest()[:8]
+        name = f"{name[: MAX_NAME_CHARS - len(digest) - 1]}-{digest}"
+    return name
+
+
+@dataclass(frozen=True)
+class Tool:
+    """One message that the agents of one type accept."""
+
+    name: str
+    agent: str
+    """``type/key`` of the agent that is asked unless the caller gives a key."""
+    type_name: str
+    description: str
+    schema: dict[str, Any]
+    is_object: bool
+    """Whether the arguments are the message's fields, and not the message itself, under the name ``message``."""
+    has_key: bool
+    """Whether the agent's key is an argument, as the message has no field of that name."""
+
+    @classmethod
+    def of(cls, name: str, agent: str, type_name: str, description: str, schema: dict[str, Any]) -> Tool:
+        """The tool for a message with this schema."""
+        key = agent.partition("/")[2]
+        is_object = "properties" in schema
+        arguments = dict(schema)
+        if not is_object:
+            message = {name: value for name, value in schema.items() if name != "$defs"}
+            arguments = {"properties": {"message": message}, "required": ["message"], "$defs": schema.get("$defs", {})}
+        own = arguments["properties"]
+        return cls(
+            name=name,
+            agent=agent,
+            type_name=type_name,
+            description="\n".join(filter(None, (description, schema.get("description")))),
+            schema={**arguments, "type": "object", "properties": {KEY: {**_KEY_SCHEMA, "default": key}, **own}},
+            is_object=is_object,
+            has_key=KEY not in own,
+        )
+
+    def call(self, arguments: dict[str, Any]) -> tuple[str, Any]:
+        """The agent and the message that these arguments mean. Raises ValueError if they violate the schema."""
+        agent_type, _, key = self.agent.partition("/")
+        given = copy.deepcopy(arguments)
+        if self.has_key and type(given.get(KEY)) is int:
+            given[KEY] = str(given[KEY])
+        for violation in self._violations(given):
+            if violation.instance is None:  # models write null for an argument that they mean to omit
+                *parents, field = violation.absolute_path
+                if isinstance(field, str):
+                    reduce(getitem, parents, given).pop(field, None)
+        if violations := self._violations(given):
+            problems = "; ".join(f"{one.json_path}: {one.message:.200}" for one in violations[:5])
+            raise ValueError(f"invalid arguments: {problems}")
+        if self.has_key:
+            key = given.pop(KEY, key)
+        return f"{agent_type}/{key}", given if self.is_object else given.get("message")
+
+    def _violations(self, arguments: dict[str, Any]) -> list[ValidationError]:
+        try:
+            return list(Draft202012Validator(self.schema).iter_errors(arguments))
+        except re.error:  # a pattern in pydantic's dialect, which the host checks
+            return []
