@@ -34,11 +34,11 @@ async def test_gateway_tells_who_comes_and_goes_and_ends_cleanly_under_load(numb
     async with command("gateway", *arguments) as process:
         address = (await line_with(process, r"can connect to (\S+);"))[1]
         worker = await make_worker(address, Echo)
-        await line_with(process, r"grpc-\S+ has come from ipv4:127\.0\.0\.1:\d+")
+        await line_with(process, r"grpc-\S+ connected from ipv4:127\.0\.0\.1:\d+")
         visitor = await make_worker(address)
         await line_with(process, r"grpc-\S+ has come")
         await stop_worker(visitor)
-        await line_with(process, r"grpc-\S+ has gone; what it has registered is kept for 150 s")
+        await line_with(process, r"grpc-\S+ disconnected; its registrations are retained for 150 s")
 
         calls = [asyncio.ensure_future(worker.send_message(Text("hi"), agent("echo"))) for _ in range(500)]
         await within(calls[0])

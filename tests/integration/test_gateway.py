@@ -18,6 +18,9 @@ from autogen_core import (
     message_handler,
 )
 from autogen_core.exceptions import UndeliverableException
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import zmqagents.gateway.worker as gateway_worker
 from tests.integration.agents import Counter, Echo, Patient, agent
@@ -353,7 +356,7 @@ async def test_callers_of_a_killed_worker_get_peer_lost(
     calls = [asyncio.ensure_future(one.send_message(Text("hi"), agent("patient"))) for one in (process, caller)]
     await worker.all_reports("begun", 2)
     worker.kill()
-    with pytest.raises(PeerLost, match=r"grpc-.* went away while it was handling a call to patient/default"):
+    with pytest.raises(PeerLost, match=r"grpc-.* disconnected while it was handling a call to patient/default"):
         await within(calls[0])
     with pytest.raises(Exception, match="PeerLost: grpc-"):
         await within(calls[1])
@@ -376,3 +379,29 @@ async def test_callers_of_a_worker_that_was_cut_off_get_peer_lost(
     worker.signal(signal.SIGSTOP)  # its connection stays, and is silent, as if a cable had been pulled
     with pytest.raises(PeerLost):
         await within(call)
+
+
+async def test_trace_continues_through_the_gateway_in_every_direction(cluster, gateway):
+    def span_of(name):
+        return next((span for span in exporter.get_finished_spans() if span.name.startswith(name)), None)
+
+    provider, exporter = TracerProvider(), InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    native = await cluster.host(Echo, tracer_provider=provider)
+    await gateway.start()
+    caller = await gateway.worker(Mute, tracer_provider=provider)
+    callee = await gateway.worker(Listener, tracer_provider=provider)
+    await within(callee.add_subscription(TypeSubscription("news", "listener")))
+    await within(Named.register(callee, "named", Named))
+    for send, recipient, name in [
+        (caller.send_message, agent("named"), "autogen process named"),
+        (caller.send_message, agent("echo"), "echo/Text"),
+        (native.send_message, agent("named"), "autogen process named"),
+        (native.publish_message, NEWS, "autogen process listener"),
+    ]:
+        exporter.clear()
+        with provider.get_tracer("test").start_as_current_span("order") as order:
+            await within(send(Text("hi"), recipient))
+        await eventually(lambda name=name: span_of(name))
+        contexts = [span_of(name).context, *(link.context for link in span_of(name).links)]
+        assert order.context.trace_id in {context.trace_id for context in contexts}

@@ -109,7 +109,9 @@ async def test_dotnet_worker_is_sent_nothing_that_would_end_its_connection(
         ):
             await within(process.send_message(Text("JSON"), agent("dotnet")))
         await dotnet.start_call("shout", "fail")
-        await eventually(lambda: "AutoGen's .NET runtime can't be told: ValueError: asked to fail" in caplog.text)
+        await eventually(
+            lambda: "AutoGen's .NET runtime can't receive errors: ValueError: asked to fail" in caplog.text
+        )
         assert await dotnet.call("shout", "hi") == "HI"
 
 
@@ -174,7 +176,7 @@ async def test_worker_cannot_share_agents_that_take_their_states_along(
     await cluster.host(Counter, placements={"counter": "rebalance"})
     await gateway.start()
     worker = await gateway.worker()
-    with pytest.raises(grpc.aio.AioRpcError, match="agents of gRPC workers can't hand on their states: use 'by_key'"):
+    with pytest.raises(grpc.aio.AioRpcError, match="agents of gRPC workers can't migrate their state: use 'by_key'"):
         await Counter.register(worker, "counter", Counter)
 
 
@@ -193,7 +195,7 @@ async def test_client_that_sends_garbage_is_told_so_and_harms_nobody(cluster: Cl
         await client.write(b"\xff\xff\xff")
         assert await refusal(client) == (
             grpc.StatusCode.INVALID_ARGUMENT,
-            "that is no message of AutoGen's gRPC protocol",
+            "not a valid message in AutoGen's gRPC protocol",
         )
     assert await within(worker.send_message(Text("hi"), agent("echo"))) == Text("hi")
 
@@ -318,5 +320,5 @@ async def test_gateway_takes_as_many_workers_as_it_was_told(cluster: Cluster, ga
     async with opened(Client(gateway.address)) as surplus:
         assert await refusal(surplus) == (
             grpc.StatusCode.RESOURCE_EXHAUSTED,
-            "this gateway takes 1 workers (--max-workers)",
+            "this gateway is at its limit of 1 workers (--max-workers)",
         )

@@ -40,7 +40,7 @@ async def _serve(target: Target, settings: dict[str, Any]) -> None:
     ordered = asyncio.Event()
     with signals_handled(EXIT_SIGNALS, lambda _: ordered.set()):
         address = await gateway.start()
-        print_note(f"gRPC workers can connect to {address}; Ctrl-C ends the gateway")
+        print_note(f"gRPC workers can connect to {address}; Ctrl-C stops the gateway")
         await ordered.wait()
-    print_note("stopping: calls under way have a few seconds to end")
+    print_note("stopping: calls in progress have a few seconds to finish")
     await gateway.stop()

@@ -80,7 +80,7 @@ class Client:
 
 def _check_count(count: int, what: str) -> None:
     if count >= MAX_REGISTERED:
-        raise ValueError(f"this worker has {count:,} {what}, and no more are taken")
+        raise ValueError(f"this worker has {count:,} {what}, which is the limit")
 
 
 async def _host(worker: Worker, agent_type: str) -> None:

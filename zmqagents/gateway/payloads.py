@@ -8,6 +8,7 @@ from autogen_ext.runtimes.grpc.protos.agent_worker_pb2 import Message, Payload, 
 from autogen_ext.runtimes.grpc.protos.cloudevent_pb2 import CloudEvent
 
 from zmqagents.gateway.runtime import JSON, PROTOBUF, OpaquePayload
+from zmqagents.gateway.tracing import current_headers
 from zmqagents.runtime.serialization.exceptions import wire_text
 
 PYTHON_READS = JSON, PROTOBUF
@@ -36,6 +37,7 @@ def request_to_worker(request_id: str, recipient: AgentId, message: OpaquePayloa
         request_id=request_id,
         target=AgentIdMessage(type=recipient.type, key=recipient.key),
         payload=_payload(message),
+        metadata=current_headers(),
     )
     if sender is not None:
         request.source.type, request.source.key = sender.type, sender.key
@@ -44,13 +46,15 @@ def request_to_worker(request_id: str, recipient: AgentId, message: OpaquePayloa
 
 def answer_to_worker(request_id: str, answer: OpaquePayload) -> bytes:
     """The answer to a call that the worker has made."""
-    return Message(response=RpcResponse(request_id=request_id, payload=_payload(answer))).SerializeToString()
+    response = RpcResponse(request_id=request_id, payload=_payload(answer), metadata=current_headers())
+    return Message(response=response).SerializeToString()
 
 
 def error_to_worker(request_id: str, error: BaseException) -> bytes:
     """How a call that the worker has made failed. AutoGen raises the text as an ``Exception``."""
     text = wire_text(f"{type(error).__name__}: {error}")
-    return Message(response=RpcResponse(request_id=request_id, error=text)).SerializeToString()
+    response = RpcResponse(request_id=request_id, error=text, metadata=current_headers())
+    return Message(response=response).SerializeToString()
 
 
 def read_payload(payload: Payload) -> OpaquePayload:
@@ -71,7 +75,7 @@ def event_to_worker(message: OpaquePayload, topic: TopicId, sender: AgentId | No
     attributes = {_CONTENT_TYPE: message.data_content_type, _TYPE_NAME: message.type_name, _KIND: _PUBLISH}
     if sender is not None:
         attributes |= {_SENDER_TYPE: sender.type, _SENDER_KEY: sender.key}
-    for name, text in attributes.items():
+    for name, text in (current_headers() | attributes).items():
         event.attributes[name].ce_string = text
     if message.data_content_type == PROTOBUF:
         event.proto_data.ParseFromString(message.payload)
@@ -80,9 +84,14 @@ def event_to_worker(message: OpaquePayload, topic: TopicId, sender: AgentId | No
     return Message(cloudEvent=event).SerializeToString()
 
 
+def attributes_of(event: CloudEvent) -> dict[str, str]:
+    """The event's string attributes, which include its trace context."""
+    return {name: event.attributes[name].ce_string for name in list(event.attributes)}
+
+
 def read_event(event: CloudEvent) -> tuple[OpaquePayload, TopicId, AgentId | None]:
     """Message, topic and sender of an event. Raises ValueError if one of them is invalid."""
-    attributes = {name: event.attributes[name].ce_string for name in list(event.attributes)}
+    attributes = attributes_of(event)
     sender = None
     if _SENDER_TYPE in attributes:
         sender = AgentId(attributes[_SENDER_TYPE], attributes.get(_SENDER_KEY, ""))

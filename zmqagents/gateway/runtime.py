@@ -9,6 +9,7 @@ from typing_extensions import Unpack
 from zmqagents.config import Settings
 from zmqagents.errors import ConfigError
 from zmqagents.gateway.opaque import OpaquePayload, OpaquePayloads
+from zmqagents.gateway.tracing import tracer_provider
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.runtime import ZmqAgentRuntime
@@ -25,7 +26,8 @@ class OpaqueRuntime(ZmqAgentRuntime):
         """``readable`` are the content types of the final readers, best first, and ``largest_bytes`` what they read."""
         self._readable = readable
         self._largest_bytes = largest_bytes
-        super().__init__(**settings)
+        settings["traces"] = "standard"  # the other styles describe payloads, which are opaque here
+        super().__init__(tracer_provider=tracer_provider(), **settings)
 
     def _make_payloads(self) -> PayloadRegistry:
         return OpaquePayloads(self._readable)
@@ -50,13 +52,13 @@ class OpaqueRuntime(ZmqAgentRuntime):
     def policy_of(self, agent_type: str) -> str:
         """How other processes place the agents of the type; a process of its own has to place them alike.
 
-        Raises ConfigError if that takes agents that hand on their states.
+        Raises ConfigError if that takes agents that migrate their state.
         """
         policy = self._lifecycle.require_running().node.directory.policy(agent_type)
         if policy is Policy.REBALANCE:
             raise ConfigError(
                 f"other processes place agents of type {agent_type!r} by 'rebalance', and agents of gRPC workers can't"
-                " hand on their states: use 'by_key' there"
+                " migrate their state: use 'by_key' there"
             )
         return policy.value if isinstance(policy, Policy) else Policy.BY_KEY.value
 

@@ -93,7 +93,7 @@ class Service:
         metadata = _metadata(context)
         token = self._settings.token
         if token is not None and not _has_token(metadata, token):
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "this gateway takes workers with its token alone")
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "this gateway requires a valid token")
         identity = metadata.get("client-id", "")
         if not 0 < len(identity) <= MAX_ID_CHARS or not identity.isprintable():
             text = f"client-id metadata not found: it has to have 1 to {MAX_ID_CHARS} characters"
@@ -128,11 +128,11 @@ class Service:
         end: asyncio.Future[Reason] = asyncio.get_running_loop().create_future()
         former = self._ends.get(client)
         if former is None and len(self._ends) >= self._settings.max_workers:
-            text = f"this gateway takes {self._settings.max_workers} workers (--max-workers)"
+            text = f"this gateway is at its limit of {self._settings.max_workers} workers (--max-workers)"
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, text)
         self._ends[client] = end
         if former is not None:
-            _end(former, grpc.StatusCode.ABORTED, "another connection has come with this client-id")
+            _end(former, grpc.StatusCode.ABORTED, "replaced by a new connection with this client-id")
         try:
             async with client.turn:
                 if not end.done():
@@ -153,18 +153,20 @@ class Service:
             async with client.changing:
                 await worker.runtime.join()
                 for agent_type in [name for name in client.types if self._owner(name, client) is not None]:
-                    logger.warning("%s is back; another worker has its agent type %s by now", worker.name, agent_type)
+                    logger.warning(
+                        "%s reconnected, but another worker now hosts its agent type %s", worker.name, agent_type
+                    )
                     del client.types[agent_type]
                 await client.enter(worker)
                 self._hosts.update(dict.fromkeys(client.types, worker))
             await context.send_initial_metadata(())
-            logger.info("%s has come from %s", worker.name, context.peer())
+            logger.info("%s connected from %s", worker.name, context.peer())
             try:
                 await worker.serve(messages, end)
             except DecodeError:
-                _end(end, grpc.StatusCode.INVALID_ARGUMENT, "that is no message of AutoGen's gRPC protocol")
+                _end(end, grpc.StatusCode.INVALID_ARGUMENT, "not a valid message in AutoGen's gRPC protocol")
             finally:
-                logger.info("%s has gone; what it has registered is kept for %g s", worker.name, KEPT_S)
+                logger.info("%s disconnected; its registrations are retained for %g s", worker.name, KEPT_S)
         finally:
             client.worker = None
             for agent_type in client.types:

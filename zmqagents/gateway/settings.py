@@ -41,7 +41,7 @@ class GatewaySettings:
     def __post_init__(self) -> None:
         host, port = self.address
         if (self.cert is None) != (self.tls_key is None):
-            raise ConfigError("TLS takes both a certificate and its key: write --cert and --tls-key")
+            raise ConfigError("TLS requires both a certificate and its key: write --cert and --tls-key")
         if self.token is not None and (len(self.token) < _MIN_TOKEN_CHARS or not _TOKEN.fullmatch(self.token)):
             raise ConfigError(
                 f"{TOKEN_VARIABLE}: write {_MIN_TOKEN_CHARS} or more ASCII characters without spaces, such as what"
@@ -88,5 +88,5 @@ def _read(option: str, path: str) -> bytes:
     except OSError as error:
         raise ConfigError(f"{option} {path} can't be read: {error.strerror}") from None
     if b"-----BEGIN " not in content:
-        raise ConfigError(f"{option} {path} is no PEM file: it has no line that starts with -----BEGIN")
+        raise ConfigError(f"{option} {path} is not a PEM file: it has no line that starts with -----BEGIN")
     return content

@@ -25,7 +25,7 @@ from zmqagents.errors import (
     RemoteCallError,
     RuntimeNotStartedError,
 )
-from zmqagents.gateway import payloads
+from zmqagents.gateway import payloads, tracing
 from zmqagents.gateway.outbox import Outbox
 from zmqagents.gateway.runtime import OpaquePayload, OpaqueRuntime
 
@@ -118,7 +118,7 @@ class Worker:
             try:
                 await asyncio.wait_for(self._outbox.below(MAX_WAITING_BYTES), SEND_S)
             except asyncio.TimeoutError:
-                text = f"{self.name} has read too little for {SEND_S:g} s: the call was not sent"
+                text = f"{self.name} has had a full send queue for {SEND_S:g} s: the call was not sent"
                 raise BackpressureError(text, peer=self.name) from None
         if self._is_gone:
             raise self._lost(agent)
@@ -153,7 +153,8 @@ class Worker:
         if kind == "response":
             self._answered(message.response)
         elif kind == "request":
-            self._start_call(message.request)
+            with tracing.continuing(message.request.metadata):
+                self._start_call(message.request)
             await self._outbox.below(MAX_WAITING_BYTES)
         elif kind == "cloudEvent":
             self._events.put(raw)
@@ -175,7 +176,7 @@ class Worker:
             return
         size_bytes = len(request.payload.data) + CALL_BYTES
         if self._calling_bytes + size_bytes > MAX_CALLING_BYTES and self._calls:
-            self._refuse(request, BackpressureError(f"{len(self._calls):,} calls of this worker are not answered yet"))
+            self._refuse(request, BackpressureError(f"{len(self._calls):,} calls of this worker are still pending"))
             return
         self._calling_bytes += size_bytes
         task = create_task(self._call(request))
@@ -218,7 +219,7 @@ class Worker:
         else:
             place = f"{request.target.type}/{request.target.key}"
             logger.warning(
-                "a call of %s to %s failed, and AutoGen's .NET runtime can't be told: %s: %s",
+                "a call of %s to %s failed, and AutoGen's .NET runtime can't receive errors: %s: %s",
                 self.name,
                 place,
                 type(error).__name__,
@@ -232,7 +233,8 @@ class Worker:
         event = Message.FromString(raw).cloudEvent
         try:
             message, topic, sender = payloads.read_event(event)
-            await self.runtime.publish_message(message, topic, sender=sender, message_id=event.id or None)
+            with tracing.continuing(payloads.attributes_of(event)):
+                await self.runtime.publish_message(message, topic, sender=sender, message_id=event.id or None)
         except BaseException as error:  # noqa: BLE001 - the worker can't be told
             raise_if_interrupted(error)
             logger.warning(
@@ -276,15 +278,15 @@ class Worker:
                     break
                 if not asked.answer.done():
                     text = (
-                        f"{asked.agent} in {self.name} did not answer within {self._answer_timeout_s:g} s. AutoGen's"
-                        " gRPC workers give no answer if a handler returns None, or if they can't read the message"
+                        f"{asked.agent} in {self.name} did not respond within {self._answer_timeout_s:g} s. AutoGen's"
+                        " gRPC workers send no response if a handler returns None, or if they can't read the message"
                     )
                     asked.answer.set_exception(CallTimeoutError(text, peer=self.name))
 
     def _lost(self, agent: AgentId) -> PeerLost:
         text = (
-            f"{self.name} went away while it was handling a call to {agent}: whether the handler ran is unknown. Send"
-            " again if that does no harm."
+            f"{self.name} disconnected while it was handling a call to {agent}: whether the handler ran is unknown."
+            " Retry if the call is idempotent."
         )
         return PeerLost(text, peer=self.name)
 

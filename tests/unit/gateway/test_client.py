@@ -74,5 +74,5 @@ async def test_registering_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     client = Client("one", 0.0)
     for name in ("a", "b", "a"):
         await client.add_type(name)
-    with pytest.raises(ValueError, match="has 2 agent types, and no more are taken"):
+    with pytest.raises(ValueError, match="has 2 agent types, which is the limit"):
         await client.add_type("c")

@@ -55,7 +55,7 @@ def test_certificate_that_is_none_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"--tls-key .*key\.pem can't be read: No such file"):
         missing.certificate()
     (tmp_path / "key.pem").write_text("no key")
-    with pytest.raises(ConfigError, match=r"--tls-key .*key\.pem is no PEM file"):
+    with pytest.raises(ConfigError, match=r"--tls-key .*key\.pem is not a PEM file"):
         missing.certificate()
 
 
