@@ -1,10 +1,10 @@
-# Alert rules for Prometheus: name this file in its `rule_files`. Figures are starting points, yours may differ.
+# Alert rules for Prometheus: name this file in its `rule_files`. The thresholds are starting points.
 groups:
   - name: zmqagents
     rules:
       - alert: AgentsFailCalls
         expr: |
-          sum by (rpc_method) (rate(rpc_server_call_duration_seconds_count{error_type!=""}[5m]))
+          sum by (rpc_method) (rate(rpc_server_call_duration_seconds_count{error_type!~"|CancelledError"}[5m]))
             / sum by (rpc_method) (rate(rpc_server_call_duration_seconds_count[5m])) > 0.05
         for: 5m
         labels: {severity: warning}
@@ -32,7 +32,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} computes without a pause: all its agents wait"
+          summary: "{{ $labels.instance }} has event loop lag: all its agents wait"
 
       - alert: MessagesWait
         expr: sum by (zmqagents_agent_type, zmqagents_reason) (zmqagents_messages_waiting) > 1000
@@ -40,6 +40,27 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} messages to {{ $labels.zmqagents_agent_type }} wait: {{ $labels.zmqagents_reason }}"
+
+      - alert: QueueWaitHigh
+        expr: max by (zmqagents_agent_type) (zmqagents_queue_oldest_age_seconds) > 30
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.zmqagents_agent_type }} has had a message queued for {{ $value | humanizeDuration }}"
+
+      - alert: QueueFull
+        expr: sum by (zmqagents_agent_type) (rate(zmqagents_queue_refused_total[5m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.zmqagents_agent_type }} refuses calls because its queue is full"
+
+      - alert: JobBacklog
+        expr: max by (zmqagents_agent_type) (zmqagents_jobs_oldest_age_seconds) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.zmqagents_agent_type }} has had a job unfinished for {{ $value | humanizeDuration }}"
 
       - alert: ProcessesUnreachable
         expr: sum by (instance) (zmqagents_peers{zmqagents_peer_state=~"unreachable|suspected"}) > 0

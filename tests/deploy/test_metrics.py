@@ -19,12 +19,14 @@ from tests.deploy.files import DEPLOY
 from tests.integration.clusters import Cluster, eventually, new_cluster, within
 from tests.integration.messages import Text
 from tests.timeouts import DEADLINE_S
+from zmqagents import concurrency
 
 pytestmark = pytest.mark.integration
 
 OF_SCRAPES = {"instance", "le"}  # labels that Prometheus adds, or that stand in all buckets
 
 
+@concurrency(per_process=8)
 class Failing(RoutedAgent):
     """Fails, whatever it gets."""
 
@@ -60,9 +62,9 @@ def names_in(query: str) -> set[str]:
     return {word for word in re.findall(r"[a-z]\w*", without_labels) if "_" in word} - {"histogram_quantile"}
 
 
-async def exposition(cluster: Cluster) -> str:
+async def exposition(cluster: Cluster, store: str) -> str:
     """The metrics of a process that has had a bit of everything."""
-    host = cluster.make(metrics="127.0.0.1:0")
+    host = cluster.make(metrics="127.0.0.1:0", state=store)
     await Failing.register(host, "failing", Failing)
     await host.add_subscription(TypeSubscription("news", "failing"))
     await within(host.start())
@@ -72,6 +74,8 @@ async def exposition(cluster: Cluster) -> str:
         await within(other.send_message(Text("hi"), AgentId("failing", "x")))
     for topic in ("news", "rumours"):
         await within(host.publish_message(Text("hi"), DefaultTopicId(topic)))
+    await host.submit(Text("hi"), AgentId("failing", "x"))
+    await eventually(host._lifecycle.require_running().stats._backlogs)
     unheard = asyncio.ensure_future(host.send_message(Text("hi"), AgentId("nobody", "x"), timeout_s=0.2))
     await asyncio.wait([unheard])
     waiting = asyncio.ensure_future(host.send_message(Text("hi"), AgentId("nobody", "x")))
@@ -84,9 +88,9 @@ async def exposition(cluster: Cluster) -> str:
     return str(text)
 
 
-async def test_dashboard_and_alerts_name_what_a_process_gives() -> None:
+async def test_dashboard_and_alerts_name_what_a_process_gives(tmp_path: Path) -> None:
     async with new_cluster() as cluster:
-        families = list(text_string_to_metric_families(await exposition(cluster)))
+        families = list(text_string_to_metric_families(await exposition(cluster, f"sqlite:///{tmp_path}/state.db")))
     samples = [sample for family in families for sample in family.samples]
     names = {sample.name for sample in samples}
     labels = {label for sample in samples for label in sample.labels}
