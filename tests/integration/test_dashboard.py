@@ -65,7 +65,7 @@ async def research(launch: Launch, cluster: Cluster, *roles: str) -> dict[str, P
 
 
 async def test_page_tells_what_goes_wrong(cluster: Cluster, launch: Launch, page: Page) -> None:
-    await expect(page.get_by_text("Nobody is in cluster")).to_be_visible(timeout=SHOWN_MS)
+    await expect(page.get_by_text("No processes in cluster")).to_be_visible(timeout=SHOWN_MS)
     programs = await research(launch, cluster, "edge", "brain", "field-1", "field-2", "store")
     for agent_type in ("gateway", "planner", "researcher", "browser", "memory", "ledger"):
         await expect(page.locator(f"svg.graph .name:text-is('{agent_type}')")).to_be_visible(timeout=SHOWN_MS)
@@ -78,10 +78,10 @@ async def test_page_tells_what_goes_wrong(cluster: Cluster, launch: Launch, page
     await expect(page.locator("table.calls .hot").first).to_have_text("TimeoutError", timeout=SHOWN_MS)
 
     await programs["store"].tell("block", ms=8_000)
-    await expect(told).to_contain_text("store computes without a pause", timeout=SHOWN_MS)
+    await expect(told).to_contain_text("store is blocked", timeout=SHOWN_MS)
 
     programs["field-2"].kill()
-    await expect(told).to_contain_text("field-2 has gone", timeout=SHOWN_MS)
+    await expect(told).to_contain_text("field-2 left the cluster", timeout=SHOWN_MS)
     await expect(page.locator("table.processes")).not_to_contain_text("field-2")
 
 
@@ -89,12 +89,12 @@ async def test_page_finds_an_agent_without_creating_it(cluster: Cluster, launch:
     await research(launch, cluster, "edge", "brain", "field", "store")
     await expect(page.locator("svg.graph .name:text-is('gateway')")).to_be_visible(timeout=SHOWN_MS)
     for agent, answer in (
-        ("gateway/eu", "gateway/eu lives on edge"),
-        ("gateway/us", "gateway/us is in no process now"),
-        ("gateway/us", "gateway/us is in no process now"),
+        ("gateway/eu", "gateway/eu is active on edge"),
+        ("gateway/us", "gateway/us is not active"),
+        ("gateway/us", "gateway/us is not active"),
         ("nobody", "no process hosts agents of type nobody"),
     ):
-        await page.get_by_label("Where is the agent").fill(agent)
+        await page.get_by_label("Find agent").fill(agent)
         await page.keyboard.press("Enter")
         await expect(page.locator("output")).to_contain_text(answer, timeout=SHOWN_MS)
 
@@ -112,7 +112,7 @@ async def test_page_that_nobody_sees_stops_looking_until_it_is_shown_again(page:
     def is_look(request: Request) -> bool:
         return "/looks?" in request.url
 
-    await expect(page.get_by_text("Nobody is in cluster")).to_be_visible(timeout=SHOWN_MS)
+    await expect(page.get_by_text("No processes in cluster")).to_be_visible(timeout=SHOWN_MS)
     await page.clock.install()
     await show(hidden=True)
     async with page.expect_event("requestfailed", is_look, timeout=SHOWN_MS):

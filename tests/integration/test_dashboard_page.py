@@ -14,7 +14,7 @@ from playwright.async_api import Page, Route, async_playwright, expect
 from tests.requirements import require_tool
 from zmqagents.dashboard.serving import STATIC
 from zmqagents.dashboard.watching import Look, Seen
-from zmqagents.runtime.telemetry.stats import Lag, Row, Run, Runs, Stats, Waiting
+from zmqagents.runtime.telemetry.stats import Backlog, Lag, Queue, Row, Run, Runs, Stats, Waiting
 
 pytestmark = [pytest.mark.integration]
 
@@ -50,7 +50,7 @@ async def show() -> AsyncIterator[Show]:
 
             await page.route("**/*", answer)
             await page.goto(ADDRESS)
-            await expect(page.locator(".live")).to_contain_text("open the address that the dashboard prints now")
+            await expect(page.locator(".live")).to_contain_text("open the dashboard's new URL")
             return page
 
         yield shown
@@ -77,7 +77,7 @@ async def test_failed_calls_count_once_whoever_sees_them(show: Show) -> None:
     called = [calls(60, place=13), calls(40, "CallTimeoutError", place=13), calls(10, "AgentNotFound", to="nobody")]
     page = await show([look(0, figures(0, [])), look(5, figures(5, handled, called=called))])
     await expect(page.locator("[data-name=failures]")).to_contain_text("45 % of calls")  # 50 of 110
-    await expect(page.locator("[data-name=times]")).to_contain_text(re.compile(r"answer time\s*1\.\d s"))
+    await expect(page.locator("[data-name=times]")).to_contain_text(re.compile(r"latency\s*1\.\d s"))
     await expect(page.get_by_role("status")).to_contain_text("nobody fails 100 % of its messages: AgentNotFound")
 
 
@@ -85,9 +85,9 @@ async def test_blocked_process_does_nothing_until_it_answers(show: Show) -> None
     working = [look(second, figures(second, [calls(50 * second)])) for second in range(6)]
     blocked = [look(5 + late, Seen("field", "field", "up", "direct", late_s=late)) for late in range(1, 7)]
     page = await show([*working, *blocked])
-    await expect(page.locator("[data-name=calls]")).to_contain_text("0 a second")
+    await expect(page.locator("[data-name=calls]")).to_contain_text("0 per second")
     await expect(page.locator("[data-name=running]")).to_contain_text("1 at once")
-    await expect(page.get_by_role("status")).to_contain_text("field computes without a pause")
+    await expect(page.get_by_role("status")).to_contain_text("field is blocked")
 
     lag = Lag(6.0, 11, 6.0, [10, *[0] * 14, 1])
     after = [look(second, figures(second, [calls(300)], lag=lag)) for second in (12, 13)]
@@ -98,14 +98,14 @@ async def test_blocked_process_does_nothing_until_it_answers(show: Show) -> None
 async def test_curves_begin_two_minutes_ago_however_often_the_dashboard_looks(show: Show) -> None:
     page = await show(look(second, figures(second, [calls(50 * min(second, 100))])) for second in range(0, 250, 2))
     await page.locator("[data-name=calls] .u-over").hover(position={"x": 1, "y": 5})
-    await expect(page.locator("[data-name=calls]")).to_contain_text(re.compile(r"Calls\s*0 a second"))
+    await expect(page.locator("[data-name=calls]")).to_contain_text(re.compile(r"Calls\s*0 per second"))
 
 
 async def test_cluster_that_died_is_remembered(show: Show) -> None:
     page = await show([look(0, figures(0, []), figures(0, [], "edge")), look(1), look(300)])
-    await expect(page.get_by_role("status")).to_contain_text("edge has gone")
-    await expect(page.get_by_role("status")).to_contain_text("field has gone")
-    await expect(page.get_by_text("Nobody is in cluster shop now")).to_be_visible()
+    await expect(page.get_by_role("status")).to_contain_text("edge left the cluster")
+    await expect(page.get_by_role("status")).to_contain_text("field left the cluster")
+    await expect(page.get_by_text("No processes in cluster shop")).to_be_visible()
 
 
 async def test_long_names_and_many_findings_leave_everything_in_its_place(show: Show) -> None:
@@ -131,7 +131,29 @@ async def test_long_names_and_many_findings_leave_everything_in_its_place(show: 
     await expect(page.locator("table.processes")).to_contain_text("f278da")  # what replicas differ in
 
     told_of = page.get_by_role("status")
-    await expect(told_of).to_contain_text("Events of topic news reach nobody")
+    await expect(told_of).to_contain_text("Events of topic news are undeliverable")
     await expect(told_of).not_to_contain_text("wait for type-7")
     await page.get_by_role("button", name="Show all 9").click()
     await expect(told_of).to_contain_text("wait for type-7")
+
+
+async def test_chat_load_shows_every_handler_true_percentiles_queues_and_distinct_names(show):
+    names = [f"chat-backend-worker-{number}.eu-west-1.compute.internal" for number in (1, 2)]
+    answered = Row("browser", "Fetch", "call", count=50, histogram_us={21_000_000: 49, 29_000_000: 1})
+    load = {
+        "runs": Runs(0, [], [Run(f"browser/{key}", "Fetch", "call", BEGAN_MS - 20_000, 25.0) for key in range(100)], 0),
+        "queues": [Queue("browser", 20, 100, 100, 45.0, histogram_us={3_000_000: 9, 12_000_000: 1})],
+        "backlogs": [Backlog("browser", 7, 80.0)],
+    }
+    before = look(0, *(figures(0, [], name) for name in names))
+    after = look(5, *(figures(5, [answered, calls(60, "CancelledError")], name, **load) for name in names))
+    page = await show([before, after])
+    await expect(page.get_by_label("Timeline of 200 handlers")).to_be_visible()
+    await expect(page.locator("[data-name=times]")).to_contain_text("21 s p99 29 s")
+    await expect(page.locator("[data-name=failures] b")).to_have_text("0 %")
+    queue = ["browser", "200 of 200", "40", "45 s", "3.0 s", "12 s", "0", "7", "80 s"]
+    await expect(page.locator(".queues td")).to_have_text(queue)
+    await expect(page.get_by_role("status").locator("b")).to_have_text(["browser is at its concurrency limit:"])
+    labels = page.locator(".processes td.process")
+    assert len(set(await labels.all_inner_texts())) == 2
+    assert await labels.evaluate_all("cells => cells.every(cell => cell.scrollWidth <= cell.clientWidth)")

@@ -39,7 +39,7 @@ async def serve_dashboard(target: Target, *, host: str, port: int, allowed_hosts
             for one in shown:
                 typer.echo(f"http://{one}:{on.getsockname()[1]}/?token={token}")
             which = "this address" if len(shown) == 1 else "one of these addresses"
-            print_note(f"open {which} to see cluster {cluster!r}; Ctrl-C ends it")
+            print_note(f"open {which} to see cluster {cluster!r}; Ctrl-C stops the dashboard")
             await serve(Watch(runtime, cluster), on, hosts, token)
 
 

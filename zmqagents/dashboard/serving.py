@@ -67,16 +67,16 @@ class _Guard:
 
     def _refusal(self, scope: Scope) -> Response | None:
         if scope["method"] not in {"GET", "HEAD"}:
-            return PlainTextResponse("this server is for reading only\n", 405, {"allow": "GET"})
+            return PlainTextResponse("this server is read-only\n", 405, {"allow": "GET"})
         host = _name_of(dict(scope["headers"]).get(b"host", b"").decode("latin-1"))
         if host not in self._hosts:
-            text = f"this server is not {host!r}: open the address that it printed, or start it with --allowed-host\n"
+            text = f"unknown host {host!r}: open the printed URL, or start the dashboard with --allowed-host\n"
             return PlainTextResponse(text, 421)
         if scope["path"].startswith("/static/"):
             return None
         given = dict(part.partition(b"=")[::2] for part in scope["query_string"].split(b"&")).get(b"token", b"")
         if not hmac.compare_digest(given, self._token):
-            return PlainTextResponse("open the whole address that `zmqagents dashboard` printed, token included\n", 403)
+            return PlainTextResponse("open the full URL that `zmqagents dashboard` printed, token included\n", 403)
         return None
 
 

@@ -1,7 +1,7 @@
-"""Asks all processes of a cluster for their figures, while anybody watches.
+"""Polls the statistics of all processes of a cluster, while anybody watches.
 
-All viewers share one look each second, or every other second while no agent handles anything and nobody comes or goes:
-then the looks are all that the processes do. What they get are the figures as they are: the page computes rates from
+All viewers share one poll each second, or every other second while no agent handles anything and nobody comes or goes:
+then the polls are all that the processes do. Viewers get the raw statistics: the page computes rates from
 what has changed since, so viewers don't disturb each other, and one that comes late sees the last minute.
 """
 
@@ -162,10 +162,10 @@ class Watch:
         answers = await asyncio.gather(*(self._has(peer, agent) for peer in hosts))
         places = [peer.instance_id for peer, has in zip(hosts, answers, strict=True) if has]
         if places:
-            return f"{agent} lives on {' and '.join(places)}"
+            return f"{agent} is active on {' and '.join(places)}"
         silent = [peer.instance_id for peer, has in zip(hosts, answers, strict=True) if has is None]
-        unsure = f"; {', '.join(silent)} did not answer" if silent else ""
-        return f"{agent} is in no process now: its next message creates it{unsure}"
+        unsure = f"; {', '.join(silent)} did not respond" if silent else ""
+        return f"{agent} is not active: its next message activates it{unsure}"
 
     async def _has(self, peer: PeerInfo, agent: str) -> bool | None:
         """Whether the process has the agent; None if it doesn't say."""

@@ -3,7 +3,8 @@
 import { layout, Graph } from "./vendor/dagre.esm.js";
 import { html, svg } from "./vendor/lit-html.js";
 import { colourOf } from "./colours.js";
-import { count, duration, quantile } from "./model.js";
+import { count, duration, labels } from "./format.js";
+import { percentile } from "./histogram.js";
 
 const WIDTH = 128;
 const HEIGHT = 46;
@@ -58,23 +59,22 @@ function drawnEdge(edge, at) {
   const failing = edge.count && edge.failed / edge.count >= 0.01;
   const width = 1 + Math.min(Math.log10(1 + edge.rate), 4);
   return svg`<g class="edge ${edge.kind} ${failing ? "failing" : ""} ${edge.rate ? "" : "still"}">
-    <title>${edge.sender || "programs"} → ${edge.to}: ${count(edge.rate)} ${edge.kind}s a second${failing ? `, ${edge.failed} failed` : ""}</title>
+    <title>${edge.sender || "clients"} → ${edge.to}: ${count(edge.rate)} ${edge.kind}s per second${failing ? `, ${edge.failed} failed` : ""}</title>
     <path d=${line(at.points)} stroke-width=${width} marker-end=${failing ? "url(#bad)" : "url(#tip)"}></path>
     ${edge.rate ? svg`<text x=${at.x} y=${at.y - 5 - width / 2}>${count(edge.rate)}/s</text>` : ""}
   </g>`;
 }
 
-function drawnNode(name, at, type) {
-  const short = name.length > 14 ? `${name.slice(0, 13)}…` : name;
-  const median = type ? quantile(type.buckets, 0.5) : null;
+function drawnNode(name, short, at, type) {
+  const median = type ? percentile(type.latencies, 50) : null;
   const failing = type && type.count && type.failed / type.count >= 0.01;
   const x = at.x - WIDTH / 2;
   const y = at.y - HEIGHT / 2;
   return svg`<g class="node" transform="translate(${x} ${y})">
-    <title>${name || "programs that send without an agent"}</title>
+    <title>${name || "senders that are not agents"}</title>
     <rect class="box" width=${WIDTH} height=${HEIGHT} rx="7"></rect>
     <rect x="0" y="7" width="3.5" height=${HEIGHT - 14} rx="1.7" fill=${name ? colourOf(name) : "var(--faint)"}></rect>
-    <text class="name" x="13" y="20">${short || "programs"}</text>
+    <text class="name" x="13" y="20">${short || "clients"}</text>
     <text class="sub" x="13" y="35">${type ? `${count(type.agents)} agent${type.agents === 1 ? "" : "s"}${median === null ? "" : ` · ${duration(median)}`}` : "not agents"}</text>
     ${failing ? svg`<circle cx=${WIDTH - 11} cy="12" r="4" class="alarm"></circle>` : ""}
   </g>`;
@@ -83,8 +83,9 @@ function drawnNode(name, at, type) {
 export function graph(cluster) {
   const seen = shown(cluster);
   place(seen);
-  if (!seen.names.length) return html`<p class="empty">Nothing has been said yet.</p>`;
+  if (!seen.names.length) return html`<p class="empty">No messages yet.</p>`;
   const edges = seen.edges.filter(([key]) => placed.edges.has(key)).sort((a, b) => a[1].failed - b[1].failed);
+  const short = labels(seen.names, 14);
   const size = Math.min(Math.max(SEEN / placed.height, 0.7), 1.25);
   return html`<div class="scroll"><svg class="graph" viewBox="0 0 ${placed.width} ${placed.height}" style="min-width:${0.7 * placed.width}px;max-width:${size * placed.width}px">
     <defs>
@@ -92,6 +93,6 @@ export function graph(cluster) {
       <marker id="bad" viewBox="0 0 6 6" refX="5" refY="3" markerWidth="9" markerHeight="9" markerUnits="userSpaceOnUse" orient="auto"><path class="bad" d="M0 0 6 3 0 6Z"></path></marker>
     </defs>
     ${edges.map(([key, edge]) => drawnEdge(edge, placed.edges.get(key)))}
-    ${seen.names.map((name) => drawnNode(name, placed.nodes.get(name), cluster.types.get(name)))}
+    ${seen.names.map((name) => drawnNode(name, short.get(name), placed.nodes.get(name), cluster.types.get(name)))}
   </svg></div>`;
 }

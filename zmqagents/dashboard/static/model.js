@@ -1,4 +1,8 @@
-// What the page knows of the cluster. Processes only count; rates come from two looks at the same process.
+// What the page knows of the cluster. Processes only count; rates come from two samples of the same process.
+
+import { count, duration, labels, percent } from "./format.js";
+import { merge, percentile, since } from "./histogram.js";
+import { alertsOf, queuesOf } from "./queues.js";
 
 const RATE_MS = 5_000; // steady to read, and a change shows at once
 const WINDOW_MS = 30_000; // of times and failures, so that a few a second are enough to judge by
@@ -6,36 +10,16 @@ const REMEMBERED_MS = 60_000;
 const MOST_RUNS = 20_000;
 const MOST_NEW_RUNS = 600; // of one look, of all processes together: more than there is room for on the screen
 const CURVES_S = 120;
+const LABEL_CHARS = 18;
 const LATE_S = 0.5; // of an event loop: everybody who waits for that process notices
 const CALLERS_SEE = new Set(["CallTimeoutError", "PeerLost", "UndeliverableException", "AgentNotFound", "BackpressureError"]);
 
-// The upper bounds of the buckets in which processes count times, in seconds.
-export const BOUNDS_S = [
-  1e-4, 2e-4, 5e-4, 1e-3, 2e-3, 5e-3, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 50, 100, 200, 500,
-];
+const CANCELLED = "CancelledError"; // as when a reader leaves a stream: not a failure
 
+const isFailure = (error) => Boolean(error) && error.split(":", 1)[0] !== CANCELLED;
 const keyOf = (row) => `${row.kind}|${row.sender ?? ""}|${row.to}|${row.message}|${row.error ?? ""}`;
 
-function add(into, buckets) {
-  (buckets ?? []).forEach((count, place) => (into[place] = (into[place] ?? 0) + count));
-}
-
 const more = (counts, name, count) => counts.set(name, (counts.get(name) ?? 0) + count);
-
-export function quantile(buckets, part) {
-  const total = buckets.reduce((sum, count) => sum + (count ?? 0), 0);
-  let before = 0;
-  for (let place = 0; place < buckets.length; place++) {
-    const count = buckets[place] ?? 0;
-    if (count && before + count >= part * total) {
-      const low = place ? BOUNDS_S[place - 1] : 0;
-      const high = BOUNDS_S[place] ?? 2 * low;
-      return low + ((high - low) * (part * total - before)) / count;
-    }
-    before += count;
-  }
-  return null;
-}
 
 const byKey = (rows) => new Map((rows ?? []).map((row) => [keyOf(row), row]));
 
@@ -46,9 +30,9 @@ function changes(before, recent, now, list) {
   return (now[list] ?? []).map((row) => {
     const was = old.get(keyOf(row));
     const rate = ((row.count ?? 0) - (young.get(keyOf(row))?.count ?? 0)) / seconds;
-    const buckets = (row.buckets ?? []).map((count, place) => count - (was?.buckets?.[place] ?? 0));
+    const latencies = row.error === CANCELLED ? new Map() : since(was, row);
     const count = (row.count ?? 0) - (was?.count ?? 0);
-    return { ...row, sender: row.sender ?? "", error: row.error ?? "", running: row.running ?? 0, count, rate, buckets };
+    return { ...row, sender: row.sender ?? "", error: row.error ?? "", running: row.running ?? 0, count, rate, latencies };
   });
 }
 
@@ -69,9 +53,8 @@ class Process {
       this.fade(atMs);
       return [];
     }
-    const known = this.figures?.lag?.buckets ?? [];
-    const timers = (now.lag?.buckets ?? []).map((count, place) => count - (known[place] ?? 0));
-    this.presentLagS = this.figures ? Math.min(quantile(timers, 1) ?? 0, now.lag.longest_s) : 0;
+    const isLagging = this.figures && percentile(since(this.figures.lag, now.lag), 100) >= LATE_S;
+    this.presentLagS = isLagging ? now.lag.longest_s : 0;
     while (this.looks.length > 1 && now.now_ms - this.looks[1].now_ms >= WINDOW_MS) this.looks.shift();
     const before = this.looks[0];
     const recent = this.looks.findLast((look) => now.now_ms - look.now_ms >= RATE_MS) ?? before;
@@ -84,7 +67,7 @@ class Process {
       this.answered = { handled: this.handled, called: this.called };
     }
     const offset = atMs - now.now_ms; // clocks differ between machines
-    const placed = (run) => ({ ...run, process: this.name, node: this.node, from: run.began_ms + offset, seconds: run.taken_s });
+    const placed = (run) => ({ ...run, failed: isFailure(run.error), process: this.name, node: this.node, from: run.began_ms + offset, seconds: run.taken_s });
     this.running = (now.runs?.running ?? []).map(placed);
     return (now.runs?.ended ?? []).map(placed);
   }
@@ -124,15 +107,15 @@ class Process {
     const held = (this.figures?.held ?? []).filter((one) => this.figures.now_ms - one.last_ms < REMEMBERED_MS).sort((a, b) => b.last_ms - a.last_ms);
     if (this.isBusy) {
       const lateS = Math.max(this.lateS, this.presentLagS);
-      const late = lateS > LATE_S ? `its event loop is ${duration(lateS)} late, so all its agents wait` : "it has not been heard for a while";
+      const late = lateS > LATE_S ? `its event loop lags by ${duration(lateS)}, so all its agents wait` : "it has missed heartbeats";
       const last = held.shift();
-      const why = last ? ` ${last.handler} held it at ${last.place}: await that, or use a thread.` : "";
-      warn("busy", lateS, `${this.name} computes without a pause:`, `${late}.${why}`);
+      const why = last ? ` ${last.handler} blocked it at ${last.place}: use an async API or a thread.` : "";
+      warn("busy", lateS, `${this.name} is blocked:`, `${late}.${why}`);
     }
-    for (const one of held) warn("held", one.longest_s, `${one.handler} held the event loop of ${this.name} for ${duration(one.longest_s)}:`, `at ${one.place}. Await that, or use a thread.`);
+    for (const one of held) warn("held", one.longest_s, `${one.handler} blocked the event loop of ${this.name} for ${duration(one.longest_s)}:`, `at ${one.place}. Use an async API or a thread.`);
     for (const one of this.figures?.waiting ?? []) {
-      if (one.why === "host" && one.to) warn("host", one.count, `${count(one.count)} messages wait for ${one.to}:`, `no process hosts it now, or it is on the move. They are on ${this.name}.`);
-      if (one.why === "room" && one.count > 100) warn("room", one.count, `${count(one.count)} messages wait for ${one.process}:`, `it accepts no more until it has handled some. They are on ${this.name}.`);
+      if (one.why === "host" && one.to) warn("host", one.count, `${count(one.count)} messages wait for ${one.to}:`, `no process hosts it now, or it is migrating. They are queued on ${this.name}.`);
+      if (one.why === "room" && one.count > 100) warn("room", one.count, `${count(one.count)} messages wait for ${one.process}:`, `it is at capacity. They are queued on ${this.name}.`);
     }
     return found;
   }
@@ -149,6 +132,8 @@ export class Cluster {
     this.edges = new Map();
     this.findings = [];
     this.notable = [];
+    this.queues = [];
+    this.labels = new Map();
     this.curves = { at: [], calls: [], events: [], median: [], high: [], failures: [], running: [], waiting: [] };
   }
 
@@ -162,7 +147,7 @@ export class Cluster {
       if (!this.processes.has(seen.node)) this.processes.set(seen.node, new Process(seen));
       const runs = this.processes.get(seen.node).update(seen, look.at_ms);
       const most = Math.ceil(MOST_NEW_RUNS / look.processes.length);
-      if (runs.length > most) runs.sort((a, b) => Boolean(b.error) - Boolean(a.error) || b.seconds - a.seconds).splice(most);
+      if (runs.length > most) runs.sort((a, b) => b.failed - a.failed || b.seconds - a.seconds).splice(most);
       this.runs.push(...runs);
     }
     for (const [node, process] of this.processes) {
@@ -173,6 +158,7 @@ export class Cluster {
     const names = new Set([...this.processes.values()].map((process) => process.name));
     this.gone = this.gone.filter((one) => (!names.size || look.at_ms - one.atMs < REMEMBERED_MS) && !names.has(one.name));
     this.runs = this.runs.filter((run) => run.from + 1_000 * run.seconds > look.at_ms - REMEMBERED_MS).slice(-MOST_RUNS);
+    this.labels = labels([...names, ...this.gone.map((one) => one.name)], LABEL_CHARS);
     this.sum();
     this.draw();
     this.findings = this.judge();
@@ -184,11 +170,11 @@ export class Cluster {
     const edges = new Map();
     const type = (name) => {
       if (!this.types.has(name)) {
-        this.types.set(name, { name, agents: 0, processes: new Set(), rate: 0, buckets: [], running: 0, waiting: 0, count: 0, failed: 0, errors: new Map(), failedOn: new Map(), calls: new Map() });
+        this.types.set(name, { name, agents: 0, processes: new Set(), rate: 0, latencies: new Map(), cancelled: 0, running: 0, waiting: 0, count: 0, failed: 0, errors: new Map(), failedOn: new Map(), calls: new Map() });
       }
       return this.types.get(name);
     };
-    const total = { calls: 0, events: 0, callCount: 0, failed: 0, running: 0, waiting: 0, buckets: [], answers: [] };
+    const total = { calls: 0, events: 0, callCount: 0, failed: 0, running: 0, waiting: 0, latencies: new Map(), answers: new Map() };
     const fail = (of, row, process) => {
       of.failed += row.count;
       more(of.errors, row.error, row.count);
@@ -207,26 +193,32 @@ export class Cluster {
         of.rate += row.rate;
         of.count += row.count;
         of.running += row.running;
-        add(of.buckets, row.buckets);
+        if (row.error === CANCELLED) of.cancelled += row.count;
+        merge(of.latencies, row.latencies);
         total[row.kind === "call" ? "calls" : "events"] += row.rate;
         if (row.kind === "call") {
           total.callCount += row.count;
-          add(total.buckets, row.buckets);
+          merge(total.latencies, row.latencies);
           more(of.calls, row.error, row.count);
         }
-        if (row.error && row.count) fail(of, row, process);
+        if (isFailure(row.error) && row.count) fail(of, row, process);
         const key = `${row.sender}|${row.to}|${row.kind}`;
         const edge = edges.get(key) ?? { sender: row.sender, to: row.to, kind: row.kind, rate: 0, count: 0, failed: 0 };
         edge.rate += row.rate;
         edge.count += row.count;
-        if (row.error) edge.failed += row.count;
+        if (isFailure(row.error)) edge.failed += row.count;
         edges.set(key, edge);
       }
-      for (const row of process.called) add(total.answers, row.buckets);
+      for (const row of process.called) merge(total.answers, row.latencies);
       for (const one of process.figures?.waiting ?? []) {
         total.waiting += one.count;
         if (one.to) type(one.to).waiting += one.count;
       }
+    }
+    this.queues = queuesOf(this.processes.values());
+    for (const queue of this.queues) {
+      total.waiting += queue.depth;
+      type(queue.name).waiting += queue.depth;
     }
     this.addUnhandled(type, fail, total);
     for (const [key, edge] of edges) {
@@ -235,29 +227,29 @@ export class Cluster {
       if (this.atMs - edge.atMs > REMEMBERED_MS) edges.delete(key);
     }
     this.edges = edges;
-    const isAnswers = total.answers.some(Boolean); // else all calls stay within their processes
-    const times = isAnswers ? total.answers : total.buckets;
-    this.total = { ...total, isAnswers, failures: total.callCount ? total.failed / total.callCount : 0, median: quantile(times, 0.5), high: quantile(times, 0.99) };
+    const isAnswers = total.answers.size > 0; // else all calls stay within their processes
+    const times = isAnswers ? total.answers : total.latencies;
+    this.total = { ...total, isAnswers, failures: total.callCount ? total.failed / total.callCount : 0, median: percentile(times, 50), high: percentile(times, 99) };
   }
 
-  // Calls that failed for their callers, but in no handler. Others count there already: a handler may pass on the same
-  // exception, and a call that times out cancels its handler.
+  // Calls that failed for their callers, but in no handler. A handler may raise the same exception that its caller sees,
+  // and release 0.1.0 counts a timeout as a cancellation.
   addUnhandled(type, fail, total) {
     for (const process of this.processes.values()) {
       for (const row of process.called) {
         if (!CALLERS_SEE.has(row.error) || !row.count) continue;
         const of = type(row.to);
-        let count = row.count;
-        for (const error of row.error === "CallTimeoutError" ? [row.error, "CancelledError"] : [row.error]) {
-          const both = Math.min(count, of.calls.get(error) ?? 0);
-          count -= both;
+        const match = (error, most) => {
+          const both = Math.min(most, of.calls.get(error) ?? 0);
           more(of.calls, error, -both);
-          more(of.errors, error, -both);
-          more(of.errors, row.error, both);
-        }
+          return both;
+        };
+        const count = row.count - match(row.error, row.count);
         if (!count) continue;
-        of.count += count;
-        total.callCount += count;
+        const cancelled = row.error === "CallTimeoutError" ? match(CANCELLED, count) : 0;
+        of.cancelled -= cancelled;
+        of.count += count - cancelled;
+        total.callCount += count - cancelled;
         fail(of, { ...row, count }, process);
       }
     }
@@ -268,6 +260,10 @@ export class Cluster {
     const point = { at: this.atMs / 1_000, calls: total.calls, events: total.events, median: total.median, high: total.high, failures: 100 * total.failures, running: total.running, waiting: total.waiting };
     for (const [name, value] of Object.entries(point)) curves[name].push(value);
     while (curves.at[0] < point.at - CURVES_S) for (const values of Object.values(curves)) values.shift();
+  }
+
+  label(name) {
+    return this.labels.get(name) ?? name;
   }
 
   get hosts() {
@@ -291,12 +287,13 @@ export class Cluster {
       const [process, there] = most(type.failedOn);
       const nearly = there / type.failed > 0.8 && type.processes.size > 1 ? `, nearly all on ${process}` : "";
       const mostly = times / type.failed < 0.8 ? "mostly " : "";
-      found.push({ level: "bad", kind: "fails", weight: part, title: `${type.name} fails ${percent(part)} of its messages:`, text: `${mostly}${error}${nearly}.${also.length ? ` So do those who ask it: ${also.join(", ")}.` : ""}` });
+      found.push({ level: "bad", kind: "fails", weight: part, title: `${type.name} fails ${percent(part)} of its messages:`, text: `${mostly}${error}${nearly}.${also.length ? ` Affected callers: ${also.join(", ")}.` : ""}` });
     }
     for (const process of this.processes.values()) found.push(...process.judge());
+    found.push(...this.queues.flatMap(alertsOf));
     for (const one of this.gone) {
       const seconds = Math.round((this.atMs - one.atMs) / 1_000);
-      found.push({ level: "info", kind: "gone", weight: one.atMs, title: `${one.name} has gone,`, text: `${seconds < 120 ? `${seconds} s` : duration(seconds)} ago.` });
+      found.push({ level: "info", kind: "gone", weight: one.atMs, title: `${one.name} left the cluster`, text: `${seconds < 120 ? `${seconds} s` : duration(seconds)} ago.` });
     }
     const lost = new Map();
     for (const process of this.processes.values()) {
@@ -305,7 +302,7 @@ export class Cluster {
         if (letters > before) lost.set(topic, (lost.get(topic) ?? 0) + letters - before);
       }
     }
-    for (const [topic, letters] of lost) found.push({ level: "warn", kind: "lost", weight: letters, title: `Events of topic ${topic} reach nobody:`, text: `${count(letters)} in the last ${WINDOW_MS / 1_000} s.` });
+    for (const [topic, letters] of lost) found.push({ level: "warn", kind: "lost", weight: letters, title: `Events of topic ${topic} are undeliverable:`, text: `${count(letters)} in the last ${WINDOW_MS / 1_000} s.` });
     const kinds = new Map();
     for (const one of found.sort((a, b) => b.weight - a.weight)) {
       more(kinds, one.kind, 1);
@@ -326,8 +323,8 @@ export class Cluster {
       }
       return found;
     };
-    const failed = slowest(this.runs.filter((run) => run.error), 4);
-    return [...failed, ...slowest(this.runs.filter((run) => !run.error), 8 - failed.length)].sort((a, b) => b.seconds - a.seconds);
+    const failed = slowest(this.runs.filter((run) => run.failed), 4);
+    return [...failed, ...slowest(this.runs.filter((run) => !run.failed), 8 - failed.length)].sort((a, b) => b.seconds - a.seconds);
   }
 
   // What a handler and its calls led to, through all processes, as a tree in order: [{run, depth}].
@@ -346,30 +343,4 @@ export class Cluster {
     for (const run of chain) place(run, 0);
     return placed;
   }
-}
-
-// -- words for numbers ------------------------------------------------------------------------------------------------
-
-export function count(value) {
-  if (value > 0 && value < 10 && !Number.isInteger(value)) return value.toFixed(1);
-  return Math.round(value).toLocaleString("en");
-}
-
-// Replicas often differ in the end of their names only.
-export function shortened(name, most) {
-  return name.length > most ? `${name.slice(0, Math.floor(most / 3))}…${name.slice(1 + Math.floor(most / 3) - most)}` : name;
-}
-
-export function percent(part) {
-  return part === 0 ? "0 %" : `${(100 * part).toFixed(part < 0.0995 ? 1 : 0)} %`.replace(".0 ", " ");
-}
-
-export function duration(seconds) {
-  if (seconds === null || seconds === undefined) return "–";
-  const [value, unit] = seconds < 0.001 ? [seconds * 1e6, "µs"] : seconds < 1 ? [seconds * 1e3, "ms"] : seconds < 120 ? [seconds, "s"] : [seconds / 60, "min"];
-  return `${value >= 10 || unit === "µs" ? Math.round(value) : value.toFixed(1)} ${unit}`;
-}
-
-export function size(bytes) {
-  return bytes ? `${Math.round(bytes / 2 ** 20).toLocaleString("en")} MiB` : "–";
 }

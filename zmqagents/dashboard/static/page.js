@@ -4,12 +4,13 @@ import uPlot from "./vendor/uPlot.esm.js";
 import { html } from "./vendor/lit-html.js";
 import { colourOf, style, typeOf } from "./colours.js";
 import { graph } from "./graph.js";
-import { BOUNDS_S, count, duration, percent, quantile, shortened, size } from "./model.js";
+import { count, duration, percent, size } from "./format.js";
+import { distribution, percentile } from "./histogram.js";
 import { Timeline } from "./timeline.js";
 
 const SHOWN = 4; // findings, before one asks for all
-const FIRST_BUCKET = 3; // 1 ms; faster ones are counted there
-const LAST_BUCKET = BOUNDS_S.indexOf(50);
+
+const typeCell = (name) => html`<td class="name" title=${name}><i class="dot" style="background:${colourOf(name)}"></i>${name}</td>`;
 
 // A curve over the last two minutes; pointing at it shows the value of that moment.
 class Curve {
@@ -79,7 +80,7 @@ export class Page {
     if (!id) this.found = "";
     else {
       const answer = await this.ask(`agent?id=${encodeURIComponent(id)}`).catch(() => null);
-      this.found = answer ? await answer.text() : "The dashboard has ended.";
+      this.found = answer ? await answer.text() : "The dashboard has stopped.";
     }
     this.redraw();
   }
@@ -91,15 +92,15 @@ export class Page {
       ${cluster.processes.size ? html`
         ${this.findings()}${this.tiles()}
         <main>
-          <section class="wide"><h2>Who talks to whom <small>messages a second, by agent type</small>
+          <section class="wide"><h2>Traffic <small>messages per second, by agent type</small>
             <span class="legend"><i class="line"></i>calls <i class="line dotted"></i>events <i class="line red"></i>failing</span></h2>${graph(cluster)}</section>
           <section class="narrow"><h2>Processes</h2>${this.processes()}</section>
-          <section class="full"><h2>What ran where <small>each bar is a handler at work, as many as there is room for; the colour is its agent type, red is a failure</small></h2>
+          <section class="full"><h2>Timeline <small>one bar per handler, coloured by agent type; red failed, grey was cancelled</small></h2>
             <div>${this.timeline.canvas}</div></section>
-          <section class="wide"><h2>Agent types</h2>${this.types()}</section>
-          <section class="narrow"><h2>Slowest and failed <small>of the last minute</small></h2>${this.notable()}${this.way()}</section>
+          <section class="wide"><h2>Agent types <small>in the last 30 seconds</small></h2>${this.types()}${this.queues()}</section>
+          <section class="narrow"><h2>Slowest and failed <small>in the last minute</small></h2>${this.notable()}${this.way()}</section>
         </main>` : html`${cluster.findings.length ? this.findings() : ""}
-        <p class="empty start">${cluster.atMs ? html`Nobody is in cluster <b>${cluster.name}</b> now. A process shows here as soon as it starts.` : "Looking for the cluster…"}</p>`}`;
+        <p class="empty start">${cluster.atMs ? html`No processes in cluster <b>${cluster.name}</b>. They appear here as soon as they start.` : "Connecting to the cluster…"}</p>`}`;
   }
 
   head() {
@@ -111,10 +112,10 @@ export class Page {
     return html`<header>
       <img src="static/icon.svg" alt="" width="26" height="26"><h1>${cluster.name || "zmqagents"}</h1>
       <span class="sub">${plural(cluster.processes.size, "process")}${hosts} · ${plural(agents, "agent")} of ${plural([...cluster.types.values()].filter((type) => type.agents).length, "type")}</span>
-      <form @submit=${(event) => this.find(event)}><input name="id" placeholder="Where is…  planner/trip-8841" aria-label="Where is the agent" autocomplete="off" spellcheck="false"></form>
+      <form @submit=${(event) => this.find(event)}><input name="id" placeholder="Find agent: planner/trip-8841" aria-label="Find agent" autocomplete="off" spellcheck="false"></form>
       ${this.found ? html`<output>${this.found}</output>` : ""}
-      <span class="live ${this.isLive && !this.isPaused ? "" : "off"}">${this.isOver ? "ended: open the address that the dashboard prints now" : this.isPaused ? "paused" : this.isLive ? "live" : "no connection, trying again"}</span>
-      <button @click=${() => { this.isPaused = !this.isPaused; this.redraw(); }}>${this.isPaused ? "Go on" : "Pause"}</button>
+      <span class="live ${this.isLive && !this.isPaused ? "" : "off"}">${this.isOver ? "token expired: open the dashboard's new URL" : this.isPaused ? "paused" : this.isLive ? "live" : "reconnecting"}</span>
+      <button @click=${() => { this.isPaused = !this.isPaused; this.redraw(); }}>${this.isPaused ? "Resume" : "Pause"}</button>
     </header>`;
   }
 
@@ -129,12 +130,12 @@ export class Page {
     const value = (name, of = name) => this.curves[name].value(curves, of);
     const tile = (name, title, number, words) => html`<section class="tile" data-name=${name}><h3>${title}</h3><p><b>${number}</b> ${words}</p>${this.curves[name].element}</section>`;
     return html`<div class="tiles">
-      ${tile("calls", "Calls", count(value("calls")), "a second")}
-      ${tile("events", "Events", count(value("events")), "handled a second")}
-      ${tile("times", this.cluster.total?.isAnswers ? "Median answer time" : "Median time in handlers", duration(value("times", "median")), `99 % within ${duration(value("times", "high"))}`)}
+      ${tile("calls", "Calls", count(value("calls")), "per second")}
+      ${tile("events", "Events", count(value("events")), "handled per second")}
+      ${tile("times", this.cluster.total?.isAnswers ? "Median latency" : "Median handler time", duration(value("times", "median")), `p99 ${duration(value("times", "high"))}`)}
       ${tile("failures", "Failures", percent(value("failures") / 100), "of calls")}
       ${tile("running", "Handlers running", count(value("running")), "at once")}
-      ${tile("waiting", "Waiting to be sent", count(value("waiting")), "messages")}
+      ${tile("waiting", "Queued", count(value("waiting")), "messages")}
     </div>`;
   }
 
@@ -145,8 +146,8 @@ export class Page {
       <tbody>${all.map((process) => {
         const state = process.isBusy ? "busy" : process.state;
         const types = Object.entries(process.figures?.agents ?? {}).sort();
-        return html`<tr title=${process.figures ? `${process.name} on ${process.figures.host}, pid ${process.figures.pid}, ${process.figures.version}` : `${process.name} tells no figures`}>
-          <td class="name">${shortened(process.name, 18)}</td><td><span class="state ${state}">${state}</span></td>
+        return html`<tr title=${process.figures ? `${process.name} on ${process.figures.host}, pid ${process.figures.pid}, ${process.figures.version}` : `${process.name} reports no statistics`}>
+          <td class="process">${this.cluster.label(process.name)}</td><td><span class="state ${state}">${state}</span></td>
           <td><span class="bar agents" style="width:${Math.max(2, 74 * Math.sqrt(process.agents / most))}px">${types.map(([type, number]) => html`<i title="${type}: ${number}" style="flex:${number};background:${colourOf(type)}"></i>`)}</span> <small>${count(process.agents)}</small></td>
           <td><span class="bar cpu" title=${percent(process.cpu)}><i class=${process.cpu > 0.9 ? "hot" : ""} style="width:${Math.min(100, 100 * process.cpu)}%"></i></span></td>
           <td class="n">${size(process.figures?.memory_bytes)}</td><td class="n ${process.lagS > 0.2 ? "hot" : ""}">${process.figures || process.lateS ? duration(process.lagS) : "–"}</td>
@@ -156,19 +157,32 @@ export class Page {
 
   types() {
     const all = [...this.cluster.types.values()].filter((type) => type.agents || type.count || type.waiting).sort((a, b) => b.rate - a.rate || a.name.localeCompare(b.name));
-    return html`<div class="scroll"><table class="types"><thead><tr><th>Agent type</th><th class="n">agents</th><th class="n">processes</th><th class="n">messages/s</th><th class="n">median</th><th class="n">99 %</th>
-      <th>1 ms … 1 min</th><th class="n">running</th><th class="n">waiting</th><th class="n">failed</th></tr></thead><tbody>${all.map((type) => {
+    return html`<div class="scroll"><table class="types"><thead><tr><th>Agent type</th><th class="n">agents</th><th class="n">hosts</th><th class="n">msg/s</th><th class="n">median</th><th class="n">p99</th>
+      <th>1 ms … 1 min</th><th class="n">running</th><th class="n">queued</th><th class="n">cancelled</th><th class="n">failed</th></tr></thead><tbody>${all.map((type) => {
         const failed = type.count ? type.failed / type.count : 0;
-        return html`<tr><td class="name" title=${type.name}><i class="dot" style="background:${colourOf(type.name)}"></i>${type.name}</td><td class="n">${count(type.agents)}</td><td class="n">${type.processes.size}</td><td class="n">${count(type.rate)}</td>
-          <td class="n">${duration(quantile(type.buckets, 0.5))}</td><td class="n">${duration(quantile(type.buckets, 0.99))}</td><td>${this.spread(type)}</td>
-          <td class="n">${count(type.running)}</td><td class="n ${type.waiting ? "warm" : "calm"}">${count(type.waiting)}</td><td class="n ${failed >= 0.01 ? "hot" : "calm"}">${percent(failed)}</td></tr>`;
+        return html`<tr>${typeCell(type.name)}<td class="n">${count(type.agents)}</td><td class="n">${type.processes.size}</td><td class="n">${count(type.rate)}</td>
+          <td class="n">${duration(percentile(type.latencies, 50))}</td><td class="n">${duration(percentile(type.latencies, 99))}</td><td>${this.spread(type)}</td>
+          <td class="n">${count(type.running)}</td><td class="n ${type.waiting ? "warm" : "calm"}">${count(type.waiting)}</td><td class="n calm">${count(type.cancelled)}</td><td class="n ${failed >= 0.01 ? "hot" : "calm"}">${percent(failed)}</td></tr>`;
       })}</tbody></table></div>`;
   }
 
+  queues() {
+    const { queues } = this.cluster;
+    if (!queues.length) return "";
+    const wait = (seconds) => (seconds !== null && seconds < 1e-4 ? "0" : duration(seconds));
+    const headings = ["slots in use", "queued", "oldest", "median wait", "p99 wait", "refused", "jobs", "oldest job"];
+    const cells = (queue) => [
+      queue.limit && queue.limit < Infinity ? `${count(queue.running)} of ${count(queue.limit)}` : "–",
+      count(queue.depth), duration(queue.oldestS || null), wait(percentile(queue.waits, 50)), wait(percentile(queue.waits, 99)),
+      count(queue.refused), count(queue.jobs), duration(queue.oldestJobS || null),
+    ];
+    return html`<h2>Queues <small>concurrency limits and jobs</small></h2><div class="scroll"><table class="queues">
+      <thead><tr><th>Agent type</th>${headings.map((heading) => html`<th class="n">${heading}</th>`)}</tr></thead>
+      <tbody>${queues.map((queue) => html`<tr>${typeCell(queue.name)}${cells(queue).map((cell) => html`<td class="n">${cell}</td>`)}</tr>`)}</tbody></table></div>`;
+  }
+
   spread(type) {
-    const cells = [];
-    for (let place = FIRST_BUCKET; place <= LAST_BUCKET + 1; place++) cells.push(type.buckets[place] ?? 0);
-    for (let place = 0; place < FIRST_BUCKET; place++) cells[0] += type.buckets[place] ?? 0;
+    const cells = distribution(type.latencies);
     const most = Math.max(...cells, 1);
     return html`<span class="spread">${cells.map((number) => html`<i style=${number ? `background:${colourOf(type.name)};opacity:${0.2 + (0.8 * number) / most}` : ""}></i>`)}</span>`;
   }
@@ -177,14 +191,14 @@ export class Page {
     const all = this.cluster.notable;
     if (!all.length) return html`<p class="empty">None yet.</p>`;
     const chosen = this.shown;
-    return html`<table class="calls"><thead><tr><th>Agent</th><th>message</th><th>from</th><th>on</th><th class="n">took</th><th>ended</th></tr></thead><tbody>${all.map((run) => html`
+    return html`<table class="calls"><thead><tr><th>Agent</th><th>message</th><th>sender</th><th>process</th><th class="n">time</th><th>status</th></tr></thead><tbody>${all.map((run) => html`
       <tr class=${run === chosen ? "chosen" : ""} @click=${() => this.choose(run)} title=${run.error ?? ""}><td><i class="dot" style="background:${colourOf(typeOf(run.agent))}"></i>${run.agent}</td><td>${run.message}</td>
-        <td><small>${run.sender || "a program"}</small></td><td><small>${run.process}</small></td><td class="n">${duration(run.seconds)}</td><td class=${run.error ? "hot" : "calm"}>${run.error ? run.error.split(":", 1)[0] : run.kind === "call" ? "answered" : "done"}</td></tr>`)}</tbody></table>`;
+        <td><small>${run.sender || "client"}</small></td><td class="process" title=${run.process}><small>${this.cluster.label(run.process)}</small></td><td class="n">${duration(run.seconds)}</td><td class=${run.failed ? "hot" : "calm"}>${run.failed ? run.error.split(":", 1)[0] : run.error ? "cancelled" : "ok"}</td></tr>`)}</tbody></table>`;
   }
 
   get shown() {
     const all = this.cluster.notable;
-    return this.chosen ?? all.find((run) => run.error) ?? all[0];
+    return this.chosen ?? all.find((run) => run.failed) ?? all[0];
   }
 
   way() {
@@ -195,8 +209,8 @@ export class Page {
     const span = Math.max(...steps.map(({ run }) => run.from + 1_000 * run.seconds)) - from || 1;
     const processes = new Set(steps.map(({ run }) => run.process)).size;
     return html`<h2><span class="name" title=${chosen.agent}>Trace of ${chosen.agent}</span> <small>through ${processes === 1 ? "one process" : `${processes} processes`}</small></h2>
-      <div class="way">${steps.map(({ run, depth }) => html`<div title=${`${run.message}${run.error ? `: ${run.error}` : ""}`}><span style="padding-left:${12 * Math.min(depth, 6)}px"><i class="dot" style="background:${colourOf(typeOf(run.agent))}"></i>${typeOf(run.agent)} <small>${shortened(run.process, 14)}</small></span>
-        <span class="track"><i style="left:${(100 * (run.from - from)) / span}%;width:${Math.max(0.4, (100_000 * run.seconds) / span)}%;background:${run.error ? "var(--bad)" : colourOf(typeOf(run.agent))}"></i></span>
+      <div class="way">${steps.map(({ run, depth }) => html`<div title=${`${run.message}${run.error ? `: ${run.error}` : ""}`}><span style="padding-left:${12 * Math.min(depth, 6)}px"><i class="dot" style="background:${colourOf(typeOf(run.agent))}"></i>${typeOf(run.agent)} <small>${this.cluster.label(run.process)}</small></span>
+        <span class="track"><i style="left:${(100 * (run.from - from)) / span}%;width:${Math.max(0.4, (100_000 * run.seconds) / span)}%;background:${run.failed ? "var(--bad)" : colourOf(typeOf(run.agent))}"></i></span>
         <span class="n">${duration(run.seconds)}</span></div>`)}</div>`;
   }
 }

@@ -1,18 +1,35 @@
-// What ran where: each handler of the last seconds as a bar, in as many lanes as fit.
+// Each recent handler as a bar. The more of them overlap, the thinner the bars: none is left out.
 
 import { colourOf, style, typeOf } from "./colours.js";
-import { duration, shortened } from "./model.js";
+import { count, duration } from "./format.js";
 
-const SPAN_MS = 20_000;
-const LABEL = 96;
-const HEIGHT = 240; // for up to ten processes; more get more, to a limit
-const LEAST = 11; // of a process
-const LANE = 5;
+const SHORT_SPAN_S = 20;
+const LONG_SPAN_S = 60; // once a handler takes half of the short span
+const LABEL = 150;
+const LEAST = 15; // pixels for a process
+const LANE = 6; // pixels at most
+const LANES_HEIGHT = 180; // shared by all lanes
+const CROWDED = 60; // lanes, above which they share twice that height
+
+// Puts each run in the first lane that is free at its start.
+function inLanes(runs, x) {
+  const free = []; // from where on each lane is
+  const bars = runs.sort((a, b) => a.from - b.from).map((run) => {
+    const from = Math.max(x(run.from), LABEL);
+    const width = Math.max(x(run.from + 1_000 * run.seconds) - from, 1.5);
+    const found = free.findIndex((at) => at <= from);
+    const lane = found < 0 ? free.length : found;
+    free[lane] = from + width + 1;
+    return { run, x: from, width, lane };
+  });
+  return { bars, lanes: free.length };
+}
 
 export class Timeline {
   constructor(choose) {
     this.canvas = document.createElement("canvas");
     this.canvas.className = "timeline";
+    this.canvas.setAttribute("role", "img");
     this.canvas.addEventListener("mousemove", (event) => (this.canvas.title = this.words(this.at(event))));
     this.canvas.addEventListener("click", (event) => {
       const bar = this.at(event);
@@ -24,7 +41,7 @@ export class Timeline {
 
   at(event) {
     const [x, y] = [event.offsetX, event.offsetY];
-    return this.bars.findLast((bar) => x >= bar.x - 1 && x <= bar.x + bar.width + 1 && y >= bar.y && y <= bar.y + LANE);
+    return this.bars.findLast((bar) => x >= bar.x - 1 && x <= bar.x + bar.width + 1 && y >= bar.y && y <= bar.y + bar.pitch);
   }
 
   words(bar) {
@@ -36,9 +53,16 @@ export class Timeline {
   draw(cluster) {
     this.cluster = cluster;
     const processes = [...cluster.processes.values()].sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-    const row = Math.max(LEAST, Math.floor(HEIGHT / Math.max(processes.length, 5)));
-    const height = row * processes.length + 20;
     const width = this.canvas.parentElement?.clientWidth ?? 800;
+    const all = [...cluster.runs, ...processes.flatMap((process) => process.running ?? [])];
+    const spanS = all.some((run) => run.seconds > SHORT_SPAN_S / 2) ? LONG_SPAN_S : SHORT_SPAN_S;
+    const x = (ms) => width - ((width - LABEL) * (cluster.atMs - ms)) / (1_000 * spanS);
+    const runs = new Map(processes.map((process) => [process.node, []]));
+    for (const run of all) if (x(run.from + 1_000 * run.seconds) > LABEL) runs.get(run.node)?.push(run);
+    const rows = processes.map((process) => ({ process, ...inLanes(runs.get(process.node), x) }));
+    const lanes = rows.reduce((sum, row) => sum + row.lanes + 1, 0);
+    const shared = lanes > CROWDED ? 2 * LANES_HEIGHT : LANES_HEIGHT;
+    const height = shared + LEAST * rows.length + 20;
     const scale = window.devicePixelRatio || 1;
     this.canvas.width = width * scale;
     this.canvas.height = height * scale;
@@ -47,45 +71,32 @@ export class Timeline {
     draw.scale(scale, scale);
     const [ground, faint, text, bad] = ["--ground", "--faint", "--text", "--bad"].map(style);
     draw.font = "11px Inter, system-ui, sans-serif";
-    const x = (ms) => LABEL + ((width - LABEL) * (ms - cluster.atMs + SPAN_MS)) / SPAN_MS;
     draw.fillStyle = faint;
-    for (let ago = 0; ago <= 20; ago += 5) {
-      const at = x(cluster.atMs - 1_000 * ago);
-      draw.textAlign = ago === 0 ? "right" : ago === 20 ? "left" : "center";
-      draw.fillText(ago ? `${ago} s ago` : "now", at, height - 5);
+    for (let ago = 0; ago <= spanS; ago += spanS / 4) {
+      draw.textAlign = ago === 0 ? "right" : ago === spanS ? "left" : "center";
+      draw.fillText(ago ? `${ago} s ago` : "now", x(cluster.atMs - 1_000 * ago), height - 5);
     }
-    const runs = new Map(processes.map((process) => [process.node, [...(process.running ?? [])]]));
-    for (const run of cluster.runs) if (run.from + 1_000 * run.seconds > cluster.atMs - SPAN_MS) runs.get(run.node)?.push(run);
     this.bars = [];
-    processes.forEach((process, place) => {
-      const top = place * row;
+    let top = 0;
+    for (const row of rows) {
+      const rowHeight = LEAST + (shared * (row.lanes + 1)) / lanes;
+      const hasCount = rowHeight >= 2 * LEAST;
       draw.fillStyle = ground;
-      draw.fillRect(LABEL, top + 1, width - LABEL, row - 2);
-      draw.fillStyle = text;
+      draw.fillRect(LABEL, top + 1, width - LABEL, rowHeight - 2);
       draw.textAlign = "left";
-      draw.fillText(shortened(process.name, 14), 0, top + row / 2 + 4);
-      this.lay(runs.get(process.node), top + 2, Math.max(1, Math.floor((row - 4) / (LANE + 1))), x);
-    });
-    for (const bar of this.bars) {
-      draw.fillStyle = bar.run.error ? bad : colourOf(typeOf(bar.run.agent));
-      draw.fillRect(bar.x, bar.y, bar.width, LANE - 1);
+      draw.fillStyle = text;
+      draw.fillText(cluster.label(row.process.name), 0, top + rowHeight / 2 + (hasCount ? -2 : 4), LABEL - 6);
+      draw.fillStyle = faint;
+      if (hasCount) draw.fillText(`${count(row.process.runningCount)} running`, 0, top + rowHeight / 2 + 11);
+      const pitch = Math.min(LANE, (rowHeight - 6) / row.lanes);
+      for (const bar of row.bars) this.bars.push({ ...bar, y: top + 3 + bar.lane * pitch, pitch });
+      top += rowHeight;
     }
-  }
-
-  // The failed ones come last, on top of others, so that none is left out.
-  lay(runs, top, lanes, x) {
-    const put = (some) => {
-      const free = new Array(lanes).fill(LABEL); // from where on each lane is
-      for (const run of some.sort((a, b) => a.from - b.from)) {
-        const from = Math.max(x(run.from), LABEL);
-        const lane = free.findIndex((at) => at <= from);
-        if (lane < 0) continue;
-        const width = Math.max(x(run.from + 1_000 * run.seconds) - from, 1.5);
-        free[lane] = from + width + 1;
-        this.bars.push({ run, x: from, y: top + lane * (LANE + 1), width });
-      }
-    };
-    put(runs.filter((run) => !run.error));
-    put(runs.filter((run) => run.error));
+    this.bars.sort((a, b) => a.run.failed - b.run.failed); // failures on top
+    for (const { run, ...bar } of this.bars) {
+      draw.fillStyle = run.failed ? bad : run.error ? faint : colourOf(typeOf(run.agent));
+      draw.fillRect(bar.x, Math.round(bar.y * scale) / scale, bar.width, Math.max(1, Math.floor(0.7 * bar.pitch)));
+    }
+    this.canvas.setAttribute("aria-label", `Timeline of ${count(this.bars.length)} handlers in the last ${spanS} s`);
   }
 }

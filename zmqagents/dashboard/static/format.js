@@ -1,0 +1,39 @@
+// Numbers and names as the page shows them.
+
+export function count(value) {
+  if (value > 0 && value < 10 && !Number.isInteger(value)) return value.toFixed(1);
+  return Math.round(value).toLocaleString("en");
+}
+
+// A distinct label for each name. Names are shortened in the middle; those that would then look alike lose their
+// common prefix instead.
+export function labels(names, most) {
+  const head = Math.floor(most / 3);
+  const alike = new Map();
+  for (const name of new Set(names)) {
+    const label = name.length > most ? `${name.slice(0, head)}…${name.slice(head + 1 - most)}` : name;
+    alike.set(label, [...(alike.get(label) ?? []), name]);
+  }
+  return new Map([...alike].flatMap(([label, group]) => {
+    if (group.length === 1) return [[group[0], label]];
+    let start = 0;
+    while (group.every((name) => name[start] === group[0][start])) start++;
+    if (!start) return group.map((name) => [name, name]);
+    const rests = labels(group.map((name) => name.slice(start)), most - 1);
+    return group.map((name) => [name, `…${rests.get(name.slice(start))}`]);
+  }));
+}
+
+export function percent(part) {
+  return part === 0 ? "0 %" : `${(100 * part).toFixed(part < 0.0995 ? 1 : 0)} %`.replace(".0 ", " ");
+}
+
+export function duration(seconds) {
+  if (seconds === null || seconds === undefined) return "–";
+  const [value, unit] = seconds < 0.001 ? [seconds * 1e6, "µs"] : seconds < 1 ? [seconds * 1e3, "ms"] : seconds < 120 ? [seconds, "s"] : [seconds / 60, "min"];
+  return `${value >= 10 || unit === "µs" ? Math.round(value) : value.toFixed(1)} ${unit}`;
+}
+
+export function size(bytes) {
+  return bytes ? `${Math.round(bytes / 2 ** 20).toLocaleString("en")} MiB` : "–";
+}

@@ -1,0 +1,44 @@
+// The concurrency queues and job queues of the cluster, by agent type.
+
+import { count, duration } from "./format.js";
+import { merge, since } from "./histogram.js";
+
+const LONG_WAIT_S = 30; // a user who waits that long for a turn has probably left
+const OLD_JOB_S = 300; // the age includes the time that the job has been running
+
+export function queuesOf(processes) {
+  const queues = new Map();
+  const queue = (name) => {
+    if (!queues.has(name)) queues.set(name, { name, depth: 0, running: 0, limit: 0, oldestS: 0, waits: new Map(), refused: 0, jobs: 0, oldestJobS: 0 });
+    return queues.get(name);
+  };
+  for (const process of processes) {
+    for (const now of process.figures?.queues ?? []) {
+      const before = process.looks[0].queues?.find((one) => one.to === now.to);
+      const sum = queue(now.to);
+      sum.depth += now.depth;
+      sum.running += now.running;
+      sum.limit += now.limit || Infinity;
+      sum.oldestS = Math.max(sum.oldestS, now.oldest_s);
+      sum.refused += now.refused - (before?.refused ?? 0);
+      merge(sum.waits, since(before, now));
+    }
+    for (const backlog of process.figures?.backlogs ?? []) {
+      if (!backlog.depth) continue;
+      const sum = queue(backlog.to); // every host reports the same stored queue
+      sum.jobs = Math.max(sum.jobs, backlog.depth);
+      sum.oldestJobS = Math.max(sum.oldestJobS, backlog.oldest_s);
+    }
+  }
+  return [...queues.values()].sort((a, b) => a.name.localeCompare(b.name));
+}
+
+// See Cluster.judge.
+export function alertsOf({ name, depth, oldestS, refused, jobs, oldestJobS }) {
+  const alerts = [];
+  const warn = (kind, weight, title, text) => alerts.push({ level: "warn", kind, weight, title, text });
+  if (refused) warn("refused", refused, `The queue of ${name} has overflowed:`, `${count(refused)} refused recently. Raise max_queued, or add capacity.`);
+  if (oldestS > LONG_WAIT_S) warn("queue", oldestS, `${name} is at its concurrency limit:`, `${count(depth)} queued, the oldest for ${duration(oldestS)}.`);
+  if (oldestJobS > OLD_JOB_S) warn("jobs", oldestJobS, `${name} has a job backlog:`, `${count(jobs)} due or running, the oldest for ${duration(oldestJobS)}.`);
+  return alerts;
+}
