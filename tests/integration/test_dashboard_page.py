@@ -77,7 +77,7 @@ async def test_failed_calls_count_once_whoever_sees_them(show: Show) -> None:
     called = [calls(60, place=13), calls(40, "CallTimeoutError", place=13), calls(10, "AgentNotFound", to="nobody")]
     page = await show([look(0, figures(0, [])), look(5, figures(5, handled, called=called))])
     await expect(page.locator("[data-name=failures]")).to_contain_text("45 % of calls")  # 50 of 110
-    await expect(page.locator("[data-name=times]")).to_contain_text(re.compile(r"latency\s*1\.\d s"))
+    await expect(page.locator("[data-name=times]")).to_contain_text(re.compile(r"with queueing\s*1\.\d s"))
     await expect(page.get_by_role("status")).to_contain_text("nobody fails 100 % of its messages: AgentNotFound")
 
 

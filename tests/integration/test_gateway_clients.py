@@ -143,7 +143,7 @@ async def test_newer_connection_with_a_client_id_takes_the_place_of_the_older(
         newer = DotnetClient(gateway.address, older.client_id)
         async with opened(newer):
             code, text = await refusal(older)
-            assert (code, text) == (grpc.StatusCode.ABORTED, "another connection has come with this client-id")
+            assert (code, text) == (grpc.StatusCode.ABORTED, "replaced by a new connection with this client-id")
             call = asyncio.ensure_future(process.send_message(StringValue(value="hi"), agent("dotnet")))
             assert await newer.serve() == "hi"
             assert await within(call) == StringValue(value="HI")
@@ -204,7 +204,7 @@ async def test_client_that_sends_garbage_is_told_so_and_harms_nobody(cluster: Cl
     ("request_", "text"),
     [
         (pb2.RegisterAgentTypeRequest(type="no type"), "Invalid agent type"),
-        (pb2.AddSubscriptionRequest(), "Invalid subscription message"),
+        (pb2.AddSubscriptionRequest(), "neither a topic type nor a prefix"),
         (pb2.RemoveSubscriptionRequest(id="unknown"), "Subscription does not exist"),
     ],
     ids=["RegisterAgent", "AddSubscription", "RemoveSubscription"],

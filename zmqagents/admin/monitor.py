@@ -67,6 +67,8 @@ class TypeLook(Struct):
     traffic: Traffic
     agents: int = 0
     processes: int = 0
+    failure_ratio: float = 0.0
+    """Of the messages that ended within ``WINDOW_S``."""
 
 
 class CallLook(Struct):
@@ -200,7 +202,7 @@ class ClusterWatch:
             having = [seen.now.agents[name] for seen in self._seen.values() if name in seen.now.agents]
             traffic = _traffic(self._seen.values(), name)
             self._add_unhandled(traffic, name)
-            found.append(TypeLook(name, traffic, sum(having), len(having)))
+            found.append(TypeLook(name, traffic, sum(having), len(having), self._failure_ratio(name)))
         return sorted(found, key=lambda one: (-one.traffic.per_s, -one.traffic.handled, one.type))
 
     def _add_unhandled(self, traffic: Traffic, name: str) -> None:
@@ -216,6 +218,17 @@ class ClusterWatch:
             seconds = max(seen.seconds for seen in self._seen.values())
             traffic.failed_per_s = round(traffic.failed_per_s + max(failed, 0) / seconds, 1)
             traffic.per_s = max(round(traffic.per_s + max(failed - cancelled, 0) / seconds, 1), traffic.failed_per_s)
+
+    def _failure_ratio(self, name: str) -> float:
+        def totals(samples: list[Stats]) -> tuple[int, int]:
+            rows = [row for stats in samples for row in _to(stats.handled, name)]
+            failed, cancelled = _caller_failures(samples, name)
+            return _failures(rows) + failed, _count(rows) + failed - cancelled
+
+        failed, ended = totals([seen.now for seen in self._seen.values()])
+        failed_before, ended_before = totals([seen.window[0] for seen in self._seen.values() if seen.window])
+        failed, ended = max(failed - failed_before, 0), ended - ended_before
+        return failed / max(ended, failed, 1)
 
     def _queues(self) -> list[QueueLook]:
         names = {queue.to for seen in self._seen.values() for queue in seen.now.queues}

@@ -156,8 +156,7 @@ def _type(one: TypeLook) -> tuple[str, ...]:
         f"{traffic.running:,}",
         f"{traffic.waiting:,}",
     )
-    failed = traffic.failed_per_s / traffic.per_s if traffic.per_s else 0.0
-    return (one.type, *counts, _time(traffic.median_s), _time(traffic.most_s), f"{failed:.1%}")
+    return (one.type, *counts, _time(traffic.median_s), _time(traffic.most_s), f"{one.failure_ratio:.1%}")
 
 
 def _call(one: CallLook, label: str) -> tuple[str, ...]:

@@ -128,10 +128,11 @@ async def test_concurrency_queues_are_added_up_and_the_shared_job_queue_is_not()
     assert (shown.jobs, shown.oldest_job_s, look.types[0].traffic.waiting) == (30, 12, 20)
 
 
-async def test_percentiles_cover_half_a_minute():
+async def test_percentiles_and_failure_ratio_cover_half_a_minute():
     cluster = Cluster("field-1")
-    looks = [await cluster.look(figures(now_s, count)) for now_s, count in [(0, 0), (1, 5), (20, 5), (40, 5)]]
+    looks = [await cluster.look(figures(now_s, count, count)) for now_s, count in [(0, 0), (1, 5), (20, 5), (40, 5)]]
     assert [look.types[0].traffic.most_s for look in looks] == [0, 0.002, 0.002, 0]
+    assert [look.types[0].failure_ratio for look in looks] == [0, 0.5, 0.5, 0]
 
 
 async def test_call_that_took_minutes_is_listed_after_its_end():

@@ -10,7 +10,7 @@ const REMEMBERED_MS = 60_000;
 const MOST_RUNS = 20_000;
 const MOST_NEW_RUNS = 600; // of one look, of all processes together: more than there is room for on the screen
 const CURVES_S = 120;
-const LABEL_CHARS = 18;
+const LABEL_CHARS = 22;
 const LATE_S = 0.5; // of an event loop: everybody who waits for that process notices
 const CALLERS_SEE = new Set(["CallTimeoutError", "PeerLost", "UndeliverableException", "AgentNotFound", "BackpressureError"]);
 

@@ -132,7 +132,7 @@ export class Page {
     return html`<div class="tiles">
       ${tile("calls", "Calls", count(value("calls")), "per second")}
       ${tile("events", "Events", count(value("events")), "handled per second")}
-      ${tile("times", this.cluster.total?.isAnswers ? "Median latency" : "Median handler time", duration(value("times", "median")), `p99 ${duration(value("times", "high"))}`)}
+      ${tile("times", this.cluster.total?.isAnswers ? "Median latency, with queueing" : "Median handler time", duration(value("times", "median")), `p99 ${duration(value("times", "high"))}`)}
       ${tile("failures", "Failures", percent(value("failures") / 100), "of calls")}
       ${tile("running", "Handlers running", count(value("running")), "at once")}
       ${tile("waiting", "Queued", count(value("waiting")), "messages")}

@@ -95,7 +95,7 @@ export class Timeline {
     this.bars.sort((a, b) => a.run.failed - b.run.failed); // failures on top
     for (const { run, ...bar } of this.bars) {
       draw.fillStyle = run.failed ? bad : run.error ? faint : colourOf(typeOf(run.agent));
-      draw.fillRect(bar.x, Math.round(bar.y * scale) / scale, bar.width, Math.max(1, Math.floor(0.7 * bar.pitch)));
+      draw.fillRect(bar.x, Math.round(bar.y * scale) / scale, bar.width, Math.max(run.failed ? 3 : 1, Math.floor(0.7 * bar.pitch)));
     }
     this.canvas.setAttribute("aria-label", `Timeline of ${count(this.bars.length)} handlers in the last ${spanS} s`);
   }
