@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import heapq
 import json
+import textwrap
 from collections.abc import Callable
 from datetime import datetime, timezone
 from typing import Any
@@ -58,7 +59,8 @@ class Actions:
     def _row(self, one: DurableMessage) -> tuple[str, ...]:
         submitted = _time(one.created_us // 1_000).astimezone().strftime("%Y-%m-%d %H:%M:%S")
         status = one.kind.value if self._dead_letters else one.state
-        return submitted, one.agent, one.id, one.type_name, status, str(one.attempts), (one.error or "-")[:80]
+        error = textwrap.shorten(one.error or "-", 60, placeholder=" ...")
+        return submitted, one.agent, one.id, one.type_name, status, str(one.attempts), error
 
     async def show(self, agent: str, message_id: str) -> None:
         """Print one message with its payloads."""
