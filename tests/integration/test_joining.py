@@ -183,7 +183,7 @@ async def test_process_that_was_busy_as_it_joined_is_no_full_member_before_it_kn
     other.signal(signal.SIGSTOP)  # so that it has not answered yet
     newcomer = cluster.make(seeds=[f"tcp://127.0.0.1:{unused_tcp_port}"], join_timeout_s=1.5)
     starting = asyncio.ensure_future(newcomer.start())
-    await eventually(lambda: newcomer._lifecycle.running and node_of(newcomer)._dialling.candidates.has_unidentified())
+    await eventually(lambda: newcomer._lifecycle.running and node_of(newcomer)._dialling.seeds.has_unidentified())
     other.signal(signal.SIGCONT)
     time.sleep(2.0)  # noqa: ASYNC251 - longer than its patience, and it has read nothing
     await within(starting)

@@ -43,7 +43,7 @@ class CascadingProcess(Process):
 
     def __init__(self, history, *arguments, **options):
         super().__init__(*arguments, **options)
-        self.node.publish_record(replace(self.node.record, features=frozenset({CAUSALITY})))
+        self.node.publish_record(replace(self.node.record, features=self.node.record.features | {CAUSALITY}))
         self._history = history
         self.awaited = None
         """The root of the cascade that this process waits for."""

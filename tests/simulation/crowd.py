@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 from msgspec.structs import replace
 
 from zmqagents.protocol import effects as e
+from zmqagents.protocol.connections.idle import CLOSES_IDLE
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.protocol.wire.ids import NodeId, PathId, make_node_id
@@ -234,7 +235,8 @@ class Cell:
         """A message came on a connection that another cell has made."""
         if self.alive and dial.target is self:
             source = dial.owner.node_id
-            self._accepted[source] = (dial, number)
+            if not dial.closed:
+                self._accepted[source] = (dial, number)
             self.receive(source, parts)
 
     def receive(self, path: PathId, parts: list[Part]) -> None:
@@ -319,4 +321,5 @@ def _record(node_id: NodeId, name: str) -> Record:
         subscriptions={},
         readable={f"Message{number}": ("application/json", "application/x-msgpack") for number in range(2)},
         load=0,
+        features=frozenset({CLOSES_IDLE}),
     )

@@ -17,6 +17,7 @@ from tests.unit.protocol.builders import event as make_event
 from tests.unit.protocol.builders import make_record, node_id, request
 from zmqagents.errors import LocalProtocolError
 from zmqagents.protocol import effects as e
+from zmqagents.protocol.connections.idle import CLOSES_IDLE
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId, short
@@ -103,6 +104,7 @@ class Process(Application):
         record = replace(
             record,
             protocol=protocol,
+            features=frozenset({CLOSES_IDLE}),
             node_id=identity,
             started_ms=clock.wall_ms(network.now_s),
             types=record.types if hosted is None else hosted,

@@ -268,6 +268,7 @@ class MemoryTransport:
         self.hub = hub
         self.node_id: NodeId = b""
         self.options = TransportOptions()
+        self._ports: list[int] = []
         self._events: TransportEvents | None = None  # None: not bound, or closed
         self._paths: dict[int, Dial | None] = {}  # None: its endpoint can't be dialled
         self._subscriptions: dict[str, Dial | None] = {}
@@ -287,7 +288,13 @@ class MemoryTransport:
             self.hub.leave(self)
             raise
         self.node_id, self.options, self._events = node_id, options, events
+        self._ports = [int(one[0].rpartition(":")[2]) for one in (bound.endpoints, bound.gossip_endpoints)]
         return bound
+
+    def rebind(self, addresses: tuple[str, ...]) -> Bound:
+        """Listen on these addresses from now on, at the same ports."""
+        self.hub.leave(self)
+        return Bound(*(self.hub.listen(self, addresses, port, "port") if addresses else () for port in self._ports))
 
     def open_path(self, path: int, endpoint: str) -> None:
         """Dial ``endpoint``; ValueError if ``path`` is in use. What can't be dialled is reported as stray."""

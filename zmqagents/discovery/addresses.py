@@ -14,7 +14,7 @@ Processes on this host connect to the same addresses; the packets don't leave th
 bound but not advertised, so that ``tcp://127.0.0.1:port`` works as a seed.
 
 Others try the addresses in this order: the interface with the default route first, then as the system lists them, IPv4
-before IPv6. Changes while the node runs, such as a new lease, are not noticed.
+before IPv6. ``network`` follows changes while the node runs.
 """
 
 from __future__ import annotations

@@ -177,6 +177,10 @@ class SightingFilter:
         self._known.pop(name.lower(), None)
         self.others.pop(name.lower(), None)
 
+    def repeat(self) -> None:
+        """Let the next record of every instance pass, even if it says nothing new."""
+        self._known.clear()
+
     def reject(self, name: str, why: str) -> None:
         """Count a malformed record, and log the first."""
         self.malformed += 1

@@ -1,11 +1,14 @@
 """Finds peers by multicast DNS: DNS-SD service ``_zmqagents._tcp.local.`` (RFC 6762, RFC 6763), with zeroconf.
 
-A node announces one instance, named by its node id, and browses for the others. ``advert`` defines its record, and
+A node announces one instance, named by its node id, and queries the others. ``advert`` defines its record, and
 ``interfaces`` chooses the interfaces. Decisions made here:
 
 * No probing (``cooperating_responders``): instance names are random, so the second that RFC 6762 section 8.1 takes to
   find conflicts would be wasted. If two nodes had the same name, both would go on.
-* Browsing asks for multicast answers only (QM), because several processes of a host share port 5353. Peers that exist
+* No ``ServiceBrowser``: it reports an instance only once and soon queries only every hour, so the end of an outage
+  would go unnoticed. Its first four queries each list every known instance, which is costly when many nodes start.
+  Instead, one node of a link queries every 10 to 15 s, and all nodes report the answers again.
+* They ask for multicast answers only (QM), because several processes of a host share port 5353. Peers that exist
   at the start are found by a one-shot query (``oneshot``), which takes milliseconds.
 * On Linux, the sockets of a node that uses loopback alone are tied to that interface, because zeroconf listens on the
   wildcard address: otherwise the whole network could ask what runs here. Elsewhere, only answers are filtered.
@@ -29,24 +32,25 @@ from typing import TYPE_CHECKING, Any
 from zeroconf import (  # type: ignore[attr-defined]  # the DNS classes are exported, but missing in its __all__
     DNSIncoming,
     DNSOutgoing,
+    DNSPointer,
     DNSQuestion,
-    DNSQuestionType,
     DNSText,
     Error,
-    ServiceStateChange,
+    RecordUpdate,
+    RecordUpdateListener,
     Zeroconf,
 )
-from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
+from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from zmqagents._logging import get_logger
-from zmqagents.discovery.advert import SightingFilter, clusters_seen, dialable, write_txt
+from zmqagents.discovery.advert import MAX_PEERS, SightingFilter, clusters_seen, dialable, write_txt
 from zmqagents.discovery.interfaces import MAX_INTERFACES, Adapter, LocalAddress, choose, list_adapters, multicast_error
 from zmqagents.discovery.oneshot import ask
 from zmqagents.discovery.threaded import ThreadedDiscovery
 from zmqagents.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from zmqagents.discovery.base import Advertisement, Found, Sighting
 
@@ -57,7 +61,9 @@ SERVICE_TYPE = "_zmqagents._tcp.local."
 # cores. A later answer is still used; that peer has also heard our announcement.
 QUIET_S = 0.1  # silence after which no more answers are expected
 SETTLE_S = 0.2  # the longest wait while answers keep coming
-ANSWERS_S = 1.0  # how long late answers to the one-shot query are used; the browser has sent its own query by then
+ANSWERS_S = 1.0  # how long late answers to the one-shot query are used
+QUERY_EVERY_S = 10.0  # and up to half as much again, at random
+ANSWERS_PER_S = 20  # the interval grows so that all nodes of a link together multicast no more than this
 MAX_RESOLVING = 16  # queries under way for records that came without their TXT; ours never do
 RESOLVE_TIMEOUT_MS = 3_000  # zeroconf's own default: three queries
 INSTEAD = "use seeds=['tcp://host:port'] or broker_url= to reach other processes"
@@ -78,6 +84,18 @@ class MdnsDiscovery(ThreadedDiscovery):
         super().__init__(MdnsFinder(interfaces, settle_s))
 
 
+class _Listener(RecordUpdateListener):
+    """Passes on the records of each multicast response once zeroconf has cached them."""
+
+    def __init__(self, on_change: Callable[[list[RecordUpdate], float], None]) -> None:
+        super().__init__()
+        self._on_change = on_change
+
+    def async_update_records(self, zc: Zeroconf, now: float, records: list[RecordUpdate]) -> None:
+        del zc
+        asyncio.get_running_loop().call_soon(self._on_change, records, now)
+
+
 class MdnsFinder:
     """Does the work of MdnsDiscovery, in the event loop in which it is started."""
 
@@ -91,7 +109,9 @@ class MdnsFinder:
         self._found: Found | None = None
         self._filter: SightingFilter | None = None
         self._zeroconf: AsyncZeroconf | None = None
-        self._browser: AsyncServiceBrowser | None = None
+        self._querying: asyncio.Task[None] | None = None
+        self._heard: set[str] = set()
+        """The instances that were multicast in this query interval."""
         self._announcing: asyncio.Task[Any] | None = None
         self._questions: list[asyncio.DatagramTransport] = []
         self._questions_end: asyncio.TimerHandle | None = None
@@ -99,6 +119,8 @@ class MdnsFinder:
         self._resolving: dict[str, asyncio.Task[None]] = {}
         self._asked_s: float | None = None
         self._last_news_s = 0.0
+        self._answered_s = 0.0
+        """When our own record was last multicast."""
         self._closing: asyncio.Task[None] | None = None
 
     async def start(self, own: Advertisement, found: Found) -> None:
@@ -157,11 +179,30 @@ class MdnsFinder:
         zeroconf = self._zeroconf.zeroconf
         if not beyond:
             _tie_to_interface(zeroconf, locals_[0].interface)
-        self._browser = AsyncServiceBrowser(
-            zeroconf, SERVICE_TYPE, handlers=[self._on_change], question_type=DNSQuestionType.QM
-        )
+        zeroconf.async_add_listener(_Listener(self._on_change), None)
         await self._announce(own)
         await self._ask(locals_)
+        querying = self._query(zeroconf, self._filter, repeatedly=bool(beyond))
+        self._querying = asyncio.create_task(querying, name="mdns query")
+
+    async def _query(self, zeroconf: Zeroconf, sightings: SightingFilter, *, repeatedly: bool) -> None:
+        """Ask for multicast answers: once if the one-shot query has found nobody, then periodically."""
+        query = DNSOutgoing(_FLAGS_QUERY)
+        query.add_question(DNSQuestion(SERVICE_TYPE, _TYPE_PTR, _CLASS_IN))
+        await asyncio.sleep(ANSWERS_S)
+        if not self._last_news_s:
+            zeroconf.async_send(query)
+        loop = asyncio.get_running_loop()
+        while repeatedly:
+            interval_s = max(QUERY_EVERY_S, len(self._heard) / ANSWERS_PER_S) * random.uniform(1.0, 1.5)
+            self._heard.clear()
+            sightings.repeat()
+            answered_s = self._answered_s
+            await asyncio.sleep(max(answered_s + interval_s - loop.time(), 0.0))
+            if self._answered_s == answered_s:  # else another node has asked meanwhile
+                self._answered_s = loop.time()
+                zeroconf.async_send(query)
+                await asyncio.sleep(ANSWERS_S)
 
     def _choose(self, adapters: Sequence[Adapter]) -> tuple[LocalAddress, ...]:
         choice = choose(self._interfaces, adapters, multicast_error)
@@ -206,18 +247,37 @@ class MdnsFinder:
             if isinstance(record, DNSText) and _is_instance(record.name) and self._filter is not None:
                 self._show(self._filter.sighting_of(record.name, record.text))
 
-    def _on_change(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
-        """Called by the browser, in the event loop, when an instance appears, changes or goes."""
-        if self._filter is None or self._closing is not None:
+    def _on_change(self, updates: list[RecordUpdate], now_ms: float) -> None:
+        """Records were multicast, withdrawn, or have expired."""
+        if self._filter is None or self._zeroconf is None or self._closing is not None:
             return
-        if state_change is ServiceStateChange.Removed:
-            self._filter.forget(name)
-            return
+        expired: dict[str, bool] = {}
+        for update in updates:
+            record = update.new
+            if isinstance(record, DNSPointer) and record.key == SERVICE_TYPE:
+                expired[record.alias] = record.is_expired(now_ms)
+            elif isinstance(record, DNSText) and _is_instance(record.name) and not record.is_expired(now_ms):
+                expired.setdefault(record.name, False)
+                if update.old is None:  # its content has changed
+                    self._heard.discard(record.name)
+        for name, is_gone in expired.items():
+            if is_gone:
+                self._filter.forget(name)
+                self._heard.discard(name)
+            elif name.startswith(self._filter.own.node_id.hex()):
+                self._answered_s = asyncio.get_running_loop().time()
+            elif name not in self._heard:
+                self._look_up(self._zeroconf.zeroconf, self._filter, name)
+
+    def _look_up(self, zeroconf: Zeroconf, sightings: SightingFilter, name: str) -> None:
+        """Report an instance from zeroconf's cache, or ask for its records."""
         try:
-            info = AsyncServiceInfo(service_type, name)
+            info = AsyncServiceInfo(SERVICE_TYPE, name)
         except Error as error:
-            self._filter.reject(name, repr(error))
+            sightings.reject(name, repr(error))
             return
+        if len(self._heard) < MAX_PEERS:
+            self._heard.add(name)
         info.load_from_cache(zeroconf)
         if info.text:
             self._read(info)
@@ -255,8 +315,7 @@ class MdnsFinder:
 
     async def _close(self) -> None:
         tasks: list[asyncio.Task[Any]] = [*self._resolving.values()]
-        if self._announcing is not None:
-            tasks.append(self._announcing)
+        tasks += [task for task in (self._announcing, self._querying) if task is not None]
         for task in tasks:
             task.cancel()
         self._close_questions()
@@ -264,8 +323,6 @@ class MdnsFinder:
             goodbye = self._zeroconf.zeroconf.generate_unregister_all_services()
             if goodbye is not None:
                 self._zeroconf.zeroconf.async_send(goodbye)
-            if self._browser is not None:
-                await self._browser.async_cancel()
             await self._zeroconf.async_close()
         await asyncio.gather(*tasks, return_exceptions=True)
 

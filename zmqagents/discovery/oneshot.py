@@ -9,8 +9,8 @@ A query from a port other than 5353 is answered by unicast to that port, without
 works if several processes of a host share port 5353. Unicast answers to that port reach only one of them, chosen by the
 kernel, so a browser must not ask for them (section 15.1).
 
-A firewall may drop the answers, as they come from another address than the query was sent to. Then the browser finds
-the same peers a second or two later.
+A firewall may drop the answers, as they come from another address than the query was sent to. Then multicast answers
+show the same peers a second or two later.
 """
 
 from __future__ import annotations

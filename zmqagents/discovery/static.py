@@ -29,6 +29,9 @@ RESOLVE_EVERY_S = 5.0  # similar to the negative TTL of a cluster's name server,
 SETTLE_S = 1.0  # a working name server answers faster; a broken one must not delay the start
 MAX_ADDRESSES_PER_NAME = 1024  # more processes than any cluster has behind one name
 
+# Definite answers. After any other error, such as an unreachable name server, the last addresses stay in use.
+_NO_ADDRESSES = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
+
 Resolver = Callable[[str, int], Awaitable[Sequence[str]]]
 """Looks up a host name for a TCP port. Returns all addresses, or raises OSError."""
 
@@ -56,14 +59,16 @@ class StaticDiscovery:
         resolve_every_s: float = RESOLVE_EVERY_S,
         resolver: Resolver = resolve,
         what: str = "seed",
+        withdrawn: Callable[[str], None] | None = None,
     ) -> None:
-        """``what`` is what the endpoints lead to, for log lines."""
+        """``what`` is what the endpoints lead to, for log lines. ``withdrawn`` gets those that no name has any more."""
         if isinstance(seeds, str):
             raise ConfigError(f"seeds is the text {seeds!r}: write a list, seeds=[{seeds!r}]")
         if resolve_every_s <= 0:
             raise ConfigError(f"resolve_every_s is {resolve_every_s}: write a number of seconds above 0")
         self._seeds = tuple(dict.fromkeys(_parse_seed(seed, what) for seed in seeds))
         self._what = what
+        self._withdrawn = withdrawn
         self._resolve_every_s = resolve_every_s
         self._resolver = resolver
         self._own: Advertisement | None = None
@@ -128,6 +133,8 @@ class StaticDiscovery:
                     _log.warning(text, self._what, seed[0], error, self._resolve_every_s)
                 failing = True
                 self._unresolved[seed[0]] = str(error)
+                if isinstance(error, socket.gaierror) and error.errno in _NO_ADDRESSES:
+                    self._take(seed, ())
             else:
                 if failing:
                     _log.info("The %s name %s resolves now", self._what, seed[0])
@@ -140,13 +147,16 @@ class StaticDiscovery:
             await asyncio.sleep(self._resolve_every_s)
 
     def _take(self, seed: tuple[str, int], addresses: Sequence[str]) -> None:
-        """Report new addresses. One that vanishes and returns is new again."""
+        """Report new and vanished addresses. One that vanishes and returns is new again."""
         before = self._shown.get(seed, frozenset())
         if len(addresses) > MAX_ADDRESSES_PER_NAME > len(before):
             text = "The %s name %s has %d addresses; the first %d are used"
             _log.warning(text, self._what, seed[0], len(addresses), MAX_ADDRESSES_PER_NAME)
         now = tuple(dict.fromkeys(addresses[:MAX_ADDRESSES_PER_NAME]))
         self._shown[seed] = frozenset(now)
+        if self._withdrawn is not None and not self._stopped:
+            for address in before.difference(*(shown for (_, port), shown in self._shown.items() if port == seed[1])):
+                self._withdrawn(str(Endpoint(address, seed[1])))
         for address in now:
             if address not in before and not self._is_own(address, seed[1]):
                 endpoint = str(Endpoint(address, seed[1]))

@@ -126,7 +126,8 @@ class Node:
         self.gossip_down, self.gossip_refused = lost.gossip_down, lost.gossip_refused
         self.add_forwarder, self.missing_forwarders = dialling.attachments.add, dialling.attachments.missing
         self.has_forwarder = dialling.attachments.is_attached
-        self.unanswered_seeds = dialling.candidates.unanswered_seeds
+        self.unanswered_seeds = dialling.seeds.unanswered
+        self.remove_seed, self.remove_forwarder = dialling.remove_seed, dialling.attachments.withdraw
 
     # -- what comes --------------------------------------------------------------------------------------------
 
@@ -248,7 +249,8 @@ class Node:
     def is_synchronised(self) -> bool:
         """Whether everybody that discovery has shown, and who is there, has told us what it knows."""
         return self._sync.has_enough or (
-            not self._dialling.candidates.has_unidentified()
+            not self._dialling.seeds.has_unidentified()
+            and not self._dialling.discovered.has_untried
             and not self._dialling.attachments.is_awaited()
             and not self._awaited()
         )
@@ -260,7 +262,7 @@ class Node:
     def unsynchronised(self) -> list[str]:
         """Names of those that ``is_synchronised`` waits for, but for forwarders."""
         names = [self.label(peer.node_id) for peer in self._awaited()]
-        return [*names, "a seed"] if self._dialling.candidates.has_unidentified() else names
+        return [*names, "a seed"] if self._dialling.seeds.has_unidentified() else names
 
     def _awaited(self) -> list[Peer]:
         """Who has yet to tell what it knows. Quiet members only count while no full one has: they know no more."""
@@ -311,7 +313,7 @@ class Node:
         else:
             way = "forwarded" if forwarder else "direct"
         record = self.membership.get(node_id)
-        if record is not None and self._dialling.candidates.is_seed(record.endpoints):
+        if record is not None and self._dialling.seeds.include(record.endpoints):
             met_by = "seed"
         elif peer is not None and peer.met_by_forwarder:
             met_by = "forwarder"

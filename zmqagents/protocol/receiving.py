@@ -9,6 +9,7 @@ from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol.agents.traffic import Traffic
 from zmqagents.protocol.connections.dialling import Dialling
 from zmqagents.protocol.connections.greeting import PROBE_TOKEN, REFUSALS, Greeter
+from zmqagents.protocol.connections.idle import CLOSE_TOKEN
 from zmqagents.protocol.connections.lost import LostConnections
 from zmqagents.protocol.effects import PeerRefused, Strayed
 from zmqagents.protocol.gossip.sync import Sync
@@ -229,8 +230,11 @@ class Receiving:
             peer.link.peer_acks(frame)
 
     def _ping(self, peer: Peer, path: PathId, envelope: f.Envelope, frame: f.Ping, now_s: float) -> None:
-        del envelope, now_s
-        self._state.say_on_link(path, peer, f.Pong(frame.token))
+        del envelope
+        if frame.token == CLOSE_TOKEN:
+            self._lost.idle.proposed(peer, path, now_s)
+        else:
+            self._state.say_on_link(path, peer, f.Pong(frame.token))
 
     def _pong(self, peer: Peer, path: PathId, envelope: f.Envelope, frame: f.Pong, now_s: float) -> None:
         if not envelope.session and frame.token == PROBE_TOKEN and self._greeter.is_unanswered(peer, path):
@@ -242,6 +246,8 @@ class Receiving:
         if envelope.ack_session == peer.link.session:
             peer.link.pong(frame, envelope.ack)
             self._lost.redundant.answered(peer, path, now_s)
+            if frame.token == CLOSE_TOKEN:
+                self._lost.idle.agreed(peer, path)
 
     def _bye(self, peer: Peer, path: PathId, envelope: f.Envelope, frame: f.Bye, now_s: float) -> None:
         if frame.code == WireCode.WRONG_NODE:

@@ -16,12 +16,11 @@ from msgspec.structs import replace
 
 from zmqagents._text import printable
 from zmqagents.config import RuntimeConfig
-from zmqagents.discovery import Advertisement, CombinedDiscovery, Discovery, Sighting, StaticDiscovery
-from zmqagents.discovery.addresses import advertised_as, this_host, to_advertise, to_bind
-from zmqagents.discovery.interfaces import list_adapters
+from zmqagents.discovery import CombinedDiscovery, Discovery, Sighting, StaticDiscovery
 from zmqagents.driver import Application, Driver
 from zmqagents.keys import warn_of_readers
 from zmqagents.protocol.connections.greeting import VERSIONS
+from zmqagents.protocol.connections.idle import CLOSES_IDLE
 from zmqagents.protocol.link.pieces import Gather
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.state import NodeLimits
@@ -37,6 +36,7 @@ from zmqagents.protocol.wire.records import (
     Record,
 )
 from zmqagents.runtime.peer_info import PeerInfo, info_of
+from zmqagents.runtime.presence import Presence, advertisement_of
 from zmqagents.transport.base import Bound, Transport, TransportOptions
 from zmqagents.transport.zeromq import ZeroMqTransport
 
@@ -61,7 +61,7 @@ class Cluster:
         self._config = config
         self._gather = gather
         self._transport = transport or ZeroMqTransport()
-        self._discovery: Discovery = CombinedDiscovery(())
+        self._seeds: Discovery = CombinedDiscovery(())
         self._forwarders: Discovery = CombinedDiscovery(())
         self._forwarders_named = not config.forwarders()
         """False while the names of forwarders are still being resolved."""
@@ -70,13 +70,13 @@ class Cluster:
         """When a type was last said to be hosted by nobody."""
         self._node_id = make_node_id(secrets.token_bytes(16))
         self._started_ms = int(time.time() * 1_000)
-        self._host = this_host(list_adapters())
+        self._presence = Presence(config, self._transport)
         self.driver = Driver(self._transport, self._open)
 
     def _open(self, driver: Driver) -> Node:
         config = self._config
         options = TransportOptions(
-            listen=to_bind(config.listen, self._host),
+            listen=self._presence.initial_addresses,
             port=config.port,
             gossip_port=config.gossip_port,
             max_part_bytes=config.max_message_bytes + (1 << 16),
@@ -90,17 +90,17 @@ class Cluster:
             heartbeat_s=config.heartbeat_s,
             host_wait_s=config.discovery_timeout_s,
         )
-        return Node(self._record(bound), limits, now_s=driver.now_s, gather=self._gather)
+        return Node(self._record(self._presence.advertised(bound)), limits, now_s=driver.now_s, gather=self._gather)
 
-    def _record(self, bound: Bound) -> Record:
+    def _record(self, advertised: Bound) -> Record:
         return Record(
             node_id=self._node_id,
             version=1,
             phase=Phase.JOINING,
             instance_id=self._config.instance_id,
             cluster=self._config.cluster,
-            endpoints=self._advertised(bound.endpoints, gossip=False),
-            gossip_endpoints=self._advertised(bound.gossip_endpoints, gossip=True),
+            endpoints=advertised.endpoints,
+            gossip_endpoints=advertised.gossip_endpoints,
             protocol=VERSIONS,
             types={},
             pinned=frozenset(),
@@ -110,25 +110,24 @@ class Cluster:
             max_payload_bytes=self._config.max_message_bytes,
             started_ms=self._started_ms,
             guest=int(self._config.guest),
-            features=frozenset({ANSWERS_IN_PARTS, CHUNKED_STATES, RUNS_JOBS, CAUSALITY, LINEAGE, SMALL_EVENTS}),
+            features=frozenset(
+                {ANSWERS_IN_PARTS, CHUNKED_STATES, RUNS_JOBS, CAUSALITY, LINEAGE, SMALL_EVENTS, CLOSES_IDLE}
+            ),
         )
-
-    def _advertised(self, bound: tuple[str, ...], *, gossip: bool) -> tuple[str, ...]:
-        if self._config.advertise:
-            return advertised_as(self._config.advertise, bound, gossip=gossip)
-        return to_advertise(bound, self._host)
 
     async def join(self, application: Application) -> None:
         """Find the other processes, learn what they know, and only then become a full member."""
         driver, node = self.driver, self.driver.node
         self._warn_of_open_access()
         driver.attach(application)
-        own = Advertisement(self._config.cluster, node.node_id, self._config.instance_id, node.record.endpoints)
-        self._discovery = self._make_discovery()
-        self._forwarders = StaticDiscovery(self._config.forwarders(), what="forwarder")
-        await self._discovery.start(own, self._sighted)
+        own = advertisement_of(driver)
+        self._seeds = StaticDiscovery(self._config.seeds, withdrawn=node.remove_seed)
+        self._forwarders = StaticDiscovery(self._config.forwarders(), what="forwarder", withdrawn=node.remove_forwarder)
+        await self._seeds.start(own, self._sighted)
+        await self._presence.start(driver, self._sighted)
         await self._forwarders.start(own, self._forwarder_named)
-        await self._discovery.settled()
+        await self._seeds.settled()
+        await self._presence.mdns.settled()
         await self._forwarders.settled()
         await self._wait_for_the_others()
         self._warn_of_missing(node)
@@ -181,17 +180,6 @@ class Cluster:
                 ", ".join(exposed),
             )
 
-    def _make_discovery(self) -> Discovery:
-        made: list[Discovery] = []
-        if self._config.seeds:
-            made.append(StaticDiscovery(self._config.seeds))
-        if self._config.discovery == "mdns":
-            from zmqagents.discovery.mdns import SETTLE_S, MdnsDiscovery  # noqa: PLC0415 - zeroconf only where it is used
-
-            settle_s = SETTLE_S if self._config.settle_s is None else self._config.settle_s
-            made.append(MdnsDiscovery(interfaces=self._config.interfaces, settle_s=settle_s))
-        return CombinedDiscovery(made)
-
     def _sighted(self, sighting: Sighting) -> None:
         if sighting.node_id is not None and len(self._sources) < 8_192:
             self._sources[sighting.node_id] = sighting.source
@@ -211,7 +199,7 @@ class Cluster:
         silent = {"no forwarder answers at": node.missing_forwarders()}
         silent["nobody answers at the seed"] = node.unanswered_seeds()
         clues += [f"{what} {endpoint}" for what, at in silent.items() for endpoint in at if endpoint not in told]
-        clues += [*self._forwarders.clues(), *self._discovery.clues()]
+        clues += [*self._forwarders.clues(), *self._seeds.clues(), *self._presence.mdns.clues()]
         if not clues:
             return "Is the process that registers it running, in the same cluster?"
         clues = list(map(printable, clues))  # peers wrote some of it
@@ -244,7 +232,8 @@ class Cluster:
     async def leave(self, timeout_s: float) -> None:
         """Deliver what has been sent, for at most ``timeout_s``, say goodbye, and close every socket and task."""
         try:
-            await self._discovery.stop()
+            await self._presence.stop()
+            await self._seeds.stop()
             await self._forwarders.stop()
             node = self.driver.node
             await self.driver.quiet(timeout_s)  # the states of agents have to arrive before the calls that follow them
@@ -260,7 +249,8 @@ class Cluster:
     def close_now(self) -> None:
         """As ``leave``, but without awaiting: the event loop has ended or is about to."""
         try:
-            self._discovery.close_now()
+            self._seeds.close_now()
+            self._presence.mdns.close_now()
         finally:
             self.driver.close_now()
 

@@ -106,6 +106,9 @@ class Transport(Protocol):
     def bind(self, node_id: NodeId, options: TransportOptions, events: TransportEvents) -> Bound:
         """Listen, and start to call back. Raises ConfigError, saying what to change, if that is impossible."""
 
+    def rebind(self, addresses: tuple[str, ...]) -> Bound:
+        """Listen on these addresses from now on, at the same ports if possible. One that can't be bound is skipped."""
+
     def open_path(self, path: int, endpoint: str) -> None:
         """Connect to ``endpoint``; ``path`` is the caller's new number for it. Returns at once."""
 

@@ -57,6 +57,7 @@ class BoundedTables(Bounded):
         yield "cached topics", len(node.directory._topics), MAX_CACHED_TOPICS
         yield "cached homes", sum(map(len, node.directory._homes.values())), agents
         yield "dials", len(dialling.data), 3 * lives
+        yield "sighted nodes", len(dialling.discovered), lives
         for reason, candidates in dialling.candidates._nodes.items():
             yield f"{reason.name.lower()} candidates", len(candidates), min(RULES[reason].most, lives)
         departing = len(node._departures._until_s)  # whoever has left is listened to until its last words have come

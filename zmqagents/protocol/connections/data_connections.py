@@ -31,6 +31,10 @@ class DataConnection:
     """When the node there was last asked for its id."""
     again_s: float | None = None
     """If it has no endpoints, or other nodes answered at all: when to dial again. Its path is closed until then."""
+    progress: tuple[int, int, int] | None = None
+    """The progress of the peer's link when ``idle.py`` last looked."""
+    idle_at_s: float = math.inf
+    """When it counts as idle if the link makes no more progress."""
 
 
 class DataConnections:
@@ -164,3 +168,6 @@ class DataConnections:
         connection = self._by_path.get(path)
         if connection is not None:
             connection.dial.meets()
+        peer = self.peer_on(path)
+        if peer is not None:
+            peer.dialable = True

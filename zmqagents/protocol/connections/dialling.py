@@ -9,14 +9,18 @@ import math
 
 from zmqagents.protocol.connections.candidates import Candidates, Reason
 from zmqagents.protocol.connections.data_connections import DataConnections
+from zmqagents.protocol.connections.discovered import DiscoveredNodes
 from zmqagents.protocol.connections.forwarders import Attachments
 from zmqagents.protocol.connections.gossip_connections import GossipConnections
 from zmqagents.protocol.connections.greeting import Greeter
+from zmqagents.protocol.connections.seeds import Seeds
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.dial import Dial
 from zmqagents.protocol.members.membership import Change, MemberChange
+from zmqagents.protocol.members.overlay import FULL_MESH_MAX
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.protocol.wire.records import Record
 
 
 class Dialling:
@@ -27,7 +31,9 @@ class Dialling:
         self._greeter = greeter
         self.data = DataConnections(state)
         self.gossip = GossipConnections(state)
-        self.candidates = Candidates(state, greeter, self.data)
+        self.seeds = Seeds(state, self.data)
+        self.discovered = DiscoveredNodes(state, self.data)
+        self.candidates = Candidates(state, greeter, self.data, self.seeds)
         self.attachments = Attachments(state, greeter, self.data, self.gossip)
 
     def sighted(self, endpoints: tuple[str, ...], node_id: NodeId | None, now_s: float) -> None:
@@ -36,9 +42,22 @@ class Dialling:
             return
         if node_id is None:
             for endpoint in endpoints:
-                self.candidates.add_seed(endpoint, now_s)
-        elif self.candidates.discovered(node_id, endpoints, now_s):
+                self.seeds.add(endpoint, now_s)
+            return
+        record = self._state.membership.get(node_id)
+        if self._state.membership.has_tombstone(node_id):
+            if self.discovered.take_token(now_s):
+                self.candidates.died(node_id, endpoints, now_s, seen=True)
+        elif record is not None and not set(endpoints) <= set(record.endpoints):
+            if self.discovered.take_token(now_s):
+                self.candidates.moved(node_id, endpoints, now_s)
+        elif self.discovered.sighted(node_id, endpoints, now_s):
             self.reach(self._state.peer(node_id), endpoints, now_s)
+
+    def remove_seed(self, endpoint: str) -> None:
+        """The name of a seed no longer resolves to this endpoint."""
+        self.seeds.remove(endpoint)
+        self.candidates.withdraw(endpoint)
 
     def reachable(self, node_id: NodeId, now_s: float) -> Peer | None:
         """The peer of a member, dialled if it has no path; None if the node is no member."""
@@ -103,7 +122,25 @@ class Dialling:
             return
         self.candidates.drop(Reason.DEAD, record.node_id)
         if change.change is Change.JOINED:
+            self.candidates.drop(Reason.LOST, record.node_id)
+            self.discovered.forget(record.node_id)
             self.attachments.joined(record.node_id, now_s)
+        elif change.change is Change.UPDATED and change.previous and change.previous.endpoints != record.endpoints:
+            self._follow(record, change.previous, now_s)
+
+    def _follow(self, record: Record, previous: Record, now_s: float) -> None:
+        """A member's endpoints have changed: redial it, unless the connection is up and its endpoint remains."""
+        peer, dial = self._state.peers.get(record.node_id), self.data.dial_to(record.node_id)
+        if peer is None:
+            return
+        if dial is not None and dial.up and dial.endpoint not in set(previous.endpoints) - set(record.endpoints):
+            dial.endpoints, dial.index = tuple(dict.fromkeys((dial.endpoint, *record.endpoints))), 0
+            return
+        peer.dialable = False
+        if peer.dialled is not None:
+            self.data.close(peer.dialled)
+            self.dial(peer, record.endpoints, now_s)
+            self._greeter.greet_at_once(peer, now_s)
 
     def leave_silent(self, now_s: float) -> None:
         """Replace forwarders and endpoints that don't respond."""
@@ -113,15 +150,17 @@ class Dialling:
 
     def tick(self, now_s: float) -> None:
         """Dial what is due."""
-        for node_id, endpoints in self.candidates.take_discovered(now_s):
+        for node_id, endpoints in self.discovered.take_due(now_s):
             self.reach(self._state.peer(node_id), endpoints, now_s)
         self.candidates.tick(now_s)
         self.attachments.listen(now_s)
 
     def has_strangers(self) -> bool:
-        """Whether a connected node has yet to send its record, for example because its program is busy."""
+        """Whether a node has yet to send its record, for example because its program is busy."""
         membership = self._state.membership
-        return self.candidates.has_unidentified(connected=True) or any(
+        if self.discovered.has_untried and membership.live_count <= FULL_MESH_MAX:
+            return True
+        return self.seeds.has_unidentified(connected=True) or any(
             peer.path is not None and membership.get(node_id) is None and not membership.has_tombstone(node_id)
             for node_id, peer in self._state.peers.items()
         )

@@ -54,6 +54,8 @@ class Attachment:
     """Whether it relays for us, and ``roster`` is valid."""
     refused: bool = False
     """Whether it refused us for good. It is not asked again on this connection."""
+    withdrawn: bool = False
+    """Whether its name no longer resolves to the endpoint."""
     roster: set[NodeId] = field(default_factory=set)
     """The other nodes that are attached there."""
     page: set[NodeId] = field(default_factory=set)
@@ -152,6 +154,7 @@ class Attachments:
     def add(self, endpoint: str, now_s: float) -> None:
         """Attach to a forwarder at a configured endpoint, or at an address of a configured name."""
         if endpoint in self._all:
+            self._all[endpoint].withdrawn = False
             return
         if len(self._all) >= MAX_FORWARDERS:
             down = [one for one in self._all.values() if not one.dial.up]
@@ -161,6 +164,11 @@ class Attachments:
             del self._all[down[0].endpoint]
         attachment = self._all[endpoint] = Attachment(endpoint, Dial((endpoint,), now_s))
         self._dial(attachment)
+
+    def withdraw(self, endpoint: str) -> None:
+        """A configured name no longer has this address: forget the forwarder as soon as it doesn't relay for us."""
+        if endpoint in self._all:
+            self._all[endpoint].withdrawn = True
 
     def _dial(self, attachment: Attachment) -> None:
         path = attachment.path = self._state.take_path()
@@ -389,8 +397,11 @@ class Attachments:
         """Repeat ATTACH, give up silent forwarders, greet nodes that are still unknown."""
         if self._newcomers:
             self._newcomers = {node_id: at_s for node_id, at_s in self._newcomers.items() if now_s - at_s < UNTOLD_S}
-        for one in self._all.values():
-            if one.path is None:
+        for one in list(self._all.values()):
+            if one.withdrawn and not one.attached:
+                self._hang_up(one)
+                del self._all[one.endpoint]
+            elif one.path is None:
                 if not any(other.forwarder_id == one.forwarder_id for other in self._serving):
                     self._dial(one)
             elif one.attached and now_s - one.spoke_s > SILENT_AFTER_S:

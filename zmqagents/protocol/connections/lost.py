@@ -11,6 +11,7 @@ from collections.abc import Callable
 from zmqagents.protocol.connections.candidates import Reason
 from zmqagents.protocol.connections.dialling import Dialling
 from zmqagents.protocol.connections.greeting import Greeter
+from zmqagents.protocol.connections.idle import IdleConnections
 from zmqagents.protocol.connections.redundant import RedundantConnections
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.evidence import NEVER_UP_AFTER_S, is_out_of_reach
@@ -33,6 +34,7 @@ class LostConnections:
         self.bury = bury
         self.detector = FailureDetector(state, dialling, bury)
         self.redundant = RedundantConnections(state, greeter, dialling)
+        self.idle = IdleConnections(state, dialling)
 
     # -- connections that we have dialled ----------------------------------------------------------------------
 
@@ -129,6 +131,7 @@ class LostConnections:
             return
         self._dialling.leave_silent(now_s)
         self._judge_all(now_s)
+        self.idle.tick(now_s)
         self._dialling.tick(now_s)
 
     def _judge_all(self, now_s: float) -> None:
@@ -159,7 +162,7 @@ class LostConnections:
         """A node that is no member refused us, or we it. It gets no HELLO until it has a new path."""
         self._dialling.attachments.shun(peer.node_id)
         connection = self._data.get(peer.dialled) if peer.dialled is not None else None
-        if connection is not None and self._dialling.candidates.is_seed((connection.dial.endpoint,)):
+        if connection is not None and self._dialling.seeds.include((connection.dial.endpoint,)):
             self._data.take_away(connection)
             connection.refused = True
         self.forget(peer.node_id)

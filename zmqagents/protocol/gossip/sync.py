@@ -16,11 +16,12 @@ from zmqagents.protocol.gossip.news import News
 from zmqagents.protocol.gossip.subscribing import GossipSubscriptions
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.members.membership import MemberChange
+from zmqagents.protocol.members.overlay import CLIQUE_MAX, FULL_MESH_MAX
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import Delta, Heartbeat, encode_gossip, pack_records, unpack_records
 from zmqagents.protocol.wire.ids import NodeId
-from zmqagents.protocol.wire.records import Record, author_of, decode_record
+from zmqagents.protocol.wire.records import Phase, Record, author_of, decode_record
 
 PULL_EVERY_S = 0.5
 PULL_BYTES_PER_S = 16_384  # a pull lists every node: with 1,000 nodes one pull per 1.8 s, with 8,192 one per 15 s
@@ -72,7 +73,7 @@ class Sync:
     @property
     def has_enough(self) -> bool:
         """Whether the cluster is large and enough of its members have sent all they know."""
-        return len(self._synced_with) >= ENOUGH_TELL and self._state.membership.is_large
+        return len(self._synced_with) >= ENOUGH_TELL and self._state.membership.live_count > FULL_MESH_MAX
 
     # -- our record --------------------------------------------------------------------------------------------
 
@@ -176,7 +177,7 @@ class Sync:
         """Merge what ``source`` passes on. An illegal item is reported as Strayed; the others still count."""
         membership = self._state.membership
         was_large = membership.is_large
-        learned: list[tuple[Record, bytes]] = []
+        learned: list[tuple[MemberChange, bytes]] = []
         buried: list[tuple[NodeId, int]] = []
         for encoded in membership.unheld(records):
             try:
@@ -185,7 +186,7 @@ class Sync:
                 self._strayed(source, error)
             else:
                 if change is not None:
-                    learned.append((change.record, encoded))
+                    learned.append((change, encoded))
         for node_id, version in deaths:
             try:
                 if self._reported_dead(node_id, version, now_s):
@@ -193,13 +194,29 @@ class Sync:
             except RemoteProtocolError as error:
                 self._strayed(source, error)
         relay = relay and (was_large or membership.is_large)
-        for record, encoded in learned:
-            if relay or (record.quiet and record.node_id == source):  # a quiet member can't publish it
-                self._news.record(record.node_id, encoded)
+        for change, encoded in learned:
+            if relay or (change.record.node_id == source and self._may_be_missed(change)):
+                self._news.record(change.record.node_id, encoded)
         if relay:
             for node_id, version in buried:
                 self._news.death(node_id, version)
         self._settle(now_s)
+
+    def _may_be_missed(self, change: MemberChange) -> bool:
+        """Whether others may not hear this change from its author's PUB, even in a full mesh.
+
+        A quiet member has no PUB, that of a member with new endpoints has lost its subscribers, and those of a newcomer
+        may still be connecting. Peers with a link hear it there.
+        """
+        old, new = change.previous, change.record
+        if new.quiet or old is None:
+            return bool(new.quiet)
+        peer = self._state.peers.get(new.node_id)
+        if peer is None or peer.path is None:
+            return False
+        activated = old.phase is Phase.JOINING and new.phase is Phase.ACTIVE
+        moved = old.gossip_endpoints != new.gossip_endpoints
+        return moved or (activated and self._state.membership.live_count > CLIQUE_MAX)
 
     def _strayed(self, source: NodeId, error: RemoteProtocolError) -> None:
         self._state.counters.strays += 1
@@ -218,7 +235,7 @@ class Sync:
     def merge_from(self, node_id: NodeId, encoded: bytes, now_s: float) -> None:
         """Merge the record in a peer's greeting, and publish it if others may not know it.
 
-        They do in a small cluster, unless the peer is new there, or is a quiet member.
+        They do in a small cluster, unless the peer is new there, or they may have missed the change.
 
         Raises RemoteProtocolError if it is not the peer's own.
         """
@@ -229,8 +246,8 @@ class Sync:
             raise RemoteProtocolError(WireCode.BAD_FIELD, "a greeting carries the sender's own record")
         new = membership.get(node_id) is None
         change = self.merge(encoded, now_s)
-        untold = membership.is_quiet(node_id) or (new and membership.get(node_id) is not None)
-        if change is not None and (membership.is_large or untold):
+        joined = new and membership.get(node_id) is not None
+        if change is not None and (membership.is_large or joined or self._may_be_missed(change)):
             self._news.record(node_id, encoded)
         self._settle(now_s)
 

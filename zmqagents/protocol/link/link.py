@@ -202,6 +202,11 @@ class Link:
         """Changes with every data frame sent or received and with every reset."""
         return (self.session, self._next_number, self._delivered)
 
+    @property
+    def has_carried_data(self) -> bool:
+        """Whether a data frame was sent or received in this session."""
+        return self._next_number > 1 or self._delivered > 0
+
     def _admits(self, size_bytes: int) -> bool:
         """Whether the window has room for a frame of ``size_bytes``; an empty window accepts any."""
         limits = self._limits

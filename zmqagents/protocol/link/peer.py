@@ -77,6 +77,8 @@ class Peer:
     dialled: int | None = None
     """The number of our DEALER to it."""
     dialled_up: bool = False
+    dialable: bool = False
+    """Whether it has answered on a connection that we dialled, since its endpoints last changed."""
     spared: bool = False
     """Whether we have closed what we had dialled to it, because its own connection to our ROUTER serves."""
     accepted: bool = False

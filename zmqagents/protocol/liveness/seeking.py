@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.dial import Dial
+from zmqagents.protocol.members.overlay import CLIQUE_MAX
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId
@@ -66,7 +67,16 @@ class Seeking:
                 seeker = state.peer(frame.seeker)
                 self._reach(seeker, record.endpoints, now_s)
                 state.control(seeker, f.Ping(0, 0))  # it may have forgotten whose that is
+                self._dial_members(now_s)
         elif frame.seeker == peer.node_id:
             sought = state.peers.get(frame.node)
             if sought is not None and sought.link.up and state.membership.get(frame.node) is not None:
                 state.control(sought, frame)
+
+    def _dial_members(self, now_s: float) -> None:
+        """Others probably can't dial this node either, and their helpers may have no link with it."""
+        state = self._state
+        if state.membership.live_count > CLIQUE_MAX and not state.membership.is_large:
+            for record in state.membership.live():
+                if record.node_id != state.node_id and not record.quiet:
+                    self._reach(state.peer(record.node_id), record.endpoints, now_s)

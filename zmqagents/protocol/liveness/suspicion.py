@@ -155,7 +155,7 @@ class Suspicions:
         suspicion.ends_s, suspicion.again_s = now_s + PROBE_WAIT_S, _NO_TIME_S
         for helper in helpers:
             record = self._state.membership.get(helper.node_id)
-            if record is not None and not helper.link.up:
+            if record is not None:
                 self._reach(helper, record.endpoints, now_s)
         self._send(node_id, suspicion)
         self._state.wake_by(now_s + POLL_S if suspicion.unasked else suspicion.ends_s)
@@ -183,7 +183,7 @@ class Suspicions:
             return []
         turn = self._token * HELPERS % len(able)
         turned = able[turn:] + able[:turn]
-        turned.sort(key=lambda peer: (not peer.link.up, now_s - peer.heard_s >= HELPER_HEARD_S))
+        turned.sort(key=lambda peer: (not peer.link.up or peer.path is None, now_s - peer.heard_s >= HELPER_HEARD_S))
         return turned[:HELPERS]
 
     def _supported(self, node_id: NodeId, suspicion: _Suspicion, now_s: float) -> None:

@@ -37,7 +37,8 @@ from zmqagents.protocol.wire.records import (
 
 MAX_NODES = 8_192  # SPEC.md section 10
 MAX_TOMBSTONES = 4_096
-TOMBSTONE_LIFE_S = 600.0  # longer than people let a partition last before they restart nodes
+TOMBSTONE_LIFE_S = 600.0  # far longer than stale gossip circulates
+CROWDED_S = 5.0  # after the last sighting; by then the nodes of a mass start have joined, or never will
 MAX_PUSH_BYTES = 1 << 20
 
 
@@ -84,6 +85,7 @@ class Membership:
         self._tombstones: OrderedDict[NodeId, tuple[int, float]] = OrderedDict()  # id -> (version, since_s)
         self._held: set[bytes] = set()  # the entries' bytes, to recognise known records without decoding them
         self._digest = 0
+        self._crowded_until_s: float | None = None
         self.changes = 0
         """Counts the changes of the table."""
         self.own = own
@@ -147,7 +149,17 @@ class Membership:
     @property
     def is_large(self) -> bool:
         """Whether updates must be relayed, because the overlay is no full mesh (SPEC.md section 6.3)."""
-        return len(self._entries) > FULL_MESH_MAX
+        return len(self._entries) > FULL_MESH_MAX or self.is_crowded
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether so many nodes are joining that a full mesh would be built only to be torn down."""
+        return self._crowded_until_s is not None
+
+    def expect(self, count: int, now_s: float) -> None:
+        """Discovery suggests that the cluster is about to have so many members."""
+        if count > FULL_MESH_MAX:
+            self._crowded_until_s = now_s + CROWDED_S
 
     def unheld(self, records: Iterable[bytes]) -> list[bytes]:
         """The records that are not in the table byte for byte; merging the others would change nothing."""
@@ -256,7 +268,9 @@ class Membership:
         self._put(_Entry(encode_record(renewed), renewed, _mark(renewed)))
 
     def expire(self, now_s: float) -> None:
-        """Drop expired tombstones."""
+        """Drop expired tombstones and expectations."""
+        if self._crowded_until_s is not None and self._crowded_until_s <= now_s:
+            self._crowded_until_s = None
         while self._tombstones:
             node_id, (_, since_s) = next(iter(self._tombstones.items()))
             if now_s - since_s < TOMBSTONE_LIFE_S and len(self._tombstones) <= MAX_TOMBSTONES:

@@ -20,6 +20,9 @@ from zmqagents.protocol.wire.ids import NodeId
 FULL_MESH_MAX = 64
 """Largest cluster, this node included, in which every node listens to every other: 63 connections are cheap."""
 
+CLIQUE_MAX = 8
+"""Largest cluster in which nodes dial everybody that discovery shows, and keep those data connections open."""
+
 BESIDE = 2
 """Neighbours to listen to on each side of the ring."""
 
@@ -62,11 +65,11 @@ class Ring:
         if index < len(members) and members[index] == placed:
             del members[index]
 
-    def neighbours(self, own: NodeId) -> set[NodeId]:
+    def neighbours(self, own: NodeId, *, mesh_max: int = FULL_MESH_MAX) -> set[NodeId]:
         """The members that ``own`` listens to; it must be on the ring."""
         members = self._in_order()
         count = len(members)
-        if count <= FULL_MESH_MAX:
+        if count <= mesh_max:
             found = {placed[_PLACE_BYTES:] for placed in members}
         else:
             at = bisect_left(members, _placed(own))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from contextlib import suppress
 
 import zmq
 
@@ -11,6 +12,33 @@ from zmqagents.errors import ConfigError
 from zmqagents.transport.zeromq.options import use_family
 
 _MAX_PORT = 65_535
+
+
+class Listener:
+    """The endpoints of a bound socket whose addresses may change. Starts as ``listen`` does."""
+
+    def __init__(self, socket: zmq.Socket[bytes], addresses: tuple[str, ...], port: int, *, setting: str) -> None:
+        self._socket = socket
+        self._setting = setting
+        self._any_port = port == 0
+        self._bound = dict(zip(addresses, listen(socket, addresses, port, setting=setting), strict=True))
+        self._port = int(self.endpoints[0].rpartition(":")[2])
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """In the order of the addresses."""
+        return tuple(self._bound.values())
+
+    def rebind(self, addresses: tuple[str, ...]) -> None:
+        """Bind the new addresses that can be bound. Unbind the others, which closes their connections."""
+        old, self._bound = self._bound, {}
+        for address in addresses:
+            with suppress(ConfigError):
+                self._bound[address] = old.pop(address, None) or _bind(
+                    self._socket, address, self._port, self._setting, or_free=self._any_port
+                )
+        for endpoint in old.values():
+            self._socket.unbind(endpoint)
 
 
 def listen(socket: zmq.Socket[bytes], addresses: tuple[str, ...], port: int, *, setting: str) -> tuple[str, ...]:

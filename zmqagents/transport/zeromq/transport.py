@@ -16,7 +16,7 @@ from zmqagents.protocol.wire.ids import NodeId, PathId
 from zmqagents.transport.base import Bound, TransportEvents, TransportOptions
 from zmqagents.transport.descriptors import ENOUGH_DESCRIPTORS, allow_descriptors
 from zmqagents.transport.zeromq.admission import Admission
-from zmqagents.transport.zeromq.binding import listen
+from zmqagents.transport.zeromq.binding import Listener
 from zmqagents.transport.zeromq.curve import key_pairs
 from zmqagents.transport.zeromq.ending import Ending
 from zmqagents.transport.zeromq.gossip import Subscriber
@@ -46,10 +46,8 @@ class _Sockets:
             self.publisher = self._new(zmq.PUB)
             self.admission.watch(self.router)
             self.admission.watch(self.publisher)
-            self.bound = Bound(
-                listen(self.router, options.listen, options.port, setting="port"),
-                listen(self.publisher, options.listen, options.gossip_port, setting="gossip_port"),
-            )
+            self._data = Listener(self.router, options.listen, options.port, setting="port")
+            self._gossip = Listener(self.publisher, options.listen, options.gossip_port, setting="gossip_port")
             self.subscriber = Subscriber(self._new(zmq.SUB), options, events, self._pairs)
             self.admission.open()
         except BaseException:
@@ -65,6 +63,18 @@ class _Sockets:
             low_latency=True,
         )
         self.dialler = Dialler(self._new, options, events, self._pairs)
+
+    @property
+    def bound(self) -> Bound:
+        """The endpoints that are bound now."""
+        return Bound(self._data.endpoints, self._gossip.endpoints)
+
+    def rebind(self, addresses: tuple[str, ...]) -> Bound:
+        """Move both listening sockets to the addresses."""
+        self._data.rebind(addresses)
+        self._gossip.rebind(addresses)
+        self.router_reader.touch()
+        return self.bound
 
     def close(self) -> None:
         """Stop reading, and close all sockets. Queued messages leave within the linger time."""
@@ -109,6 +119,11 @@ class ZeroMqTransport:
         self._paths = sockets.dialler.paths
         self._router = sender(sockets.router), sockets.router_reader
         return sockets.bound
+
+    def rebind(self, addresses: tuple[str, ...]) -> Bound:
+        """Listen on these addresses from now on, at the same ports if possible. One that can't be bound is skipped."""
+        sockets = self._usable()
+        return Bound((), ()) if sockets is None else sockets.rebind(addresses)
 
     def open_path(self, path: int, endpoint: str) -> None:
         """Connect. Raises ValueError if ``path`` is in use; an invalid endpoint is reported as stray."""

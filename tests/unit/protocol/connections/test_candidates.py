@@ -8,8 +8,10 @@ from tests.unit.protocol.builders import make_record, node_id
 from zmqagents.protocol.connections.candidates import RULES, SOON_S, Reason
 from zmqagents.protocol.connections.dialling import Dialling
 from zmqagents.protocol.connections.greeting import Greeter
+from zmqagents.protocol.connections.seeds import MAX_SEEDS
 from zmqagents.protocol.effects import ClosePath, OpenPath
 from zmqagents.protocol.members.membership import TOMBSTONE_LIFE_S
+from zmqagents.protocol.members.overlay import CLIQUE_MAX
 from zmqagents.protocol.state import NodeLimits, NodeState
 from zmqagents.protocol.wire.records import encode_record
 
@@ -92,7 +94,7 @@ class TestSeeds:
         for _ in range(2):
             bench.dialling.sighted(("x", "own"), None, bench.now_s)
         assert bench.dialled() == ["x"]
-        assert bench.candidates.unanswered_seeds() == ["x"]
+        assert bench.dialling.seeds.unanswered() == ["x"]
 
     def test_seed_is_dialled_again_when_its_node_is_gone(self, bench: Bench) -> None:
         bench.member("a", "x")
@@ -105,7 +107,8 @@ class TestSeeds:
 
     def test_number_of_seeds_is_bounded(self, bench: Bench) -> None:
         bench.dialling.sighted(tuple(map(str, range(2_000))), None, bench.now_s)
-        assert len(bench.dialled()) == RULES[Reason.SEED].most
+        assert len(bench.dialled()) == CLIQUE_MAX
+        assert len(bench.wait(3)) == MAX_SEEDS
 
 
 class TestTheDead:

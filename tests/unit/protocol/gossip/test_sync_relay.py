@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from tests.unit.protocol.builders import make_record, node_id
 from zmqagents.protocol import effects as e
-from zmqagents.protocol.connections.candidates import UNKNOWN_EVERY_S
+from zmqagents.protocol.connections.discovered import UNKNOWN_EVERY_S
 from zmqagents.protocol.gossip.news import DELTA_EVERY_S, GATHER_S
 from zmqagents.protocol.gossip.subscribing import SHED_ABOVE
 from zmqagents.protocol.gossip.sync import ENOUGH_TELL

@@ -1,0 +1,150 @@
+"""Which of the nodes that discovery shows are dialled, and when (SPEC.md section 6.3).
+
+Discovery shows everybody to everybody, but one connection is enough to learn of a whole cluster. So beyond a handful
+of nodes, sightings wait in a queue, and leave it when gossip brings the node's record. A newcomer dials a few of those
+that remain at a time, until none is left: it must not overlook a node that hosts agents. Members take turns.
+
+Anybody on the network can invent nodes, so dials are rate-limited, and a node that never joins is retried with backoff.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from zmqagents.protocol.connections.data_connections import DataConnections
+from zmqagents.protocol.members.overlay import CLIQUE_MAX, FULL_MESH_MAX, place
+from zmqagents.protocol.state import NodeState
+from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.protocol.wire.records import Phase
+
+MAX_SIGHTINGS = 1_024  # that wait, and that were dialled in vain
+
+CONTACTS = 3  # concurrent dials of a newcomer, and about how many members dial it
+CONNECTS_WITHIN_S = 0.2  # on a LAN
+ANSWERS_WITHIN_S = 2.0  # once connected; a busy node must not hold its slot for the whole join timeout
+
+UNKNOWN_AT_ONCE = FULL_MESH_MAX  # the size of the token bucket
+UNKNOWN_EVERY_S = 5.0  # then one more: each costs some 30 attempts if something there accepts and hangs up
+STRANGER_AFTER_S = 5.0  # in a large cluster; gossip tells everybody of a newcomer long before
+SMALL_STRANGER_AFTER_S = 1.0
+STRANGER_DIALS_PER_S = 20  # by all members together: one that connects tells the others
+
+FREE_ATTEMPTS = 3  # before the backoff starts: a network that has just come back may lose the first ones
+FIRST_RETRY_S, LAST_RETRY_S = 20.0, 600.0  # most likely it has another key, or an incompatible version
+
+
+@dataclass(slots=True)
+class _Sighting:
+    endpoints: tuple[str, ...]
+    at_s: float
+    """When it was sighted, or last dialled."""
+    attempts: int = 0
+    backoff_s: float = 0.0
+
+
+class DiscoveredNodes:
+    """The sighted nodes that are not members."""
+
+    def __init__(self, state: NodeState, data: DataConnections) -> None:
+        self._state = state
+        self._data = data
+        self._waiting: dict[NodeId, _Sighting] = {}
+        self._dialled: dict[NodeId, _Sighting] = {}
+        self._turn_at_s = 0.0
+        self._credit = float(UNKNOWN_AT_ONCE)
+        self._credited_s = 0.0
+
+    def __len__(self) -> int:
+        """How many wait to be dialled."""
+        return len(self._waiting)
+
+    @property
+    def has_untried(self) -> bool:
+        """Whether a node waits that the rate limit allows to dial."""
+        return bool(self._waiting) and self._credit >= 1
+
+    def sighted(self, node_id: NodeId, endpoints: tuple[str, ...], now_s: float) -> bool:
+        """Handle a sighting. True if the caller should dial the node now."""
+        membership = self._state.membership
+        if node_id in membership:
+            return membership.live_count + len(self._waiting) <= CLIQUE_MAX
+        last = self._dialled.get(node_id)
+        if last is not None and last.endpoints == endpoints and now_s < last.at_s + last.backoff_s:
+            return False
+        if self._dials_at_once(node_id) and self.take_token(now_s):
+            self._dial(node_id, endpoints, now_s)
+            return True
+        if len(self._waiting) < MAX_SIGHTINGS:
+            self._waiting.setdefault(node_id, _Sighting(endpoints, now_s)).endpoints = endpoints
+            membership.expect(membership.live_count + len(self._waiting), now_s)
+        return False
+
+    def _dials_at_once(self, node_id: NodeId) -> bool:
+        membership = self._state.membership
+        size = max(membership.live_count, len(self._data) + 1) + len(self._waiting)
+        if size < CLIQUE_MAX:
+            return True
+        if self._waiting or membership.is_large or membership.own.phase is Phase.JOINING:
+            return False
+        # A firewall may have dropped the answers to the newcomer's query, so those before it on the ring dial it.
+        return (place(node_id) - place(self._state.node_id)) % 1 * size < CONTACTS
+
+    def forget(self, node_id: NodeId) -> None:
+        """The node's record has arrived."""
+        self._waiting.pop(node_id, None)
+        self._dialled.pop(node_id, None)
+
+    def take_due(self, now_s: float) -> list[tuple[NodeId, tuple[str, ...]]]:
+        """Remove and return the waiting nodes that the caller should dial now, with their endpoints."""
+        membership = self._state.membership
+        for node_id in list(filter(membership.has_tombstone, self._waiting)):
+            del self._waiting[node_id]
+        if not self._waiting:
+            return []
+        is_newcomer = membership.own.phase is Phase.JOINING or membership.live_count < CLIQUE_MAX
+        count = self._free_slots(now_s) if is_newcomer else self._take_turn(now_s)
+        due = [(key, one.endpoints) for key, one in list(self._waiting.items())[:count] if self.take_token(now_s)]
+        for node_id, endpoints in due:
+            self._dial(node_id, endpoints, now_s)
+        return due
+
+    def _free_slots(self, now_s: float) -> int:
+        """Each dial that fails to connect adds a slot, so that unreachable nodes delay a join only a little."""
+        slots = CONTACTS
+        for node_id, sighting in self._dialled.items():
+            dial, age_s = self._data.dial_to(node_id), now_s - sighting.at_s
+            if age_s < ANSWERS_WITHIN_S:
+                slots += -1 if dial is not None and (dial.up or age_s < CONNECTS_WITHIN_S) else 1
+        return max(slots, 0)
+
+    def _take_turn(self, now_s: float) -> int:
+        """1 if it is this member's turn to dial the longest-waiting node, else 0."""
+        membership = self._state.membership
+        wait_s = STRANGER_AFTER_S if membership.is_large else SMALL_STRANGER_AFTER_S
+        turn_s = place(self._state.node_id) * membership.live_count / STRANGER_DIALS_PER_S
+        if now_s < max(self._turn_at_s, next(iter(self._waiting.values())).at_s + wait_s + turn_s):
+            return 0
+        self._turn_at_s = now_s + wait_s
+        return 1
+
+    def _dial(self, node_id: NodeId, endpoints: tuple[str, ...], now_s: float) -> None:
+        self._waiting.pop(node_id, None)
+        sighting = self._dialled.pop(node_id, None)
+        if sighting is None or sighting.endpoints != endpoints:
+            sighting = _Sighting(endpoints, now_s)
+        sighting.at_s = now_s
+        sighting.attempts += 1
+        if sighting.attempts >= FREE_ATTEMPTS:
+            sighting.backoff_s = min(2 * sighting.backoff_s or FIRST_RETRY_S, LAST_RETRY_S)
+        self._dialled[node_id] = sighting
+        if len(self._dialled) > MAX_SIGHTINGS:
+            del self._dialled[next(iter(self._dialled))]
+
+    def take_token(self, now_s: float) -> bool:
+        """Whether the rate limit allows one more dial on the word of discovery alone."""
+        earned = max(0.0, now_s - self._credited_s) / UNKNOWN_EVERY_S
+        self._credit, self._credited_s = min(self._credit + earned, UNKNOWN_AT_ONCE), now_s
+        if self._credit < 1:
+            return False
+        self._credit -= 1
+        return True
