@@ -16,6 +16,6 @@ ENV PATH=/opt/zmqagents/bin:$PATH PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 # A number, so that Kubernetes can tell that it isn't root (runAsNonRoot).
 USER 10001:10001
 EXPOSE 8080
-# Without a shell in between: SIGTERM reaches the worker.
+# Without a shell in between: SIGTERM reaches the runner.
 ENTRYPOINT ["python", "-m"]
-CMD ["examples.deploy.worker", "--probes", "0.0.0.0:8080"]
+CMD ["zmqagents", "run", "examples.deploy.worker:setup", "--health", "0.0.0.0:8080"]

@@ -57,7 +57,7 @@ async def meet_at_forwarders(site: Site) -> None:
     await start_ready(site, named(rest, "worker"), site.give("worker", 2))
     for one in forwarders:
         await until_attached(one, 2)
-    assert await answers(site, named(rest, "caller")) == {"worker-0", "worker-1"}
+    assert await answers(site, named(rest, "caller")) == {"worker-0-1", "worker-1-1"}
     await within(site.stop(), DEADLINE_S)
 
 
@@ -67,5 +67,5 @@ async def meet_without_forwarders(site: Site) -> None:
     await site.start_store()
     await start_ready(site, named(containers, "worker-brokerless"), site.give("worker-brokerless", 2))
     who = await answers(site, named(containers, "caller-brokerless"))
-    assert who == {"worker-brokerless-0", "worker-brokerless-1"}
+    assert who == {"worker-brokerless-0-1", "worker-brokerless-1-1"}
     await within(site.stop(), DEADLINE_S)

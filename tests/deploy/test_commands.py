@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-from tests.deploy.files import DEPLOY, compose_containers, manifest_containers
+from tests.deploy.files import DEPLOY, Probe, compose_containers, manifest_containers
 from tests.deploy.pods import Site, new_site
 from tests.deploy.stories import answers, meet_at_forwarders, meet_without_forwarders, named, start_ready
-from tests.integration.clusters import within
+from tests.integration.clusters import eventually, within
 
 pytestmark = pytest.mark.integration
 
@@ -36,7 +37,7 @@ async def test_services_of_the_compose_file_work_together(site: Site) -> None:
         await start_ready(site, named(containers, name), site.give(name, 1))
     await site.start_store()
     workers = await start_ready(site, named(containers, "worker"), site.give("worker", 2))
-    labels = {pod.program.lines[0].removesuffix(": started") for pod in workers}
+    labels = {json.loads((await pod.get(Probe(path="/readyz", port=8080)))[1])["workers"][0]["id"] for pod in workers}
     assert await answers(site, named(containers, "caller")) == labels
     await within(site.stop())
 
@@ -50,14 +51,18 @@ async def test_workers_that_were_killed_are_followed_by_others_that_know_what_th
         await site.kill(workers)
 
 
-async def test_worker_is_alive_but_not_ready_before_it_has_joined(site: Site) -> None:
+async def test_worker_is_alive_but_not_ready_until_it_reaches_a_forwarder(site: Site) -> None:
     worker = named(list(manifest_containers(DEPLOY / "kubernetes" / "worker.yaml")), "worker")
     ready, alive = worker.probes
-    site.give("forwarder", 1)  # where nobody answers: the start waits for it
+    [forwarder] = manifest_containers(DEPLOY / "kubernetes" / "forwarder.yaml")
+    forwarders = site.give("forwarder", 2)
     await site.start_store()
     [address] = site.give("worker", 1)
     pod = await site.start(worker, address, "worker-0")
     await pod.until(alive)
     assert (await pod.get(ready))[0] == 503
+    await eventually(lambda: "no forwarder is reachable" in pod.program.stderr)
+    assert (await pod.passes(alive), await pod.passes(ready)) == (True, False)
+    await start_ready(site, forwarder, forwarders[:1])
     await pod.until(ready)
     await within(site.stop())

@@ -33,6 +33,7 @@ from tests.deploy.files import (
     state_pod,
 )
 from tests.deploy.images import in_context
+from zmqagents.cli.runner import DRAIN_S
 from zmqagents.config import RuntimeConfig, make_config
 from zmqagents.forwarder.main import _options, _parser, _settings
 from zmqagents.forwarder.settings import DEFAULT_DRAIN_S, ForwarderSettings
@@ -162,7 +163,7 @@ def test_container_reads_the_key_where_it_is_mounted(container: Container) -> No
 @each_container
 def test_container_has_longer_to_end_than_it_drains(container: Container, tmp_path: Path) -> None:
     settings, _ = settings_of(container, tmp_path / "cluster.key")
-    drain_s = settings.drain_timeout_s if isinstance(settings, RuntimeConfig) else DEFAULT_DRAIN_S
+    drain_s = DRAIN_S if isinstance(settings, RuntimeConfig) else DEFAULT_DRAIN_S
     if container.probes:  # a caller that has asked has nothing to drain
         assert container.grace_s >= drain_s + SPARE_S
 

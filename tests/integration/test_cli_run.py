@@ -219,6 +219,17 @@ async def test_failed_start_is_explained(run, reference, app, status, message):
     assert runner.log.count(message) == 1
 
 
+async def test_programs_of_the_guides_work_together(run, cluster):
+    app, script = (
+        re.search(r"```python\n(.*?)```", (ROOT / f"docs/{page}.md").read_text(), re.DOTALL)[1]
+        for page in ("workers", "blocking-client")
+    )
+    await run(app=app).ready()
+    own = {"ZMQAGENTS_CLUSTER": cluster.name, "ZMQAGENTS_DISCOVERY": "none", "ZMQAGENTS_SEEDS": cluster.endpoints()[0]}
+    command = [sys.executable, "-c", script]
+    assert await asyncio.to_thread(subprocess.check_output, command, env=clean_environment() | own) == b"HELLO\n"
+
+
 async def test_start_that_hangs_times_out(run):
     runner = run("--start-timeout", "1", app="import time; time.sleep(300)")
     assert await runner.exit_status() == 1

@@ -136,3 +136,20 @@ async def test_forwarder_names_a_taken_port_and_then_connects_two_runtimes(windo
     assert await within(caller.send_message(5, TALLY)) == 5
     await cluster.close()
     await interrupt(forwarder)
+
+
+@pytest.mark.parametrize("end", ["ctrl-c", pytest.param("kill", marks=pytest.mark.soak)])
+async def test_runner_serves_a_blocking_client_and_ends_with_its_worker(windows, cluster, tmp_path, end):
+    caller = await cluster.host()
+    settings = {"cluster": cluster.name, "discovery": "none", "seeds": cluster.endpoints()[0], "state": "memory"}
+    variables = {f"ZMQAGENTS_{name.upper()}": value for name, value in settings.items()}
+    runner = await windows("-m", "zmqagents", "run", "tests.integration.programs.served:setup", **variables)
+    await within(runner.stderr.readuntil(b"is ready"))
+    await output_of(await windows("-m", "tests.integration.programs.blocking_script", "{}", **variables))
+    assert await within(caller.send_message(0, AgentId("clerk", "events"))) == 200
+    if end == "kill":
+        runner.kill()
+    else:
+        await interrupt(runner)
+        assert list(tmp_path.glob("cleaned-*"))
+    await eventually(lambda: not caller.peers())

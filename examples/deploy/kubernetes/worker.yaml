@@ -21,8 +21,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false  # a Service named "zmqagents" would set ZMQAGENTS_PORT=tcp://..., which is a setting
-      # More than drain_timeout_s, 10 s by default, and the time to hand agents over.
-      terminationGracePeriodSeconds: 30
+      # More than --drain, 60 s by default, and the time to hand agents over.
+      terminationGracePeriodSeconds: 75
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -33,7 +33,7 @@ spec:
       containers:
         - name: worker
           image: zmqagents-worker:1
-          args: [examples.deploy.worker, --probes, "0.0.0.0:8080"]
+          args: [zmqagents, run, "examples.deploy.worker:setup", --health, "0.0.0.0:8080"]
           env:
             - name: INSTANCE_ID
               valueFrom:
@@ -52,15 +52,14 @@ spec:
           ports:
             - name: probes
               containerPort: 8080
-          # Ready once it has joined. That decides on rolling updates; calls come to it over no Service.
+          # Ready: joined, store writable, forwarder reached. That paces rolling updates; calls bypass Services.
           readinessProbe:
             httpGet:
               path: /readyz
               port: probes
             periodSeconds: 2
             timeoutSeconds: 2
-          # Alive while its event loop turns. A handler that computes for longer than 30 s at a time needs more patience here,
-          # or a thread of its own.
+          # A handler that blocks the event loop for more than 30 s needs a higher threshold here, or a thread.
           livenessProbe:
             httpGet:
               path: /healthz
@@ -77,7 +76,7 @@ spec:
           resources:
             requests:
               cpu: 100m
-              memory: 128Mi
+              memory: 192Mi
             limits:
               memory: 512Mi
           volumeMounts:
