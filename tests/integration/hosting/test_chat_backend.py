@@ -1,0 +1,118 @@
+"""examples/chat_backend answers every user, whichever of its processes ends."""
+
+import asyncio
+import os
+import signal
+
+import pytest
+from playwright.async_api import async_playwright, expect
+
+from examples.chat_backend.provider import CLOSING
+from examples.chat_backend.research import SECTIONS
+from tests.integration.clusters import eventually, within
+from tests.integration.hosting.chat_backend import chat_backend
+from tests.requirements import require_tool
+from tests.timeouts import DEADLINE_S
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+FULL = pytest.param(200, 3, 8, 20, marks=[pytest.mark.soak, pytest.mark.timeout(1_800)], id="200 users")
+REFUND_TURN = ["UserMessage", "AssistantMessage", "FunctionExecutionResultMessage", "AssistantMessage"]
+
+
+@pytest.fixture
+async def backend(cluster, tmp_path):
+    async with chat_backend(tmp_path, await cluster.host()) as started:
+        yield started
+
+
+@pytest.mark.parametrize(("users", "workers", "limit", "turn_s"), [pytest.param(8, 1, 2, 0.3, id="8 users"), FULL])
+async def test_every_user_gets_one_answer_and_one_refund_through_restarts(backend, users, workers, limit, turn_s):
+    provider = backend.provider
+    provider.limit, provider.answer_s, backend.environment["CHAT_MODEL_LIMIT"] = limit, turn_s, str(limit)
+    runner = backend.start(f"zmqagents run examples.chat_backend.agents:setup --workers {workers}")
+    web = backend.start_web()
+    pids = await backend.logged(r"\(pid (\d+)\) is ready", workers)
+    await backend.logged("Uvicorn running")
+
+    turns = {f"support/user-{user}/1": f"Please refund order {user}" for user in range(users)}
+    await asyncio.gather(*(backend.send(path, text) for path, text in turns.items()))
+    reading = asyncio.gather(*map(backend.answer, turns))
+    await eventually(lambda: provider.held >= limit)  # these turns have paid, and are in mid-answer
+    await backend.send("researcher/user-0/1", "oolong")
+    os.kill(int(pids[0]), signal.SIGKILL)
+    await backend.logged("is ready", workers + 1)
+    runner.send_signal(signal.SIGHUP)
+    web.terminate()
+    await eventually(lambda: web.poll() is not None)
+    backend.start_web()
+    await backend.logged("is ready", workers + 2)
+    await backend.logged("Uvicorn running", 2)
+    provider.gate.set()
+    await backend.logged("reload complete")
+    answers = await within(reading, DEADLINE_S + 2 * turn_s * users / limit)
+    report = await within(backend.answer("researcher/user-0/1"), DEADLINE_S + 2 * turn_s * len(SECTIONS))
+
+    assert report.count(CLOSING) == len(SECTIONS)
+    conversations = await backend.stored_conversations()
+    for user, (question, answer) in enumerate(zip(turns.values(), answers, strict=True)):
+        assert (answer.startswith(f"Order {user} is refunded"), answer.endswith(CLOSING)) == (True, True)
+        stored = conversations[f"support/user-{user}"]
+        assert [message["type"] for message in stored] == REFUND_TURN
+        asked, [call], [result], answered = (message["content"] for message in stored)
+        assert (asked, call["id"], answered) == (question, result["call_id"], answer)
+    orders, requests = zip(*backend.refunds(), strict=True)
+    assert orders == tuple(range(users))
+    assert max(requests) > 1
+    assert backend.reconnections >= users
+    assert provider.refused[400] == 0
+
+
+async def test_page_that_is_reloaded_in_mid_answer_shows_the_whole_answer(backend):
+    everything = backend.start(f"examples.chat_backend --port {backend.port} --workers 1")
+    await backend.logged("Uvicorn running")
+    question, answer = "<b>Refund</b> order 17", f"Order 17 is refunded, with receipt 1. {CLOSING}"
+    half, timeout = answer.partition(" Reload")[0], 1_000 * DEADLINE_S
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+        page, errors = await browser.new_page(), []
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        messages = page.locator("#support p")
+        await page.goto(backend.url)
+        await page.get_by_label("Message").fill(question)
+        await page.get_by_role("button", name="Send").dblclick()
+        for shown in (half, answer):
+            await expect(messages).to_have_text([question, shown], timeout=timeout)
+            await page.reload()
+            await expect(messages).to_have_text([question, shown], timeout=timeout)
+            backend.provider.gate.set()
+
+        backend.provider.gate.clear()
+        await page.get_by_label("Message").fill("Never mind")
+        await page.get_by_role("button", name="Send").click()
+        await expect(messages.last).to_contain_text("You wrote", timeout=timeout)
+        await page.locator("#support").get_by_role("button", name="Stop").click()
+        await expect(messages).to_have_text([question, answer], timeout=timeout)
+        await browser.close()
+    await eventually(lambda: not backend.provider.running)
+    assert (backend.refunds(), errors) == ([(17, 1)], [])
+    everything.terminate()
+    await eventually(lambda: everything.poll() == 0 and not backend.runtime.peers())
+
+
+@pytest.mark.soak
+async def test_bundled_model_is_used_without_a_base_url(backend):
+    del backend.environment["OPENAI_BASE_URL"]
+    backend.start(f"examples.chat_backend --port {backend.port}")
+    await backend.logged("Uvicorn running")
+    await backend.send("support/ann/1", "Hello")
+    assert await within(backend.answer("support/ann/1")) == f'You wrote "Hello" {CLOSING}'
+
+
+@pytest.mark.parametrize(("results", "status"), [("", 400), ("b", 400), ("aa", 400), ("a", 429)])
+async def test_scripted_model_enforces_the_rules_of_providers(backend, results, status):
+    backend.provider.limit = 0
+    messages = [{"role": "assistant", "tool_calls": [{"id": "a"}]}]
+    messages += [{"role": "tool", "tool_call_id": call} for call in results]
+    url = f"{backend.environment['OPENAI_BASE_URL']}/chat/completions"
+    assert (await backend.http.post(url, json={"stream": True, "messages": messages})).status_code == status
