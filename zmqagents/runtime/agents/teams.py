@@ -26,11 +26,12 @@ class Teams:
     def add(self, team: object, agents: Sequence[AgentKey], node: Node | None) -> None:
         """A team has registered the types of these agents. ``node`` is None unless the runtime is started."""
         weakref.finalize(team, self._dropped.append, agents)
-        residents = {} if node is None else node.agents.residents
         unused: list[AgentKey] = []
         for _ in range(len(self._dropped)):
             keys = self._dropped.popleft()
-            if any(key in residents and residents[key].running for key in keys):
+            if node is not None and any(
+                one is not None and one.running for one in map(node.agents.residents.get, keys)
+            ):
                 self._dropped.append(keys)
             else:
                 unused += keys

@@ -104,6 +104,8 @@ class Attempt:
         self._message = message
         self._handler.task = self._host.runtime_tasks.current()
         current_attempt.set(self)
+        if self._host.registry.limits:
+            self._host.parts.expect(self.key)
         try:
             return await self._run(message.crashed(now_ms()) if message.state == "running" else message)
         finally:

@@ -83,7 +83,7 @@ class Expiry:
             elif used_ms < at_ms - expire_ms:
                 await self._catalog.is_written(key)  # a pending job may keep the row
                 agents = self._node.agents
-                if used.get(key) == used_ms and (key not in agents.residents or agents.retire(key)):
+                if used.get(key) == used_ms and (agents.residents.get(key) is None or agents.retire(key)):
                     self._drop(key)
 
     async def _delete_unused(self, store: GroupCommit, agent_type: str, until_ms: int) -> None:

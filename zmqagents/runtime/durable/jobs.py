@@ -185,7 +185,7 @@ class Job:
             await asyncio.sleep(pause_s)
             pause_s = min(max(2 * pause_s, FIRST_POLL_S), POLL_S)
             job = (await client.follow(request)).job
-            runner = job.runner
+            runner = (client.channel.known_home(self._key) or b"") if job.state == "queued" else job.runner
 
     async def _finished(self, client: JobClient) -> JobReport:
         request = JobRequest(self._key, self.id, wait=True, nested=running_handler() is not None)

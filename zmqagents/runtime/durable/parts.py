@@ -22,6 +22,7 @@ MAX_JOB_BYTES = 8 << 20
 MAX_FINISHED_BYTES = 32 << 20  # of all finished attempts together; the oldest are dropped
 MAX_BATCH_BYTES = 256 << 10
 PART_OVERHEAD_BYTES = 200
+QUEUED_POLL_S = 2.0  # then the reader of a job that waits for its turn checks whether it was cancelled
 
 
 class PartsRequest(Struct):
@@ -92,15 +93,26 @@ class PartBuffers:
         self._running: dict[str, PartBuffer] = {}
         self._finished: OrderedDict[str, PartBuffer] = OrderedDict()
         self._finished_bytes = 0
+        self._queued: dict[str, asyncio.Event] = {}
+
+    def expect(self, key: str) -> None:
+        """An attempt waits for its turn. Its readers wait with it, until ``open`` or ``close``, instead of polling."""
+        self._queued[key] = asyncio.Event()
+
+    def _wake(self, key: str) -> None:
+        if key in self._queued:
+            self._queued.pop(key).set()
 
     def open(self, key: str, start: int) -> PartBuffer:
         """The buffer for the job's attempt with this number."""
         self.drop(key)
+        self._wake(key)
         buffer = self._running[key] = PartBuffer(start, self._encode)
         return buffer
 
     def close(self, key: str) -> None:
         """The job's attempt has ended, if there was one."""
+        self._wake(key)
         buffer = self._running.pop(key, None)
         if buffer is None:
             return
@@ -118,6 +130,9 @@ class PartBuffers:
 
     async def read(self, request: PartsRequest) -> PartsBatch:
         """Serve JOB_PARTS."""
+        if request.key in self._queued:
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._queued[request.key].wait(), QUEUED_POLL_S)
         buffer = self._running.get(request.key) or self._finished.get(request.key)
         return PartsBatch(0, [], ended=True) if buffer is None else await buffer.read(request.after, self._batch_bytes)
 
