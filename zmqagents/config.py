@@ -193,6 +193,8 @@ class RuntimeConfig:
     idle_timeout_s: float = 600.0
     """How long ``stop_when_idle`` waits, once this process is idle, for the work that it caused in other processes.
     0 waits only for the handlers of its own messages."""
+    event_retention_s: float = 86_400.0
+    """How long stored events wait for a subscriber that has no host, and how long it recognises their duplicates."""
     cancel_grace_s: float = 0.5
     """A cancelled call cancels its handler's token at once, and the handler's task after this time."""
     max_message_bytes: int = 128 << 20
@@ -219,6 +221,7 @@ class RuntimeConfig:
             check_number(name, getattr(self, name), 0, 65_535, rule, whole=True)
         for name in ("discovery_timeout_s", "join_timeout_s", "send_timeout_s", "drain_timeout_s", "cancel_grace_s"):
             check_number(name, getattr(self, name), 0, math.inf, "write a number of seconds, 0 or more")
+        check_number("event_retention_s", self.event_retention_s, 0.001, 1e9, "write a number of seconds, up to 1e9")
         check_number("idle_timeout_s", self.idle_timeout_s, 0, math.inf, "write a number of seconds, 0 or more")
         if self.settle_s is not None:
             check_number("settle_s", self.settle_s, 0, math.inf, "write a number of seconds, 0 or more, or None")
@@ -347,6 +350,7 @@ class Settings(TypedDict, total=False):
     idle_s: float | None
     drain_timeout_s: float
     idle_timeout_s: float
+    event_retention_s: float
     cancel_grace_s: float
     max_message_bytes: int
     heartbeat_s: float

@@ -58,7 +58,10 @@ class Application(Protocol):
     def on_events_abandoned(self, peer: NodeId, events: int) -> None:
         """A peer was lost with this many unfinished events of ours. They are sent to the agents' new homes."""
 
-    def on_event_dead(self, event: f.Event, reason: str) -> None:
+    def on_event_finished(self, event: f.Event) -> None:
+        """The recipients it names have finished an event of this process that has a token."""
+
+    def on_event_dead(self, event: f.Event, reason: str, may_wait: bool) -> None:  # noqa: FBT001 - an effect's fields
         """An event can't reach the recipients it names: a dead letter."""
 
     def on_pack(self, key: AgentKey) -> None:
@@ -112,6 +115,7 @@ class Driver:
             e.ServingEnded: application.on_serving_ended,
             e.EventsAbandoned: application.on_events_abandoned,
             e.EventDead: application.on_event_dead,
+            e.EventFinished: application.on_event_finished,
             e.Pack: application.on_pack,
             e.Evicted: application.on_evicted,
             e.MemberChanged: application.on_member_changed,

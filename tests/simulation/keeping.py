@@ -31,8 +31,10 @@ from zmqagents.runtime.agents.catalog import Catalog
 from zmqagents.runtime.agents.deduplication import Deduplicator
 from zmqagents.runtime.agents.dispatcher import Dispatcher
 from zmqagents.runtime.agents.handoff import Handoff
+from zmqagents.runtime.agents.inbox import Inbox
 from zmqagents.runtime.agents.interventions import Interventions
 from zmqagents.runtime.agents.placement import idempotent
+from zmqagents.runtime.agents.receipts import EventIdentity, Receipts
 from zmqagents.runtime.agents.tasks import Tasks
 from zmqagents.runtime.identities import is_made_here
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
@@ -130,8 +132,11 @@ class KeepingProcess(Process):
                 self._agents.add_factory(agent_type, lambda: Chronicler(self), Chronicler, keyed=agent_type != "any")
             assert self._agents.state_manager is not None
             outcomes = Deduplicator(self._agents.state_manager, kept, payloads, ExceptionRegistry())
+            inbox = Inbox(self._agents, Receipts(self._agents.state_manager, kept, 86_400))
             interventions = Interventions(None, telemetry)
-            self._handling = Dispatcher(self._agents, log, telemetry, interventions, self._unhandled, outcomes)
+            self._handling = Dispatcher(
+                self._agents, log, telemetry, interventions, self._unhandled, outcomes, inbox=inbox
+            )
             self._background = Tasks(lambda: None)
             driver = cast("Driver", _Driver(self))
             self._states = Handoff(self._agents, driver, self._background, MAX_STATE_BYTES)
@@ -213,13 +218,14 @@ class KeepingProcess(Process):
         for key in event.recipients:
             hearing = key, event.message_id, receipt
             self.listening.add(hearing)
-            self._listeners[hearing] = self.loop.create_task(self._handle_event(peer, hearing))
+            self._listeners[hearing] = self.loop.create_task(self._handle_event(peer, hearing, event))
 
-    async def _handle_event(self, peer: NodeId, hearing: tuple[AgentKey, str, Receipt | None]) -> None:
+    async def _handle_event(self, peer: NodeId, hearing: tuple[AgentKey, str, Receipt | None], event: f.Event) -> None:
         key, message_id, _ = hearing
         context = MessageContext(None, _TOPIC, False, CancellationToken(), message_id)
         try:
-            await self._handling.event(key, News(""), context, None)
+            identity = EventIdentity(message_id, is_token=False, is_first=not (event.hops or event.losses))
+            await self._handling.event(key, News(""), context, None, identity)
         except StateError:
             self.dead.append((key, message_id))
         del self._listeners[hearing]

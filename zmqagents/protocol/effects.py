@@ -108,6 +108,14 @@ class EventDead(Effect, frozen=True):
 
     event: Event
     reason: str
+    may_wait: bool = False
+    """Whether it only lacks a host, so that a copy in a store can be delivered later."""
+
+
+class EventFinished(Effect, frozen=True):
+    """The recipients have finished an event of this node that has a token."""
+
+    event: Event
 
 
 class Pack(Effect, frozen=True):

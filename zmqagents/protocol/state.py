@@ -163,7 +163,7 @@ class NodeState:
         peer.credit = None
         self.counters.resets += was_up
         unread = [*abandoned.maybe_delivered, *abandoned.never_sent] if peer.said_bye else abandoned.never_sent
-        peer.said_bye = False
+        crashed, peer.said_bye = not peer.said_bye, False
         not_executed = {entry.frame.call_id for entry in unread if isinstance(entry.frame, Request | Agent)}
         adoptions: list[tuple[Adoption, Fate]] = []
         for call_id, token in self.pending.lose_peer(peer.node_id):
@@ -175,6 +175,6 @@ class NodeState:
         served = self.served.lose_peer(peer.node_id)
         if served:
             self.effects.append(ServingEnded(served))
-        unfinished = peer.outbox.drain()
+        unfinished = peer.outbox.drain(crashed=crashed)
         if self.on_link_lost is not None:
             self.on_link_lost(peer.node_id, adoptions, unfinished)

@@ -32,6 +32,7 @@ from zmqagents.protocol.wire.records import (
     LINEAGE,
     RUNS_JOBS,
     SMALL_EVENTS,
+    SUSPECTS,
     Phase,
     Record,
 )
@@ -111,7 +112,7 @@ class Cluster:
             started_ms=self._started_ms,
             guest=int(self._config.guest),
             features=frozenset(
-                {ANSWERS_IN_PARTS, CHUNKED_STATES, RUNS_JOBS, CAUSALITY, LINEAGE, SMALL_EVENTS, CLOSES_IDLE}
+                {ANSWERS_IN_PARTS, CHUNKED_STATES, RUNS_JOBS, CAUSALITY, LINEAGE, SMALL_EVENTS, CLOSES_IDLE, SUSPECTS}
             ),
         )
 

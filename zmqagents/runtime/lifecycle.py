@@ -220,6 +220,7 @@ class Lifecycle:
                 self._page = PrometheusPage(config.metrics, running.stats.take_elsewhere)
             self._loop_end = LoopEnd(asyncio.get_running_loop(), self._loop_closed)
             running.refresh_record()
+            await running.durable.start()
             await running.cluster.join(running.server)
         except BaseException as error:
             await self._abort(error)
@@ -238,6 +239,7 @@ class Lifecycle:
             running.tasks.close()
             await running.durable.stop()
             await running.cluster.leave(0.0)
+            await running.durable.events.close()
         await self._registry.catalog.close_store()
         if self._loop_end is not None:
             self._loop_end.dismiss()
@@ -425,6 +427,7 @@ class Lifecycle:
         running.subscriptions.log_lost()
         await running.cluster.leave(max(timeout_s, self._delivery_s))
         _abandon_calls(running)  # calls that were made while this process left
+        await running.durable.events.close()
 
     async def _stop_if_started(self) -> None:
         if self.started:

@@ -268,13 +268,17 @@ class ZmqAgentRuntime(AgentRuntime):
         sender: AgentId | None = None,
         cancellation_token: CancellationToken | None = None,
         message_id: str | None = None,
+        durable: bool = False,
     ) -> None:
         """Publish an event to all agents in the cluster that are subscribed to its topic, except its sender.
 
         Returns when the event is on its way. Raises SerializationError or MessageTooLargeError before anything
         is sent, and BackpressureError if a receiver accepts no more messages.
+
+        A ``durable`` event is stored first: it survives the death of every process, and waits for subscribers that are
+        down. That raises StateError if no process has a store, or if the store fails.
         """
-        await self._sender.publish(message, topic_id, sender, cancellation_token, message_id)
+        await self._sender.publish(message, topic_id, sender, cancellation_token, message_id, durable)
 
     # -- registration ------------------------------------------------------------------------------------------
 

@@ -103,6 +103,7 @@ class Sender:
         sender: AgentId | None,
         cancellation_token: CancellationToken | None,
         message_id: str | None,
+        durable: bool = False,  # noqa: FBT001, FBT002 - names cost time
     ) -> None:
         """Publish an event; returns when it is on its way."""
         check_topic(topic)
@@ -113,7 +114,15 @@ class Sender:
         published[None if sender is None else sender.type, topic.type, type(message), False].begun += 1
         running = self._direct()
         publish = running.pubsub.publish if running is not None else self._publish_queued
-        work = publish(message, topic, sender, cancellation_token, message_id or self._message_ids.next())
+        work = publish(
+            message,
+            topic,
+            sender,
+            cancellation_token,
+            message_id or self._message_ids.next(),
+            bool(message_id),
+            durable,
+        )
         self._under_way += 1
         try:
             if telemetry.enabled:
@@ -215,17 +224,26 @@ class Sender:
             return response
         return await self._registry.incoming.response(response, call.recipient, call.sender)
 
-    async def _publish_queued(
+    async def _publish_queued(  # noqa: PLR0917 - as ``PubSub.publish``
         self,
         message: Any,
         topic: TopicId,
         sender: AgentId | None,
         token: CancellationToken | None,
         message_id: str,
+        named: bool,  # noqa: FBT001
+        durable: bool,  # noqa: FBT001
     ) -> None:
-        """Publish an event when its turn comes; its errors are logged, and passed to ``Lifecycle.unhandled``."""
-        self._lifecycle.check_start_can_come(is_call=False)
+        """Publish an event when its turn comes; its errors are logged, and passed to ``Lifecycle.unhandled``.
+
+        A durable event is awaited, and its errors are raised. So that it is in the outbox at the commit, the event of a
+        persisted agent is awaited too.
+        """
+        self._lifecycle.check_start_can_come(is_call=durable)
         sent = self._sending()  # the event outlives this call
+        ended, errors = asyncio.Event(), list[BaseException | None]()
+        sent.callback(ended.set)
+        report = errors.append if durable else self._publishing_ended
 
         async def admit(context: Context) -> None:
             outgoing = message
@@ -237,20 +255,28 @@ class Sender:
                     sent.close()
                     return
             running = self._lifecycle.require_running()
-            work = running.pubsub.publish(outgoing, topic, sender, token, message_id)
+            work = running.pubsub.publish(outgoing, topic, sender, token, message_id, named, durable)
             task = running.tasks.spawn(work, context)
-            task.add_done_callback(lambda done: self._publishing_ended(running.tasks.error_of(done)))
+            task.add_done_callback(lambda done: report(running.tasks.error_of(done)))
             task.add_done_callback(lambda _: sent.close())
 
         def refuse(error: BaseException) -> None:
             sent.close()
-            self._publish_refused(error)
+            (errors.append if durable else self._publish_refused)(error)
 
         try:
             await self._startup_queue.enter(admit, refuse)
         except asyncio.CancelledError:
             sent.close()
             raise
+        if durable or self._is_persisted_handler():
+            await ended.wait()
+        if errors and errors[0] is not None:
+            raise errors[0]
+
+    def _is_persisted_handler(self) -> bool:
+        handler = running_handler()
+        return handler is not None and not handler.has_ended and self._registry.catalog.may_persist(handler.key)
 
     def _publishing_ended(self, error: BaseException | None) -> None:
         if error is not None:

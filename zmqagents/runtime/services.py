@@ -11,7 +11,8 @@ from zmqagents.config import RuntimeConfig
 from zmqagents.errors import LocalProtocolError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
-from zmqagents.protocol.wire.records import CHUNKED_STATES
+from zmqagents.protocol.wire.records import CHUNKED_STATES, STORES_EVENTS
+from zmqagents.runtime.agents.dead_letters import DeadLetters
 from zmqagents.runtime.agents.placement import ConflictLog, hosted_type
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import Tasks
@@ -22,6 +23,7 @@ from zmqagents.runtime.durable.expiry import Expiry
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.messaging.causality import Causality
 from zmqagents.runtime.messaging.deadlocks import DeadlockDetector
+from zmqagents.runtime.messaging.event_delivery import EventDelivery
 from zmqagents.runtime.messaging.operations import Operations
 from zmqagents.runtime.messaging.pubsub import PubSub
 from zmqagents.runtime.messaging.rpc_client import RpcClient
@@ -30,6 +32,7 @@ from zmqagents.runtime.messaging.slot_leases import SlotLeases
 from zmqagents.runtime.messaging.startup_queue import StartupQueue
 from zmqagents.runtime.messaging.streaming import PartsOut
 from zmqagents.runtime.messaging.subscription_handoff import SubscriptionHandoff
+from zmqagents.runtime.messaging.suspects import Suspects
 from zmqagents.runtime.stats_collector import StatsCollector
 
 logger = logging.getLogger("zmqagents")
@@ -51,24 +54,23 @@ class Services:
             config, self.driver, registry, self.tasks, self.refresh_record, self.cluster, turns=self.turns
         )
         self.operations = Operations(config, self.driver, registry, self.client)
-        self.pubsub = PubSub(
-            config,
-            self.driver,
-            registry,
-            self.operations,
-            self.tasks,
-            self.refresh_record,
-            queues=self.client.queues,
-            turns=self.turns,
-        )
         channel = Channel(self.node, self.client, self.operations, self.refresh_record)
-        self.durable = DurableService(config, registry, channel, self.pubsub.dead_letters, self.tasks)
+        dead_letters = DeadLetters(registry.on_dead_letter, registry.counts, registry.payloads)
+        self.durable = DurableService(config, registry, channel, dead_letters, self.tasks, self.driver)
+        storage = self.durable.events
+        suspects = Suspects(self.node, self.operations, storage, self.durable.quarantine, registry.dispatcher.lanes)
+        events = EventDelivery(
+            self.driver, registry, self.tasks, self.turns, suspects=suspects, storage=storage, dead_letters=dead_letters
+        )
+        self.pubsub = PubSub(
+            config, self.driver, registry, self.operations, events, self.refresh_record, queues=self.client.queues
+        )
         self.stats = StatsCollector(
             self.driver, registry, self.client.queues, startup_queue, self.turns, backlogs=self.durable.backlogs
         )
         parts = PartsOut(self.driver, registry.payloads, self.client.queues, config.max_message_bytes)
         self.server = RpcServer(
-            config, self.driver, registry, self.pubsub, self.operations, self.tasks, parts=parts, turns=self.turns
+            config, self.driver, registry, events, self.operations, self.tasks, parts=parts, turns=self.turns
         )
         self.operations.serve(Operation.FIGURES, self.stats.serve)
         deadlocks = DeadlockDetector(self.node, self.turns, self.operations)
@@ -109,6 +111,7 @@ class Services:
         self._record_stale = False
         registry = self._registry
         store = registry.catalog.store_identity
+        stores_events = self.durable.records is not None and not self._config.guest
         self.node.publish_record(
             replace(
                 self.node.record,
@@ -116,6 +119,7 @@ class Services:
                     agent_type: hosted_type(self._config, agent_type, cls, registry.payloads.name_of, store)
                     for agent_type, cls in registry.catalog.factory_classes.items()
                 },
+                features=self.node.record.features.union([STORES_EVENTS + store] * stores_events),
                 pinned=frozenset(registry.catalog.pinned),
                 subscriptions=registry.subscriptions.entries(),
                 readable=registry.payloads.readable(),

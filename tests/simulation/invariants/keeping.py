@@ -77,10 +77,7 @@ class NothingForgotten(Kept):
 
 
 class AppliedOnce(Kept):
-    """A call stands in the state of its agent once, however often it was sent; and an event, too.
-
-    Excused is an event that was sent anew, or for which the first process never learned that its state was kept.
-    """
+    """A call stands in the state of its agent once, however often it was sent; and an event, too."""
 
     name = "applied once"
 
@@ -91,13 +88,8 @@ class AppliedOnce(Kept):
     def check_write(self, write: Write) -> None:
         for message_id in write.after[len(write.before) :]:
             first = self._first.setdefault((write.key, message_id), write)
-            if (first is not write or write.after.count(message_id) > 1) and not self._is_excused(message_id, first):
+            if first is not write or write.after.count(message_id) > 1:
                 raise self.fail(f"{write.key} had {message_id} from {first.writer}, and has it again by {write.writer}")
-
-    def _is_excused(self, message_id: str, first: Write) -> bool:
-        if "@" not in message_id:
-            return False
-        return not first.heard or any(message_id in process.sent_anew for process in self.run.everybody)
 
 
 class AnsweredIsKept(Kept):

@@ -72,7 +72,7 @@ class Agency:
         # Bound directly, to save one Python call per message.
         self.known, self.event_target = self.locations.known, self.locations.event_target
         self.enter_active, self.enter_event = self.arrivals.enter_active, self.arrivals.enter_event
-        self.refuse_events = self.arrivals.refuse_events
+        self.refuse_events, self.hand_back = self.arrivals.refuse_events, self.arrivals.hand_back
         self.left, self.give_up, self.packed = self.arrivals.left, self.arrivals.give_up, self.moves.packed
         self._on_frame: dict[type[Any], Callable[[NodeId, Any], None]] = {
             f.Census: self.claims.asked,

@@ -19,7 +19,7 @@ from zmqagents.protocol.agents.event_order import EventOrder
 from zmqagents.protocol.agents.locations import Locations
 from zmqagents.protocol.agents.moves import Moves
 from zmqagents.protocol.agents.residents import ACTIVE, DRAINING, Held, Resident, Residents, Stay
-from zmqagents.protocol.effects import EventDead, Incoming
+from zmqagents.protocol.effects import EventDead, EventFinished, Incoming
 from zmqagents.protocol.link.events import Origin, Receipt
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.state import NodeState
@@ -232,6 +232,7 @@ class Arrivals:
         Its publisher keeps it, and sends it to the agent's next home when the link ends.
         """
         self._refuses_events = True
+        self.routes.hurry()
 
     def give_up(self) -> int:
         """This node leaves now, maybe with agents that could not go: send on the calls that wait for them.
@@ -245,7 +246,7 @@ class Arrivals:
             self._turn_away(peer, call_id, key)
         for peer, event in self._residents.held_events():
             if peer == self._state.node_id or self._state.membership.get(peer) is None:
-                self._state.effects.append(EventDead(event, "its agent's process has stopped"))
+                self._state.effects.append(EventDead(event, "its agent's process has stopped", may_wait=True))
         return len(calls)
 
     def _turn_away(self, peer: NodeId, call_id: CallId, key: AgentKey) -> None:
@@ -307,6 +308,27 @@ class Arrivals:
         else:  # it goes nowhere: as if it had just come
             self._deliver(origin.peer, origin.receipt, replace(frame, hops=origin.hops), now_s)
 
+    def hand_back(self, peer: NodeId, receipt: Receipt | None, frame: f.Event, rank: int) -> bool:
+        """This node leaves, and has not finished an event for one agent: it follows the agent to its next home.
+
+        That replaces ``left``. ``rank`` rises in the order of delivery. Returns False if there is no such home.
+        """
+        [key] = frame.recipients
+        has_home = self._directory.hosts(agent_type_of(key)) or self._directory.pinned_at(key)
+        if not self._is_leaving or not has_home:
+            return False
+        self.repeats.forget(frame, key)
+        if receipt is None or peer not in self._state.membership:  # this node stands in for a publisher that is gone
+            peer, receipt, frame = self._state.node_id, Receipt(1), replace(frame, hops=0)
+        resident = self._residents.get(key)
+        if resident is None:
+            self._locations.forget(key)
+            self.routes.send_on(frame, self._origin(peer, receipt, frame))
+        else:
+            self._residents.put_back(resident, Held(peer, receipt, frame, self._now_s, rank))
+            self.left(key)
+        return True
+
     def _origin(self, peer: NodeId, receipt: Receipt, frame: f.Event) -> Origin | None:
         """Of an event as it came; None if it is our own."""
         return None if peer == self._state.node_id else Origin(peer, receipt, frame.hops)
@@ -316,8 +338,12 @@ class Arrivals:
         here: list[AgentKey] = []
         for key in frame.recipients:
             if self.repeats.is_copy(frame, key, origin):
+                if origin is None and frame.token is not None and not self.repeats.is_running(frame, key):
+                    self._state.effects.append(EventFinished(replace(frame, recipients=[key])))
                 continue
             place = self.place(key, call=False, now_s=now_s)
+            if self._refuses_events and self._residents.get(key) is not None:
+                place = HOLD
             is_here = place == self._state.node_id
             if (is_here or isinstance(place, Hold)) and not self.routes.is_free(key, origin):
                 # What came before it was forwarded when the agent was elsewhere, and is not finished.
@@ -350,7 +376,7 @@ class Arrivals:
     def _send_on(self, peer: NodeId, receipt: Receipt, frame: f.Event, place: NodeId | None) -> None:
         origin = self._origin(peer, receipt, frame)
         if place is None:
-            self.routes.bury(frame, origin, "no process hosts its type")
+            self.routes.bury(frame, origin, "no process hosts its type", may_wait=True)
             return
         self._locations.learn(frame.recipients[0], place)
         self.routes.send_on(frame, origin)

@@ -69,9 +69,19 @@ class Duplicates:
         """A handler starts."""
         begun = self._begun
         # As ``_part``, whose call would take longer than what it does.
-        begun[hash((event.message_id, event.topic_type, event.topic_source, event.sender, key))] = receipt
+        identity = event.token or event.message_id
+        begun[hash((identity, event.topic_type, event.topic_source, event.sender, key))] = receipt
         if len(begun) >= self._most:
             self._sort_out()
+
+    def forget(self, event: Event, key: AgentKey) -> None:
+        """The handler has not run to its end, so the event is no copy of itself if it comes again."""
+        self._begun.pop(_part(event, key), None)
+
+    def is_running(self, event: Event, key: AgentKey) -> bool:
+        """Whether the recipient's handler has started and not ended."""
+        receipt = self._begun.get(_part(event, key))
+        return receipt is not None and receipt.unfinished > 0 and not (receipt.ended and key in receipt.ended)
 
     def _sort_out(self) -> None:
         """Keep nothing but the numbers of those that have ended."""
@@ -97,8 +107,8 @@ class Duplicates:
         if receipt is None and not self._is_done(part):
             return False
         copies = None
-        if receipt is not None and receipt.unfinished > 0 and not (receipt.ended and key in receipt.ended):
-            copies = self.copies.setdefault((receipt, key), [])  # it runs
+        if receipt is not None and self.is_running(event, key):
+            copies = self.copies.setdefault((receipt, key), [])
             if len(copies) >= MAX_COPIES:
                 return False
         if origin is None:
@@ -132,4 +142,4 @@ class Duplicates:
 
 def _part(event: Event, key: AgentKey) -> int:
     """What one recipient has to do with one event, however that came: the same for all copies, in 64 bits."""
-    return hash((event.message_id, event.topic_type, event.topic_source, event.sender, key))
+    return hash((event.token or event.message_id, event.topic_type, event.topic_source, event.sender, key))

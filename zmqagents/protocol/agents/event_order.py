@@ -14,6 +14,9 @@ unless nobody hosts its agent's type. Then it waits for a host, as a call does, 
 the only subscriber costs no event. Rejected: to follow always. A publisher that never pauses would be led by the old
 way for ever. Rejected: to tell events by their previous hop alone. Nodes may send events in circles as long as they
 disagree, and one that comes by again would follow itself, or wait for itself.
+
+An event that has made many hops is probably in such a circle. It pauses before each further hop, for a fixed time, so
+that its hops last until the nodes agree.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from msgspec.structs import replace
 
 from zmqagents.protocol.agents.locations import NOWHERE, Locations
 from zmqagents.protocol.agents.residents import Residents
-from zmqagents.protocol.effects import EventDead
+from zmqagents.protocol.effects import EventDead, EventFinished
 from zmqagents.protocol.link.events import Origin, Sent
 from zmqagents.protocol.link.windows import Load, weight_of_event
 from zmqagents.protocol.state import NodeState
@@ -35,7 +38,12 @@ from zmqagents.protocol.wire.bounds import MAX_EVENT_HOPS
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 
-MAX_LOSSES = 8  # of the link on which an event is unfinished: it may be what ends each process that handles it
+MAX_CRASHES = 3  # of processes that were handling an event: it is probably their cause
+MAX_LOSSES = 8  # of the link on which an event is unfinished, if the receiver doesn't report what it handles
+MAX_REPORTED_LOSSES = 32  # if it does: only for an event that ends processes before its handler starts
+POISON = f"{MAX_CRASHES} processes were lost while they were handling it"
+FREE_HOPS = 4  # without a pause, as for calls
+PAUSE_S = 0.25  # doubles with each further hop
 
 
 class Waiting(NamedTuple):
@@ -90,6 +98,8 @@ class EventOrder:
         self.homeless = Load()
         """Those that wait for a host."""
         self._homeless_ways: dict[_Way, None] = {}
+        self._paused_until_s: dict[_Way, float] = {}
+        self._hurried = False
         self._now_s = 0.0
         """The time of the last tick, which is close enough here."""
         self.forwarded = 0
@@ -108,8 +118,30 @@ class EventOrder:
     def send_on(self, event: Event, origin: Origin | None) -> None:
         """An event that came here, or was held here, goes to where its recipients are."""
         onward = event if origin is None else self._one_hop_more(event, origin)
-        if onward is not None:
+        if onward is None:
+            return
+        way = _way(event.recipients[0], origin)
+        if origin is None or origin.hops < FREE_HOPS or way in self.ways or self._hurried:
             self.send(onward, origin)
+            return
+        route = self.ways[way] = _Route(self._state.node_id)
+        self._paused_until_s[way] = self._now_s + PAUSE_S * (1 + 2 ** (origin.hops - FREE_HOPS))  # plus a tick's age
+        self._keep(route, onward, origin)
+
+    def _resume(self, now_s: float) -> None:
+        for way in [way for way, until_s in self._paused_until_s.items() if until_s <= now_s]:
+            del self._paused_until_s[way]
+            self._locations.forget(way[0])
+            self._send_all(self.ways.pop(way).waiting or deque())
+
+    def hurry(self) -> None:
+        """This node is about to leave: from now on events follow those before them, instead of waiting for them."""
+        self._hurried = True
+        self._resume(math.inf)
+        for route in list(self.ways.values()):
+            if route.waiting and route.node_id != NOWHERE:
+                waiting, route.waiting = route.waiting, None
+                self._send_all(waiting)
 
     def _one_hop_more(self, event: Event, origin: Origin) -> Event | None:
         if event.hops >= MAX_EVENT_HOPS:
@@ -120,8 +152,11 @@ class EventOrder:
     def _fall_in(self, event: Event, origin: Origin | None) -> None:
         """Send an event for one agent where those before it went, or keep it until they are finished."""
         route = self.ways[_way(event.recipients[0], origin)]
-        follows = origin is not None and origin.hops > 0 and not route.waiting
-        if follows and self._send(route.node_id, event, origin):
+        follows = (self._hurried or (origin is not None and origin.hops > 0)) and not route.waiting
+        node_id = route.node_id
+        if self._hurried and node_id in self._state.directory.leaving:  # it may accept no more, and can't tell us
+            node_id = self._state.directory.home(event.recipients[0]) or node_id
+        if follows and self._send(node_id, event, origin):
             self._count(event, origin, route.node_id)
             return
         self._keep(route, event, origin)  # it has made no hop yet; or that node has left, and its link is about to end
@@ -186,7 +221,7 @@ class EventOrder:
     def _wait_for_host(self, event: Event, origin: Origin | None) -> None:
         """Keep an event for one agent whose type nobody hosts."""
         if not self._state.limits.host_wait_s:
-            self.bury(event, origin, _NO_HOST)
+            self.bury(event, origin, _NO_HOST, may_wait=True)
             return
         way = _way(event.recipients[0], origin)
         route = self.ways[way] = _Route(NOWHERE)
@@ -201,6 +236,7 @@ class EventOrder:
     def tick(self, now_s: float) -> None:
         """Send what has a host now, and give up what has waited for one too long. ``now_s`` leaves out any sleep."""
         self._now_s = now_s
+        self._resume(now_s)
         wait_s = self._state.limits.host_wait_s
         for way in list(self._homeless_ways):
             key = way if isinstance(way, str) else way[0]
@@ -210,9 +246,15 @@ class EventOrder:
             self._bury_first(way, now_s - wait_s, f"no process has hosted its type for {wait_s:g} s")
 
     def give_up(self, reason: str) -> None:
-        """Nothing waits for a host any more."""
+        """This node has left: what it has not sent is dead, unless a previous hop still has it."""
         for way in list(self._homeless_ways):
             self._bury_first(way, math.inf, reason)
+        state = self._state
+        unsent: list[Sent | Waiting] = [sent for peer in state.peers.values() for sent in peer.outbox.take_kept()]
+        unsent += (waiting for route in self.ways.values() for waiting in route.waiting or ())
+        for one in unsent:
+            if one.origin is None or one.origin.peer not in state.membership:
+                state.effects.append(EventDead(one.event, reason, may_wait=True))
 
     def _take_homeless(self, way: _Way) -> deque[Waiting]:
         """What waits on the way for a host, in order, to be sent."""
@@ -229,7 +271,7 @@ class EventOrder:
             event, origin, _ = waiting.popleft()
             self.waiting -= 1
             self.homeless.remove(weight_of_event(event))
-            self.bury(event, origin, reason)
+            self.bury(event, origin, reason, may_wait=True)
         if not waiting:
             self._take_homeless(way)
 
@@ -244,9 +286,9 @@ class EventOrder:
                 route = self.ways[way] = _Route(node_id)
             route.unfinished += 1
 
-    def bury(self, event: Event, origin: Origin | None, reason: str) -> None:
-        """The event reaches these recipients never."""
-        self._state.effects.append(EventDead(event, reason))
+    def bury(self, event: Event, origin: Origin | None, reason: str, *, may_wait: bool = False) -> None:
+        """The event reaches these recipients never. For ``may_wait``, see ``EventDead``."""
+        self._state.effects.append(EventDead(event, reason, may_wait))
         if origin is not None:
             self._finished(origin, len(event.recipients))
 
@@ -267,6 +309,8 @@ class EventOrder:
             if origin is not None:
                 self.forwarded -= 1
                 self._finished(origin, len(sent.event.recipients))
+            elif sent.event.token is not None:
+                self._state.effects.append(EventFinished(sent.event))
 
     def _send_all(self, waiting: deque[Waiting]) -> None:
         self.waiting -= len(waiting)
@@ -280,13 +324,21 @@ class EventOrder:
             del self.ways[way]
         self.forwarded -= sum(sent.origin is not None for sent in unfinished)
         for sent in unfinished:
-            if sent.event.losses >= MAX_LOSSES:
-                self.bury(sent.event, sent.origin, "the link with its home was lost each time")
-            else:
-                self.send(replace(sent.event, losses=sent.event.losses + 1), sent.origin)
+            self._send_again(sent)
         for route in ended.values():
             if route.waiting:
                 self._send_all(route.waiting)
+
+    def _send_again(self, sent: Sent) -> None:
+        event, origin = sent.event, sent.origin
+        crashes = (event.crashes or 0) + sent.blamed
+        if crashes >= MAX_CRASHES:
+            self.bury(event, origin, POISON)
+        elif event.losses >= (MAX_REPORTED_LOSSES if sent.reported else MAX_LOSSES):
+            self.bury(event, origin, "the link with its home was lost each time")
+        else:  # at the last attempt, one recipient's crash must not count against the others
+            for keys in ([key] for key in event.recipients) if crashes == MAX_CRASHES - 1 else [event.recipients]:
+                self.send(replace(event, recipients=keys, losses=event.losses + 1, crashes=crashes or None), origin)
 
 
 def _way(key: AgentKey, origin: Origin | None) -> _Way:

@@ -5,6 +5,8 @@ Only agents of keyed policies are listed, because only they migrate: no pinned a
 
 from __future__ import annotations
 
+import math
+from bisect import insort
 from collections import deque
 from collections.abc import Iterator, KeysView
 from enum import Enum, auto
@@ -50,6 +52,8 @@ class Held(NamedTuple):
     receipt: Any
     frame: Request | Event | Agent
     since_s: float
+    rank: float = math.inf
+    """Orders the events that were handed back; they arrived before all other held messages."""
 
 
 class Resident(Struct, eq=False, gc=False):  # never in a reference cycle; the collector would take long to scan many
@@ -128,6 +132,10 @@ class Residents:
         self.held.setdefault(resident.key, deque()).append(held)
         if not isinstance(held.frame, Event):
             self._calls[held.peer, held.frame.call_id] = resident.key, held
+
+    def put_back(self, resident: Resident, held: Held) -> None:
+        """Hold an event in the place that its rank gives it."""
+        insort(self.held.setdefault(resident.key, deque()), held, key=lambda one: one.rank)
 
     def take_held(self, resident: Resident) -> list[Held]:
         """Remove and return the messages held for the resident, in order."""

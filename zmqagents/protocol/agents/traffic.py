@@ -20,7 +20,7 @@ from zmqagents.protocol.link.windows import RECIPIENT_WEIGHT_BYTES, weight_bytes
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, CallId, NodeId
-from zmqagents.protocol.wire.records import SMALL_EVENTS
+from zmqagents.protocol.wire.records import SMALL_EVENTS, SUSPECTS
 
 MAX_WAITING = 8_192  # events whose way is not free, in all: as many as a peer may have unfinished
 
@@ -171,17 +171,17 @@ class Traffic:
         if peer is None or self._state.too_large_for(node_id, event.payload):
             return False
         self.activity.sent(node_id, event.cause)
-        sent = Sent(event, weight_of_event(event), origin)
-        small = sent.weight_bytes <= SMALL_BYTES and self._has_small_events(node_id)
+        sent = Sent(event, weight_of_event(event), origin, event.losses > 0 and self._has(node_id, SUSPECTS))
+        small = sent.weight_bytes <= SMALL_BYTES and self._has(node_id, SMALL_EVENTS)
         if peer.outbox.has_room(event.hops, small=small):
             self._put(peer, sent)
         else:
             peer.outbox.keep(sent)
         return True
 
-    def _has_small_events(self, node_id: NodeId) -> bool:
+    def _has(self, node_id: NodeId, feature: str) -> bool:
         record = self._state.membership.get(node_id)
-        return record is not None and SMALL_EVENTS in record.features
+        return record is not None and feature in record.features
 
     def _put(self, peer: Peer, sent: Sent) -> None:
         peer.outbox.sent(peer.link.send(sent.event, sent.weight_bytes), sent)
@@ -200,6 +200,11 @@ class Traffic:
         elif receipt.unfinished:
             receipt.ended = receipt.ended or set()
             receipt.ended.add(recipient)
+
+    def event_starting(self, node_id: NodeId, number: int) -> f.Event | None:
+        """The peer is about to handle the suspect with this sequence number. Returns it, if it is unfinished."""
+        peer = self._state.peers.get(node_id)
+        return None if peer is None else peer.outbox.starting(number)
 
     def event_cut_off(self, recipient: AgentKey) -> None:
         """The handler of an event was stopped before its end, since this node leaves.
@@ -223,7 +228,7 @@ class Traffic:
         peer = self._state.peers.get(node_id)
         if routes.waiting - routes.homeless.count >= MAX_WAITING:
             return False
-        small = small and self._has_small_events(node_id)
+        small = small and self._has(node_id, SMALL_EVENTS)
         return peer is None or (peer.link.has_room() and peer.outbox.has_room(small=small))
 
     @property
@@ -310,7 +315,7 @@ class Traffic:
 
     def _events_done(self, peer: Peer, _number: int, frame: f.EventDone) -> None:
         self.agency.routes.done(peer.outbox.done(frame.numbers))
-        small_events = self._has_small_events(peer.node_id)
+        small_events = self._has(peer.node_id, SMALL_EVENTS)
         while (kept := peer.outbox.take(small_events=small_events)) is not None:
             self._put(peer, kept)
 

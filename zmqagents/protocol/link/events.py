@@ -78,6 +78,10 @@ class Sent(Struct, eq=False, gc=False):
     event: Event
     weight_bytes: int
     origin: Origin | None = None
+    reported: bool = False
+    """Whether the receiver has the feature SUSPECTS; only known for an event that was sent again."""
+    blamed: bool = False
+    """Whether the loss of the link counts as one of its crashes."""
 
 
 class _Onward:
@@ -163,6 +167,11 @@ class EventOutbox:
             self._later[hops] = waiting
         return sent
 
+    def take_kept(self) -> list[Sent]:
+        """Remove and return all that wait for the window."""
+        later, self._later = self._later, {}
+        return [sent for hops in sorted(later, reverse=True) for sent in later[hops]]
+
     def sent(self, number: int, sent: Sent) -> None:
         """The event left with this sequence number."""
         self._events[number] = sent
@@ -190,13 +199,24 @@ class EventOutbox:
             self._large_bytes -= sum(sent.weight_bytes for sent in finished if sent.weight_bytes > SMALL_BYTES)
         return finished
 
-    def drain(self) -> list[Sent]:
-        """The link was reset: everything unfinished, and what was kept, in order."""
+    def starting(self, number: int) -> Event | None:
+        """The peer is about to handle this suspect. Returns it, if it is unfinished."""
+        sent = self._events.get(number)
+        if sent is None:
+            return None
+        sent.blamed = True
+        return sent.event
+
+    def drain(self, *, crashed: bool = False) -> list[Sent]:
+        """The link was reset: everything unfinished, and what was kept, in order.
+
+        Only the starts of suspects are reported, so any other event may have been running when the peer ``crashed``.
+        """
         events = list(self._events.values())
-        for hops in sorted(self._later, reverse=True):
-            events += self._later[hops]
+        for sent in events:
+            sent.blamed = crashed and (sent.blamed or not sent.event.crashes)
+        events += self.take_kept()
         self._events.clear()
-        self._later.clear()
         self._onward = _Onward()
         self._load = Load()
         self._large_bytes = 0

@@ -105,6 +105,9 @@ class Operation(IntEnum):
     RUN_MESSAGE = 21
     INTERRUPT_JOB = 22
     FORGET_MESSAGES = 23
+    EVENT_STARTING = 28
+    STORE_EVENT = 29
+    ABSENT_SUBSCRIBERS = 30
     WAITS = 32
     LEASE_SLOTS = 33
     SUBSCRIBE = 40
@@ -298,6 +301,10 @@ class Event(DataFrame, frozen=True, tag=20):
     """Number of links that were reset while the event was unfinished there."""
     cause: Cause | None = None
     stamp: Stamp | None = None
+    token: Annotated[str, Meta(max_length=64)] | None = None
+    """Shared by all copies of an event that may be published again, by a retried handler or from a store."""
+    crashes: Uint | None = None
+    """Number of processes that may have been lost while its handler ran."""
 
 
 class EventDone(DataFrame, frozen=True, tag=21):

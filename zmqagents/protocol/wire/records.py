@@ -55,6 +55,8 @@ CHUNKED_STATES = "chunked-states"
 RUNS_JOBS = "jobs"
 CAUSALITY = "causality"
 SMALL_EVENTS = "small-events"
+SUSPECTS = "suspects"  # it reports before it handles an event that has seen a crash (SPEC.md section 8.5)
+STORES_EVENTS = "events:"  # followed by the identity of the store
 
 
 class HostedType(Struct, frozen=True, array_like=True):

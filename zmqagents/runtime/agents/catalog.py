@@ -154,6 +154,16 @@ class Catalog:
             self.state_manager is not None and agent_type not in self._keyless and kept_every_s(type(agent)) is not None
         )
 
+    def class_of(self, key: AgentKey) -> type[Agent] | None:
+        """The agent's class, if that is known."""
+        agent = self.instances.get(key)
+        return self.factory_classes.get(agent_type_of(key)) if agent is None else type(agent)
+
+    def may_persist(self, key: AgentKey) -> bool:
+        """Whether the agent is persisted. Until it exists, its factory may yet return a subclass that is."""
+        agent = self.instances.get(key)
+        return self.state_manager is not None if agent is None else self._keeps(agent, agent_type_of(key))
+
     def activation(self, key: AgentKey) -> Activation | None:
         """The agent's activation, if its state is kept."""
         return None if self.state_manager is None else self.state_manager.get(key)

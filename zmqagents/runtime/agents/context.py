@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -73,10 +74,18 @@ class RunningHandler(Struct, eq=False):
     """Set when it first sends a message."""
     activity: Activity | None = None
     """Where it counts for idle detection."""
+    message: Any = None
+    context: MessageContext | None = None
+    """What it handles, while it runs."""
+    token: str | None = None
+    """Identifies its event or job across attempts; see ``messaging/event_tokens.py``."""
+    published: tuple[str, Counter[str]] | None = None
+    """What the tokens of its events derive from, and how many equal ones it has published."""
 
     def begin(self, counts: Counts, agent_type: str, message: Any, context: MessageContext) -> None:
         """It is about to be called, and counts from now on."""
         _handler.set(self)
+        self.message, self.context = message, context
         sender = context.sender
         sender_type = None if sender is None else sender.type
         tally = self.tally = counts.handled[sender_type, agent_type, type(message), context.is_rpc]
@@ -108,6 +117,7 @@ class RunningHandler(Struct, eq=False):
         """The handler has ended."""
         self.has_ended = True
         self.task = None  # whose context refers to this object
+        self.message = self.context = None
         if self.activity is not None:
             self.activity.end(self, None)
         self.lineage = ()

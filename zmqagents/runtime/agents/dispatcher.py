@@ -22,7 +22,10 @@ from zmqagents.runtime.agents.catalog import Catalog
 from zmqagents.runtime.agents.context import running_handler
 from zmqagents.runtime.agents.deduplication import Deduplicator
 from zmqagents.runtime.agents.execution import mark_executed
+from zmqagents.runtime.agents.inbox import Inbox
 from zmqagents.runtime.agents.interventions import DROPPED, Interventions
+from zmqagents.runtime.agents.lanes import Lanes
+from zmqagents.runtime.agents.receipts import EventIdentity
 from zmqagents.runtime.agents.tasks import STOPPED
 from zmqagents.runtime.autogen_compat import enter_handler
 from zmqagents.runtime.identities import agent_id
@@ -31,9 +34,6 @@ from zmqagents.runtime.telemetry.event_log import EventLog
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
 logger = get_logger("autogen_core")
-
-_TRY_AGAIN_S = (0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 5.0)
-"""Before each new try of an event whose agent's state could not be loaded or kept."""
 
 
 class Dispatcher:
@@ -47,10 +47,15 @@ class Dispatcher:
         interventions: Interventions,
         unhandled: Callable[[BaseException], None],
         deduplicator: Deduplicator | None = None,
+        *,
+        inbox: Inbox | None = None,
     ) -> None:
-        """``outcomes`` is None without a state store."""
+        """``deduplicator`` and ``inbox`` are None without a state store."""
         self._catalog = catalog
         self._deduplicator = deduplicator
+        self._inbox = inbox
+        self.lanes = Lanes()
+        """Events that are about to start. Calls don't overtake them, since they may have caused the calls."""
         self._log = log
         self._telemetry = telemetry
         self._interventions = interventions
@@ -76,6 +81,10 @@ class Dispatcher:
         if logged:
             self._log.message(message, context.sender, identity, MessageKind.DIRECT, DeliveryStage.DELIVER)
         try:
+            if key in self.lanes.busy:
+                await self.lanes.follow(key)
+            if self._inbox is not None and key in self._inbox.lines:
+                await self._inbox.follow(key)
             if self._catalog.state_manager is not None and _is_exclusive():
                 await self._catalog.state_manager.settle(key)
             ready = self._catalog.ready(key)
@@ -134,43 +143,57 @@ class Dispatcher:
         return changed
 
     async def event(
-        self, key: AgentKey, message: Any, context: MessageContext, carrier: dict[str, str] | None
+        self,
+        key: AgentKey,
+        message: Any,
+        context: MessageContext,
+        carrier: dict[str, str] | None,
+        identity: EventIdentity | None = None,
     ) -> BaseException | None:
-        """Let the agent handle an event, again if its state was not kept. Returns its exception, which was logged.
+        """Let the agent handle an event. Returns its exception, which was logged.
 
-        Raises STOPPED if the task was cancelled; the caller decides what that means. Raises StateError if the agent
-        can't be loaded, or what the handler has left can't be kept, however often that is tried.
+        With an ``identity``, it goes through the ``Inbox``. Raises STOPPED if the task was cancelled; the
+        caller decides what that means. Raises StateError if the state can't be saved, however often that is tried.
         """
         if self._log.enabled():
             self._log.message(message, context.sender, None, MessageKind.PUBLISH, DeliveryStage.DELIVER)
-        state_manager = self._catalog.state_manager
-        for wait_s in (*_TRY_AGAIN_S, None):
-            failure = None
-            try:
-                if state_manager is not None and _is_exclusive():
+        agent, inbox, state_manager = None, self._inbox, self._catalog.state_manager
+        try:
+            if identity is not None and inbox is not None and state_manager is not None:
+                if _is_exclusive():
                     await state_manager.settle(key)
-                agent = self._catalog.ready(key) or await self._catalog.get(key)
-                activation = self._catalog.activation(key)
-                try:
-                    await self._on_message(agent, agent_id(key), message, context, carrier)
-                except STOPPED:
-                    raise
-                except BaseException as error:  # noqa: BLE001 - nobody waits for an event: ``unhandled`` decides
-                    self.event_failed(key, message, error)
-                    failure = error
-                if state_manager is not None and activation is not None:
-                    await state_manager.keep(activation)
-            except STOPPED:
+                return await inbox.handle(key, identity, partial(self._persisted_event, message, context, carrier, key))
+            agent = self._catalog.ready(key) or await self._catalog.get(key)
+            await self._on_message(agent, agent_id(key), message, context, carrier)
+        except STOPPED:
+            raise
+        except BaseException as error:
+            if agent is not None:
+                self.event_failed(key, message, error)
+            elif identity is not None and isinstance(error, StateError):
                 raise
-            except BaseException as error:
-                if state_manager is None or not isinstance(error, StateError):  # of the agent's factory
-                    self._unhandled(error)
-                    return error
-                if wait_s is None:
-                    raise
-                await asyncio.sleep(wait_s)
-            else:
-                return failure
+            else:  # of the agent's factory
+                self._unhandled(error)
+            return error
+        return None
+
+    async def _persisted_event(
+        self, message: Any, context: MessageContext, carrier: dict[str, str] | None, key: AgentKey, agent: Agent
+    ) -> BaseException | None:
+        state_manager, activation = self._catalog.state_manager, self._catalog.activation(key)
+        if (handler := running_handler()) is not None:
+            handler.published = None  # after a lost commit, it publishes the same events again
+        try:
+            await self._on_message(agent, agent_id(key), message, context, carrier)
+        except asyncio.CancelledError:  # it runs again elsewhere
+            if state_manager is not None and activation is not None and not activation.every_s and _is_exclusive():
+                state_manager.discard(activation, "an event was interrupted, and its changes were rolled back")
+            raise
+        except GeneratorExit:
+            raise
+        except BaseException as error:  # noqa: BLE001 - nobody waits for an event: ``unhandled`` decides
+            self.event_failed(key, message, error)
+            return error
         return None
 
     async def _on_message(

@@ -13,8 +13,10 @@ from zmqagents.runtime.agents.concurrency import TypeLimits
 from zmqagents.runtime.agents.dead_letters import DeadLetter
 from zmqagents.runtime.agents.deduplication import Deduplicator
 from zmqagents.runtime.agents.dispatcher import Dispatcher
+from zmqagents.runtime.agents.inbox import Inbox
 from zmqagents.runtime.agents.incoming import IncomingInterventions
 from zmqagents.runtime.agents.interventions import Interventions
+from zmqagents.runtime.agents.receipts import Receipts
 from zmqagents.runtime.agents.subscriptions import Subscriptions
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.registry import PayloadRegistry
@@ -55,9 +57,11 @@ class Registry:
         self.limits: dict[str, TypeLimits] = {}
         """Of the agent types that have concurrency limits."""
         self.counts = Counts()
+        self.inbox: Inbox | None = None
         deduplicator = None
         if self.store is not None and self.catalog.state_manager is not None:
             deduplicator = Deduplicator(self.catalog.state_manager, self.store, self.payloads, self.exceptions)
+            self.inbox = Inbox(self.catalog, Receipts(self.catalog.state_manager, self.store, config.event_retention_s))
         self.dispatcher = Dispatcher(
-            self.catalog, self.log, self.telemetry, self.interventions, unhandled, deduplicator
+            self.catalog, self.log, self.telemetry, self.interventions, unhandled, deduplicator, inbox=self.inbox
         )

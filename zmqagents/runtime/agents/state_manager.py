@@ -18,12 +18,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice, takewhile
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 from autogen_core import Agent
 
@@ -95,6 +95,16 @@ class Activation:
 _Snapshot: TypeAlias = tuple[Activation, _Request, int, Transaction]  # the int is the digest of the state
 
 
+class PendingWrites(Protocol):
+    """Records that belong into an agent's next commit."""
+
+    def writes_for(self, agent: AgentKey) -> list[Write]:
+        """What the commit that is being sent has to include."""
+
+    def committed(self, agent: AgentKey, keys: Iterable[str]) -> None:
+        """A commit with these records has succeeded."""
+
+
 class StateManager:
     """The agents of one process whose states are kept.
 
@@ -117,6 +127,7 @@ class StateManager:
         self._is_away = False
         self.identity: str | None = None
         """The store's, while it is open."""
+        self.outbox: PendingWrites | None = None
         self.all_hosts_read_chunks: Callable[[AgentKey], bool] = lambda _: False
         """Whether every process that may load this agent can read a state in chunks. The cluster knows."""
 
@@ -377,6 +388,8 @@ class StateManager:
             return
         digest, engine = hash(state), self._store.engine
         is_new = digest != activation.digest or (engine is not None and engine.needs_rewrite(activation.key))
+        for write in self.outbox.writes_for(activation.key) if self.outbox is not None else ():
+            request.add(write)
         if not (is_new or request.outcomes or request.writes):
             self._kept(activation, request)
             return
@@ -407,6 +420,8 @@ class StateManager:
         self._is_away = False
         for (activation, request, digest, _), is_applied in zip(snapshots, applied, strict=True):
             if is_applied:
+                if request.writes and self.outbox is not None:
+                    self.outbox.committed(activation.key, request.writes)
                 activation.digest = digest
                 activation.checked_s = sent_s
                 self.used(activation)

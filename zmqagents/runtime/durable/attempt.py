@@ -6,6 +6,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime, timezone
@@ -22,6 +23,7 @@ from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.agents.context import RunningHandler
 from zmqagents.runtime.agents.dead_letters import DeadLetters
+from zmqagents.runtime.agents.quarantine import Quarantine
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.state_manager import Activation
 from zmqagents.runtime.agents.tasks import Tasks
@@ -30,7 +32,6 @@ from zmqagents.runtime.durable.channel import UNREACHABLE, Channel
 from zmqagents.runtime.durable.codec import Codec
 from zmqagents.runtime.durable.message import Body, DurableMessage, Kind, decode_body, encode
 from zmqagents.runtime.durable.parts import PartBuffers
-from zmqagents.runtime.durable.quarantine import Quarantine
 from zmqagents.runtime.durable.storage import Storage, now_ms, replacement
 from zmqagents.runtime.identities import agent_id
 
@@ -190,6 +191,7 @@ class Attempt:
         if message.kind is Kind.REMINDER:
             # A handler may replace its own reminder, so the commit can't depend on the record. Its id deduplicates it.
             return await registry.dispatcher.call(key, decoded, context, body.trace)
+        self._handler.token = f"{message.created_us} {message.id}"
         self._handler.parts = self._host.parts.open(self.key, message.starts)
         self._loading = True
         if catalog.state_manager is not None and self._is_exclusive:
@@ -257,7 +259,12 @@ class Attempt:
 
     def _report(self, after: DurableMessage | None) -> None:
         if after is not None and after.dead:
-            self._host.dead_letters.add_stored(after.agent, after.kind.value, after.id, after.type_name, after.error)
+            payload: tuple[str, bytes | None] = "", None
+            with suppress(msgspec.DecodeError):
+                payload = decode_body(after.body or b"").message[1:]
+            self._host.dead_letters.add_stored(
+                after.agent, after.kind.value, after.id, after.type_name, after.error, payload
+            )
 
 
 def message_id_of(message: DurableMessage) -> str:

@@ -42,7 +42,7 @@ class DueQueue:
         agent_type: str,
         storage: Storage,
         tasks: Tasks,
-        is_ours: Callable[[AgentKey], bool],
+        is_ours: Callable[[DurableMessage], bool],
         deliver: Deliver,
         *,
         awaiting_store: Callable[[], int],
@@ -79,7 +79,7 @@ class DueQueue:
         """A message has been written, or deleted."""
         if key in self._in_flight:
             self._in_flight[key] = True
-        elif message is not None and message.is_pending and self._is_ours(message.agent):
+        elif message is not None and message.is_pending and self._is_ours(message):
             if message.due_ms <= now_ms() and not self._scanning and self._has_capacity():
                 self._admit(key, message)
             else:
@@ -144,7 +144,7 @@ class DueQueue:
             key = message.key
             if message.due_ms <= until_ms:
                 self._cursor = max(self._cursor, (message.due_ms, key))
-            if not self._is_ours(message.agent):
+            if not self._is_ours(message):
                 continue
             if message.due_ms > until_ms:
                 self._rewind = min(self._rewind or (message.due_ms, ""), (message.due_ms, ""))

@@ -19,9 +19,9 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmqagents.protocol.agents.event_order import MAX_CRASHES, POISON
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 
-MAX_CRASHES = 3
 MAX_LOST_COMMITS = 8  # an outage costs one; more mean that the agent's state can't be saved at all
 MAX_ERROR_CHARS = 500  # in the header, which every scan reads; the body has the whole exception
 DAY_MS = 86_400_000
@@ -40,6 +40,7 @@ class Kind(str, Enum):
 
     JOB = "job"
     REMINDER = "reminder"
+    EVENT = "event"
 
 
 class RetryPolicy(Struct, frozen=True, array_like=True, gc=False):
@@ -49,6 +50,15 @@ class RetryPolicy(Struct, frozen=True, array_like=True, gc=False):
     on: tuple[str, ...] = ("builtins.Exception",)
     backoff_ms: int = 1_000
     max_backoff_ms: int = 300_000
+
+
+class EventHeader(Struct, frozen=True, array_like=True, gc=False):
+    """The fields of an EVENT frame that other durable messages lack."""
+
+    topic_type: str
+    topic_source: str
+    message_id: str
+    token: str
 
 
 class Body(Struct, omit_defaults=True, gc=False):
@@ -62,6 +72,7 @@ class Body(Struct, omit_defaults=True, gc=False):
     result: Payload | None = None
     exception: tuple[str, str, bytes] | None = None
     """Class name, text and detail, as in an ERROR frame."""
+    event: EventHeader | None = None
 
 
 encode = msgspec.msgpack.Encoder().encode
@@ -141,7 +152,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         after = replace(self, state="queued", crashes=self.crashes + 1, error="its process was lost")
         if after.crashes < MAX_CRASHES:
             return after
-        return after.dead_lettered(f"{MAX_CRASHES} processes were lost while they were handling it", now_ms)
+        return after.dead_lettered(POISON, now_ms)
 
     def commit_lost(self, error: str, now_ms: int) -> DurableMessage:
         """The agent's state could not be loaded or committed."""

@@ -21,6 +21,7 @@ from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.agents.tasks import Tasks
 from zmqagents.runtime.durable.attempt import Relay
 from zmqagents.runtime.durable.channel import UNREACHABLE, Channel
+from zmqagents.runtime.durable.courier import Courier
 from zmqagents.runtime.durable.due_queue import DueQueue
 from zmqagents.runtime.durable.executor import Executor, RunRequest, RunResponse
 from zmqagents.runtime.durable.message import DurableMessage, Kind
@@ -35,10 +36,13 @@ WARN_EVERY_MS = 60_000
 class Scheduler:
     """The queues of one process."""
 
-    def __init__(self, channel: Channel, executor: Executor, tasks: Tasks, store_identity: str) -> None:
+    def __init__(
+        self, channel: Channel, executor: Executor, tasks: Tasks, store_identity: str, courier: Courier | None
+    ) -> None:
         self._channel = channel
         self._node = channel.node
         self._executor = executor
+        self._courier = courier
         self._tasks = tasks
         self._store_identity = store_identity
         self._queues: dict[tuple[str, str], DueQueue] = {}
@@ -54,12 +58,17 @@ class Scheduler:
         """Whether this process schedules the agent's messages."""
         return not self.closed and self._node.directory.home(agent) == self._node.node_id
 
+    def _is_ours(self, message: DurableMessage) -> bool:
+        if message.kind is Kind.EVENT and self._courier is not None:
+            return not self.closed and self._courier.is_ours(message)
+        return self.is_home(message.agent)
+
     def queue(self, storage: Storage, agent_type: str) -> DueQueue:
         """The queue of a type."""
         queue = self._queues.get((storage.name, agent_type))
         if queue is None:
             deliver, awaiting_store = partial(self._deliver, storage), self._executor.awaiting_store
-            queue = DueQueue(agent_type, storage, self._tasks, self.is_home, deliver, awaiting_store=awaiting_store)
+            queue = DueQueue(agent_type, storage, self._tasks, self._is_ours, deliver, awaiting_store=awaiting_store)
             self._queues[storage.name, agent_type] = queue
         return queue
 
@@ -138,10 +147,12 @@ class Scheduler:
         return message
 
     def _is_due(self, message: DurableMessage) -> bool:
-        return message.is_pending and message.due_ms <= now_ms() and self.is_home(message.agent)
+        return message.is_pending and message.due_ms <= now_ms() and self._is_ours(message)
 
     async def _attempt(self, storage: Storage, message: DurableMessage) -> DurableMessage | None:
         """Have the agent's process make an attempt, or wait for the one that is under way."""
+        if message.kind is Kind.EVENT and self._courier is not None:
+            return await self._courier.deliver(message)
         channel, client, agent = self._channel, self._channel.client, message.agent
         request = RunRequest(self._store_identity, storage.name, message.header())
         if message.state == "running" and channel.is_member(message.runner):

@@ -6,26 +6,35 @@ import asyncio
 from contextlib import suppress
 
 from zmqagents.config import RuntimeConfig
+from zmqagents.driver import Driver
 from zmqagents.errors import StateError, StoreError, ZmqAgentsError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.agents.dead_letters import DeadLetters
+from zmqagents.runtime.agents.quarantine import Quarantine
+from zmqagents.runtime.agents.receipts import receipt_prefix
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.agents.tasks import Tasks
 from zmqagents.runtime.durable.attempt import Host, current_attempt
 from zmqagents.runtime.durable.channel import UNREACHABLE, Channel
 from zmqagents.runtime.durable.codec import Codec
+from zmqagents.runtime.durable.courier import Courier
+from zmqagents.runtime.durable.event_records import EventRecords
+from zmqagents.runtime.durable.event_server import EventServer
+from zmqagents.runtime.durable.event_upkeep import EventUpkeep
+from zmqagents.runtime.durable.events import DurableEvents
 from zmqagents.runtime.durable.executor import Executor
 from zmqagents.runtime.durable.job_client import JobClient
 from zmqagents.runtime.durable.job_server import JobServer
 from zmqagents.runtime.durable.message import DEAD_QUEUE, FINISHED_QUEUE, queue_of
+from zmqagents.runtime.durable.outbox import Outbox
 from zmqagents.runtime.durable.parts import PartBuffers
-from zmqagents.runtime.durable.quarantine import Quarantine
 from zmqagents.runtime.durable.reminder_rows import ReminderRows
 from zmqagents.runtime.durable.reminders import ReminderService
 from zmqagents.runtime.durable.scheduler import Scheduler
 from zmqagents.runtime.durable.storage import NOTICE_QUEUE, MessageStore, now_ms
+from zmqagents.runtime.durable.subscribers import Subscribers
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.telemetry.stats import Backlog
 from zmqagents.state.records import QueueSize
@@ -35,10 +44,16 @@ RETRY_S = 1.0
 
 
 class DurableService:
-    """Jobs and reminders. Their tasks are apart from the runtime's, so they don't keep it from being idle."""
+    """Jobs, reminders and stored events. Their tasks are apart from the runtime's, and don't count for idleness."""
 
     def __init__(
-        self, config: RuntimeConfig, registry: Registry, channel: Channel, dead_letters: DeadLetters, tasks: Tasks
+        self,
+        config: RuntimeConfig,
+        registry: Registry,
+        channel: Channel,
+        dead_letters: DeadLetters,
+        tasks: Tasks,
+        driver: Driver,
     ) -> None:
         store = registry.store
         self.channel = channel
@@ -48,9 +63,10 @@ class DurableService:
         self._rows = None if store is None else ReminderRows(store)
         codec = Codec(registry, config.max_message_bytes)
         parts = PartBuffers(codec.encode, codec.max_bytes)
-        host = Host(registry, channel, codec, parts, Quarantine(), dead_letters, tasks)
+        self.quarantine = Quarantine()
+        host = Host(registry, channel, codec, parts, self.quarantine, dead_letters, tasks)
         self.executor = Executor(host, {one.name: one for one in (self.records, self._rows) if one}, self._tasks)
-        self.scheduler = Scheduler(channel, self.executor, self._tasks, registry.catalog.store_identity)
+        self._wire_scheduler_and_events(config, registry, driver, dead_letters)
         self._server = JobServer(channel, self.scheduler, codec, self.records)
         self.jobs = JobClient(
             channel, registry, codec, has_store=self.records is not None, timeout_s=config.call_timeout_s
@@ -67,6 +83,42 @@ class DurableService:
         self._taking_over: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
         channel.serve(Operation.FORGET_MESSAGES, tuple[str, str], self._forget)
+
+    def _wire_scheduler_and_events(
+        self, config: RuntimeConfig, registry: Registry, driver: Driver, dead_letters: DeadLetters
+    ) -> None:
+        store, identity, retention_ms = (
+            self.records,
+            registry.catalog.store_identity,
+            int(config.event_retention_s * 1e3),
+        )
+        writes = Tasks(driver.changed)  # they go on while this process leaves
+        records = EventRecords(self.channel, identity if store else None, config.max_message_bytes)
+        outbox, subscribers = Outbox(self._node.node_id, records, writes), Subscribers(self._node, retention_ms)
+        courier = Courier(driver, store, records, outbox, registry.payloads, dead_letters) if store else None
+        self.scheduler: Scheduler = Scheduler(self.channel, self.executor, self._tasks, identity, courier)
+        self._upkeep: EventUpkeep | None = None
+        if store and courier and registry.catalog.state_manager:
+            registry.catalog.state_manager.outbox = outbox
+            EventServer(self.channel, store, self.scheduler, subscribers)
+            self._upkeep = EventUpkeep(
+                self._node,
+                store,
+                records,
+                subscribers,
+                scheduler=self.scheduler,
+                courier=courier,
+                retention_ms=retention_ms,
+            )
+        self.events = DurableEvents(
+            self.channel, records, outbox, subscribers, upkeep=self._upkeep, dead_letters=dead_letters, tasks=writes
+        )
+
+    async def start(self) -> None:
+        """Before this process joins. Raises StoreError."""
+        if self._upkeep is not None:
+            await self._upkeep.load()
+            self._tasks.spawn(self._upkeep.run(), self._tasks.context)
 
     async def forget(self, agent: AgentKey) -> None:
         """Delete the agent's jobs, reminders and dead letters."""
@@ -85,6 +137,7 @@ class DurableService:
             await self.reminders.forget_rows(agent)
             if self.records is not None:
                 await self._server.forget(agent, spared)
+                await self.records.delete_all(receipt_prefix(agent))
         except StoreError as error:
             raise StateError(f"the state of {agent} was not deleted: {error}") from error
 
@@ -94,6 +147,8 @@ class DurableService:
         if self._rows is None or directory.version == self._directory_version or record.phase is not Phase.ACTIVE:
             return
         self._directory_version = directory.version
+        if self._upkeep is not None:
+            self._upkeep.wake()
         pins: dict[str, set[AgentKey]] = {}
         for key in filter(self.scheduler.is_home, record.pinned):
             pins.setdefault(agent_type_of(key), set()).add(key)
@@ -172,3 +227,4 @@ class DurableService:
         self.close()
         self.channel.stopped = True
         await self._tasks.cut_off_all()
+        await self.events.flush()

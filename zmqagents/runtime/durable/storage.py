@@ -137,10 +137,19 @@ class MessageStore:
     async def purge(self, at_ms: int) -> None:
         """Delete the finished messages, dead letters and notices that have expired by then."""
         for queue, until_ms in ((FINISHED_QUEUE, at_ms), (DEAD_QUEUE, at_ms), (NOTICE_QUEUE, at_ms - NOTICE_MS)):
-            while expired := [r for r in await self.store.queued_records(queue, START, PAGE) if r.due_ms <= until_ms]:
-                deletions = [Transaction([Write(record.key, record.version, None)]) for record in expired]
-                if not any(await self.store.transact(deletions)):  # another process is ahead of this one
-                    break
+            await self.purge_queue(queue, until_ms)
+
+    async def purge_queue(self, queue: str, until_ms: int) -> None:
+        """Delete the records of a queue that are due by then."""
+        while expired := [r for r in await self.store.queued_records(queue, START, PAGE) if r.due_ms <= until_ms]:
+            deletions = [Transaction([Write(record.key, record.version, None)]) for record in expired]
+            if not any(await self.store.transact(deletions)):  # another process is ahead of this one
+                break
+
+    async def delete_all(self, prefix: str) -> None:
+        """Delete the records whose keys have this prefix."""
+        while records := await self.store.list_records(prefix, "", PAGE):
+            await self.delete(record.key for record in records)
 
 
 def new_version() -> int:

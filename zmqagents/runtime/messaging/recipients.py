@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple, TypeAlias
 
 from autogen_core import AgentId, TopicId, UnknownPayload
@@ -18,6 +18,7 @@ from zmqagents.protocol.members.directory import PolicyConflict
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import IN_MEMORY
 from zmqagents.runtime.agents.placement import conflict_text
 from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.identities import agent_key, is_agent_key
@@ -59,6 +60,13 @@ class Recipients(NamedTuple):
     """Those elsewhere, by the class of a message, as far as messages have been sent."""
     audience: bytes
     """All of them, for the event's stamp."""
+    persisted: bool
+    """Whether any of them may be persisted, and so recognise a duplicate."""
+
+    @property
+    def reachable(self) -> list[AgentKey]:
+        """Those here and elsewhere."""
+        return [*self.here, *(key for _, keys in self.elsewhere for key in keys)]
 
 
 class RecipientFinder:
@@ -134,7 +142,27 @@ class RecipientFinder:
             for node_id, at in places.items()
             for start in range(0, len(at), RECIPIENTS_IN_EVENT)
         ]
-        return Recipients(self._versions(), frozenset(keys), here, elsewhere, dead, {}, audience_of(keys))
+        return Recipients(
+            self._versions(),
+            frozenset(keys),
+            here,
+            elsewhere,
+            dead,
+            {},
+            audience_of(keys),
+            any(map(self._may_persist, keys)),
+        )
+
+    def _may_persist(self, key: AgentKey) -> bool:
+        hosted = next(iter(self._directory.hosts(agent_type_of(key)).values()), None)
+        return self._config.state is not None if hosted is None else hosted.store not in ("", IN_MEMORY)
+
+    def without(self, recipients: Recipients, keys: Collection[AgentKey]) -> Recipients:
+        """The others, where they are now."""
+        if not keys and recipients.versions == self._versions():
+            return recipients
+        ordered = [*recipients.reachable, *(key for key, _ in recipients.dead)]
+        return self._by_place([key for key in ordered if key not in keys])
 
     def readers(self, recipients: Recipients, message: Any) -> list[Readers]:
         """Those elsewhere, by how their processes read the message."""

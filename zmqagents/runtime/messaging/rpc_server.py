@@ -30,10 +30,10 @@ from zmqagents.runtime.agents.tasks import STOPPED, Tasks
 from zmqagents.runtime.agents.turns import PassedOnError, Turns
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.messaging.causality import Causality
+from zmqagents.runtime.messaging.event_delivery import EventDelivery
 from zmqagents.runtime.messaging.flow_control import check_size, limit_bytes
 from zmqagents.runtime.messaging.lineage import take_lineage
 from zmqagents.runtime.messaging.operations import Operations
-from zmqagents.runtime.messaging.pubsub import PubSub
 from zmqagents.runtime.messaging.streaming import Answer, PartsOut, PartsToPeer
 from zmqagents.runtime.serialization.exceptions import wire_text
 from zmqagents.runtime.serialization.lookup import how_to_register
@@ -78,7 +78,7 @@ class RpcServer:
         config: RuntimeConfig,
         driver: Driver,
         registry: Registry,
-        pubsub: PubSub,
+        events: EventDelivery,
         operations: Operations,
         tasks: Tasks,
         *,
@@ -88,7 +88,7 @@ class RpcServer:
         self._config = config
         self._driver = driver
         self._node = driver.node
-        self._pubsub = pubsub
+        self._events = events
         self._operations = operations
         self._dispatcher = registry.dispatcher
         self._incoming = registry.incoming
@@ -113,7 +113,7 @@ class RpcServer:
         if type(frame) is f.Request:
             self._serve(peer, frame)
         elif type(frame) is f.Event:
-            self._pubsub.deliver(peer, receipt, frame)
+            self._events.deliver(peer, receipt, frame)
         elif type(frame) is f.Cancel:
             self._cancel(peer, frame)
         else:
@@ -149,9 +149,14 @@ class RpcServer:
         text = "%d events were unfinished at %s, which is gone: they are sent to their agents' next home"
         logger.warning(text, events, self._node.label(peer))
 
-    def on_event_dead(self, event: f.Event, reason: str) -> None:
+    def on_event_finished(self, event: f.Event) -> None:
         """See Application."""
-        self._pubsub.dead_letters.add_event(event, reason)
+        for key in event.recipients:
+            self._events.storage.finished(event.token or "", key)
+
+    def on_event_dead(self, event: f.Event, reason: str, may_wait: bool) -> None:  # noqa: FBT001
+        """See Application."""
+        self._events.storage.give_up(event, reason, may_wait=may_wait)
 
     def on_pack(self, key: AgentKey) -> None:
         """See Application."""
@@ -166,6 +171,7 @@ class RpcServer:
 
     def on_member_changed(self, change: MemberChange) -> None:
         """See Application."""
+        self._events.storage.member_changed(change)
         if change.change is not Change.UPDATED:
             record = change.record
             logger.info("%s (%s) %s", record.instance_id, record.node_id[:4].hex(), change.change.name.lower())

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from tests.unit.protocol.agents.wiring import QUIET, Site, Wiring, key_that_goes, keys_at, node_id
 from tests.unit.protocol.builders import event
-from zmqagents.protocol.agents.event_order import MAX_LOSSES
+from zmqagents.protocol.agents.event_order import FREE_HOPS, MAX_LOSSES
 from zmqagents.protocol.agents.locations import NOWHERE
 from zmqagents.protocol.agents.residents import Stay
 from zmqagents.protocol.link.events import EventLimits, Origin, Receipt
@@ -193,6 +193,33 @@ def test_event_that_was_sent_on_too_often_is_dead_and_finished_for_its_sender(wi
     assert reason.startswith("it was sent on too often")
     assert caller.node.unfinished_events == 0
     assert not two.handled
+
+
+def test_events_that_have_made_many_hops_pause_in_order(wiring: Wiring) -> None:
+    caller, one, two = wiring.join(0), wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
+    [key] = keys_at(two)
+    for text in "ab":
+        caller.node._traffic._send_event(one.node_id, replace(event(text, [key], text), hops=FREE_HOPS), None)
+    caller.work()
+    wiring.settle()
+    assert not two.handled
+    wiring.pass_time(1.0)
+    assert (two.seen(key), caller.node.unfinished_events) == (["a", "b"], 0)
+
+
+def test_publisher_that_leaves_sends_the_events_that_wait_for_a_slow_one(wiring: Wiring) -> None:
+    caller, one, two = wiring.join(0), wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
+    [key] = keys_at(two)
+    two.slow.add(key)
+    caller.node.agents.locations.learn(key, one.node_id)
+    for text in "ab":
+        caller.publish(text, key)
+        wiring.settle()
+    assert two.seen(key) == ["a"]
+    caller.node.agents.refuse_events()
+    caller.work()
+    wiring.settle()
+    assert two.seen(key) == ["a", "b"]
 
 
 def test_event_whose_way_was_lost_too_often_is_dead(wiring: Wiring) -> None:

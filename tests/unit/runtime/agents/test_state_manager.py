@@ -185,9 +185,8 @@ class TestFaults:
     async def test_event_whose_state_cannot_be_kept_ends_as_a_dead_letter(
         self, wired: WiredCluster, store: FaultyStore, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("zmqagents.runtime.agents.dispatcher._TRY_AGAIN_S", (0.0,))
         host, publisher = await wired.pair(Listener, state=store)
-        store.data.is_away = True
+        monkeypatch.setattr(Listener, "save_state", lambda _: 1 / 0)
         await within(publisher.publish_message(Number(2), DefaultTopicId()))
         await eventually(lambda: host.dead_letters_count == 1)
         await eventually(lambda: node_of(publisher).unfinished_events == 0)

@@ -20,9 +20,9 @@ class Quarantine:
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
 
-    async def enter(self, crashes: int) -> Callable[[], None]:
+    async def enter(self, crashes: int, *, pauses: bool = True) -> Callable[[], None]:
         """Wait until a suspect may start. Returns what lets the next one start; it may be called repeatedly."""
-        await asyncio.sleep(PAUSE_S * crashes)
+        await asyncio.sleep(PAUSE_S * crashes if pauses else 0)
         await self._lock.acquire()
 
         def leave() -> None:
