@@ -322,6 +322,18 @@ _ALL = (
         how_alone=stores.calls,
         goals=tuple(Goal(name, f"{name}-0.1.0", must=0.9, aim=1.5) for name in STORES),
     ),
+    *(
+        Row(
+            f"plain-{what}",
+            f"{what} of agents that use no durable work, though there is a store, beside release 0.1.0",
+            f"{what}/CPU s",
+            MORE,
+            ("store-sqlite", "store-sqlite-0.1.0"),
+            how_alone=measure,
+            goals=(Goal("store-sqlite", "store-sqlite-0.1.0", must=0.95, aim=1.0),),
+        )
+        for what, measure in (("calls", stores.plain_calls), ("events", stores.plain_events))
+    ),
     Row(
         "store-appends",
         "written by the database for 1 KB appended to a state of 5 MB",

@@ -14,11 +14,12 @@ import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, redirect_stdout
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import psutil
-from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
+from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, message_handler, rpc, type_subscription
 
 from zmqagents import ZmqAgentRuntime
 from zmqagents.state import Change, open_store
@@ -55,6 +56,18 @@ class Conversation(RoutedAgent):
         self._state = dict(state)
 
 
+@type_subscription("plain")
+class Plain(RoutedAgent):
+    """Is not persisted."""
+
+    handled = 0
+
+    @message_handler
+    async def on_say(self, message: Say, ctx: MessageContext) -> None:
+        """Count it."""
+        self.handled += 1
+
+
 @asynccontextmanager
 async def _hosting(url: str) -> AsyncIterator[ZmqAgentRuntime]:
     runtime = ZmqAgentRuntime(cluster=secrets.token_hex(8), discovery="none", state=url)
@@ -78,6 +91,30 @@ async def calls(url: str, seconds: float) -> dict[str, float]:
         begun_s, cpu_s = time.monotonic(), time.process_time()
         count = sum(await asyncio.gather(*(call(key, begun_s + seconds) for key in range(IN_FLIGHT))))
         return {"value": count / (time.monotonic() - begun_s), "cpu_us": (time.process_time() - cpu_s) / count * 1e6}
+
+
+async def plain(url: str, seconds: float, *, events: bool) -> dict[str, float]:
+    """Messages for each second of CPU time, between two runtimes that have a store but no use for it."""
+
+    async def send_batch() -> None:
+        if not events:
+            await asyncio.gather(*(sender.send_message(Say(0), agent) for _ in range(IN_FLIGHT)))
+            return
+        for _ in range(8 * IN_FLIGHT):
+            await sender.publish_message(Say(0), topic)
+        await sender.send_message(Say(0), agent)  # arrives behind them
+
+    cluster, agent, topic = secrets.token_hex(8), AgentId("plain", "1"), TopicId("plain", "1")
+    host, sender = (ZmqAgentRuntime(cluster=cluster, state=url) for _ in range(2))
+    await Plain.register(host, "plain", lambda: Plain("Counts"))
+    async with host, sender:
+        await sender.wait_for_agents("plain")
+        await send_batch()
+        instance = await host.try_get_underlying_agent_instance(agent, Plain)
+        before, until_s, cpu_s = instance.handled, time.monotonic() + seconds, time.process_time()
+        while time.monotonic() < until_s:
+            await send_batch()
+        return {"value": (instance.handled - before) / (time.process_time() - cpu_s)}
 
 
 async def appends(url: str, count: float, server_pid: float | None = None) -> dict[str, float]:
@@ -118,4 +155,5 @@ async def export(url: str, agents: float) -> dict[str, float]:
 
 if __name__ == "__main__":
     probes: dict[str, Any] = {"calls": calls, "appends": appends, "export": export}
+    probes |= {"plain-calls": partial(plain, events=False), "plain-events": partial(plain, events=True)}
     sys.stdout.write(json.dumps(asyncio.run(probes[sys.argv[1]](sys.argv[2], *map(float, sys.argv[3:])))))

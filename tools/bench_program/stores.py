@@ -26,6 +26,16 @@ async def calls(bench: Bench, contender: Contender) -> Sample:
     return await _probe(contender, "calls", bench.settings.seconds)
 
 
+async def plain_calls(bench: Bench, contender: Contender) -> Sample:
+    """Calls to an agent that is not persisted, for each second of CPU time."""
+    return await _probe(contender, "plain-calls", bench.settings.seconds)
+
+
+async def plain_events(bench: Bench, contender: Contender) -> Sample:
+    """The same for events."""
+    return await _probe(contender, "plain-events", bench.settings.seconds)
+
+
 async def appends(bench: Bench, contender: Contender) -> Sample:
     """KB written for each KB appended."""
     return await _probe(contender, "appends", 1 + bench.settings.seconds * _APPENDS_A_SECOND)
