@@ -13,12 +13,13 @@ from tests.timeouts import DEADLINE_S
 
 ROOT = Path(__file__).resolve().parents[2]
 COMMAND = [sys.executable, "-m", "tools.chaos_program.main"]
+PIPELINES = [f"--pipeline {engine} --kills 7" for engine in ("sqlite", "redis", "postgresql")]
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
-@pytest.mark.parametrize("options", ["--seconds 4", *soak("--seconds 30 --gentle", "--seconds 30")])
-def test_bank_keeps_every_promise(options: str) -> None:
+@pytest.mark.parametrize("options", ["--seconds 4", *soak("--seconds 30 --gentle", "--seconds 30", *PIPELINES)])
+def test_every_promise_is_kept(options: str) -> None:
     done = subprocess.run(
         [*COMMAND, "--seed", "1", *options.split()], cwd=ROOT, capture_output=True, text=True, check=False
     )

@@ -95,6 +95,8 @@ class AuditedStore(MemoryRecordStore):
 
 
 class Run:
+    has_store = True
+
     def __init__(self, seed, faults):
         self.random, self.faults = random.Random(seed), faults
         self.cluster, self.hub, self.data = Cluster(), MemoryHub(), RecordData()
@@ -117,12 +119,18 @@ class Run:
         succeeded = [job.id for job in self.jobs.values() if job.state == "succeeded"]
         self.check(sorted(effects) == sorted(succeeded), "effects differ from outcomes")
 
+    async def register(self, runtime):
+        await Ledger.register(runtime, "ledger", lambda: Ledger(self))
+
+    async def settle(self):
+        """Wait for the work that no user waits for."""
+
     async def supervise(self):
         while True:
             if len(self.hosts) < 3:
                 store = AuditedStore(self)
-                runtime = self.cluster.make(state=store, drain_timeout_s=0.5)
-                await Ledger.register(runtime, "ledger", lambda: Ledger(self))
+                runtime = self.cluster.make(state=store if self.has_store else None, drain_timeout_s=0.5)
+                await self.register(runtime)
                 with suppress(ZmqAgentsError):  # the store is down
                     await runtime.start()
                     self.hosts[runtime] = store
@@ -177,6 +185,7 @@ class Run:
                 if self.hosts:
                     getattr(self, self.random.choice(self.faults))(self.random.choice(list(self.hosts)))
             await users
+            await self.settle()
         finally:
             supervisor.cancel()
             await asyncio.gather(*self.tasks)
@@ -185,9 +194,9 @@ class Run:
         self.check(self.poisonings <= MAX_CRASHES, f"one job killed {self.poisonings} processes")
 
 
-def simulate(seed, faults=FAULTS):
+def simulate(seed, faults=FAULTS, make_run=Run):
     """The finished run."""
-    run, selector, entropy = Run(seed, faults), SkippingSelector(), random.Random(seed).randbytes
+    run, selector, entropy = make_run(seed, faults), SkippingSelector(), random.Random(seed).randbytes
     loop = asyncio.SelectorEventLoop(selector)
     loop.time = lambda: selector.now_s
     wall_clock = SimpleNamespace(time_ns=lambda: int((1e6 + selector.now_s) * 1e9))

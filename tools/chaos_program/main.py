@@ -29,6 +29,7 @@ EXAMPLES = """examples:
   tools/chaos --seconds 600 --seed 7   ten minutes with another plan
   tools/chaos --faults kill,term       with these faults only
   tools/chaos --plan                   print the plan of faults, and do nothing
+  tools/chaos --pipeline redis         jobs and stored events: every item must have one effect in each of three stages
 
 exit status: 0 if every promise was kept, 1 if one was not, 2 for wrong arguments, 130 after Ctrl-C
 """
@@ -60,6 +61,9 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--gentle", action="store_true", help="only faults that may cost nothing")
     parser.add_argument("--plan", action="store_true", help="print the plan, and do nothing")
     parser.add_argument("--keep", action="store_true", help="keep the journals also if all is well")
+    engines = "sqlite", "redis", "postgresql"
+    parser.add_argument("--pipeline", choices=engines, help="run the pipeline on this store, instead of the bank")
+    parser.add_argument("--kills", type=int, default=51, help="of the pipeline's processes, at least (default: 51)")
     return parser
 
 
@@ -109,11 +113,30 @@ def show(findings: Findings) -> None:
         print(f"... and {len(findings.broken) - SHOWN} more")
 
 
-async def conduct(options: argparse.Namespace, plan: list[Fault], lab: Lab | None, folder: Path) -> int:
-    """One run with its audit; the exit status. A signal cancels it."""
+def _cancel_on_signals() -> None:
     task = asyncio.current_task()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, lambda: task and task.cancel())
+
+
+async def conduct_pipeline(options: argparse.Namespace, folder: Path) -> int:
+    """As ``conduct``, for the pipeline."""
+    from tools.chaos_program.pipeline import run_pipeline  # noqa: PLC0415 - the bank needs no database drivers
+
+    _cancel_on_signals()
+    broken = await run_pipeline(options.pipeline, options.kills, options.seed, folder)
+    for text in broken[:SHOWN]:
+        print(f"BROKEN: {text}")
+    if broken or options.keep:
+        print(f"logs are in {folder}")
+    else:
+        shutil.rmtree(folder)
+    return 1 if broken else 0
+
+
+async def conduct(options: argparse.Namespace, plan: list[Fault], lab: Lab | None, folder: Path) -> int:
+    """One run with its audit; the exit status. A signal cancels it."""
+    _cancel_on_signals()
     print(f"{len(plan)} faults in {options.seconds:g} s, seed {options.seed}", flush=True)
     site = Site(folder, f"chaos-{secrets.token_hex(6)}", lab)
     trouble = ""
@@ -140,7 +163,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """The exit status."""
     options = make_parser().parse_args(arguments)
     lab, kinds = None, options.faults
-    if kinds & NEEDS_HOSTS and not options.plan:
+    if kinds & NEEDS_HOSTS and not options.plan and not options.pipeline:
         try:
             lab = make_lab()
         except NetlabError as error:
@@ -152,7 +175,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0
     folder = Path(tempfile.mkdtemp(prefix="zmqagents-chaos-"))
     try:
-        return asyncio.run(conduct(options, plan, lab, folder))
+        return asyncio.run(
+            conduct_pipeline(options, folder) if options.pipeline else conduct(options, plan, lab, folder)
+        )
     except asyncio.CancelledError:
         shutil.rmtree(folder)
         print("\nInterrupted; every process has ended.", file=sys.stderr)

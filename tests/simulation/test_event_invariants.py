@@ -1,0 +1,35 @@
+"""The invariants of ``events.py`` hold, and notice when they don't."""
+
+from functools import partial
+from unittest import mock
+
+import pytest
+
+from tests.effort import soak
+from tests.simulation.events import PipelineRun, PoisonRun
+from tests.simulation.jobs import FAULTS, simulate
+from zmqagents.runtime.agents.receipts import Receipts
+from zmqagents.runtime.durable.outbox import Outbox
+
+
+@pytest.mark.parametrize("seed", [0, *soak(*range(1, 30))])
+def test_items_have_one_effect_in_each_stage_under_all_faults(seed):
+    assert simulate(seed, (*FAULTS, "kill_all"), PipelineRun).violations == []
+
+
+@pytest.mark.parametrize("how", ["without a store", "plain", "durable", "outbox"])
+@pytest.mark.parametrize("seed", [0, *soak(*range(1, 4))])
+def test_poison_event_is_the_only_dead_letter(seed, how):
+    run = simulate(seed, (), partial(PoisonRun, how=how))
+    assert (run.violations, run.poisonings) == ([], 3)
+
+
+def test_missing_outbox_is_noticed(monkeypatch):
+    monkeypatch.setattr(Outbox, "writes_for", lambda *_: [])
+    assert "the event of a committed handler is only in memory" in simulate(0, (), PipelineRun).violations
+
+
+@pytest.mark.soak
+def test_missing_receipts_are_noticed(monkeypatch):
+    monkeypatch.setattr(Receipts, "find", mock.AsyncMock(return_value=set()))
+    assert "an item has two effects" in simulate(0, ("kill", "lost_response"), PipelineRun).violations
