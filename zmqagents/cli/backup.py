@@ -80,6 +80,7 @@ async def import_states(place: Place, path: str, *, partial: bool, max_line_char
         file = sys.stdin.buffer if path == "-" else stack.enter_context(_open(path))
         checked = stack.enter_context(tempfile.TemporaryFile())  # a pipe can be read only once
         async with place.opened(new=True) as (store, name):
+            await store.open()  # an unreachable store is reported before a long input is read
             try:
                 await _check(file, checked, partial=partial, max_line_chars=max_line_chars)
             except CommandError as error:

@@ -138,7 +138,7 @@ def test_import_names_a_line_that_is_wrong_and_writes_nothing(line: str, tmp_pat
     done = state("import", path)
     assert done.exit_code == 1
     assert done.stderr.startswith("line 3 is not a line of an export: ")
-    assert "does not exist" in state("list").stderr
+    assert document("list")["agents"] == []
 
 
 @pytest.mark.parametrize(
@@ -184,7 +184,7 @@ def test_incomplete_export_is_imported_only_on_request(lines, lost, said):
     lines.write_text("\n".join(exported))
     refused = state("import", lines, "--cluster", "other")
     assert (refused.exit_code, f"it lacks {said}" in refused.stderr) == (1, True)
-    assert "does not exist" in state("list", "--cluster", "other").stderr
+    assert document("list", "--cluster", "other")["agents"] == []
     counts = document("import", lines, "--cluster", "other", "--partial")
     assert counts["agents"] + counts["reminders"] == 3
 
