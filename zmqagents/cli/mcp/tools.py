@@ -65,7 +65,7 @@ class Tool:
     def call(self, arguments: dict[str, Any]) -> tuple[str, Any]:
         """The agent and the message that these arguments mean. Raises ValueError if they violate the schema."""
         agent_type, _, key = self.agent.partition("/")
-        given = copy.deepcopy(arguments)
+        given: Any = copy.deepcopy(arguments)
         if self.has_key and type(given.get(KEY)) is int:
             given[KEY] = str(given[KEY])
         for violation in self._violations(given):
