@@ -207,10 +207,10 @@ def peers(*, target: Target, wait: LookWait = 3.0, as_json: AsJson = False, verb
 @app.command(epilog=_TOP_EXAMPLES)
 @takes_target
 def top(*, target: Target, wait: LookWait = 3.0, as_json: AsJson = False, verbose: Verbose = False) -> None:
-    """Show what processes do: messages, failures, slow calls.
+    """Show live statistics: traffic, latency, queues, failures.
 
-    Looks each second until Ctrl-C. RUN is handlers at work, WAIT messages that can't go on, LAG how late the event loop
-    is; STATE is blocked while a handler holds it. Without a terminal, or with --json, it looks once.
+    Refreshes every second until Ctrl-C. RUN counts running handlers, WAIT queued messages, and LAG is event loop lag.
+    Without a terminal, or with --json, prints one sample.
     """
     from zmqagents.cli.top import show_top
 
@@ -277,15 +277,15 @@ def dashboard(
     port: Annotated[int, typer.Option(min=0, max=65_535, help="0: any that is free.")] = 0,
     allowed_host: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="A further name by which browsers ask, as that of a proxy; repeatable."),
+        typer.Option(metavar="NAME", help="Another host name to accept, such as a proxy's; repeatable."),
     ] = None,
     target: Target,
     verbose: Verbose = False,
 ) -> None:
     """Show a cluster live in a browser.
 
-    Who talks to whom, what runs where, what fails. Joins the cluster as a guest and prints the address of the page,
-    which holds a token. It can't change anything.
+    Shows traffic, latency, queues and failures. Joins the cluster as a guest and prints the URL of a read-only page,
+    including its access token.
     Needs: pip install 'zmqagents[dashboard]'
     """
     from zmqagents.cli.dashboard import serve_dashboard
@@ -320,14 +320,14 @@ def gateway(
             metavar="TEXT",
             envvar="ZMQAGENTS_GATEWAY_TOKEN",
             show_envvar=False,
-            help="What workers have to send. Better in ZMQAGENTS_GATEWAY_TOKEN, as other users can see arguments.",
+            help="Token that workers must send. Prefer ZMQAGENTS_GATEWAY_TOKEN, as other users can see arguments.",
         ),
     ] = None,
     max_message: Annotated[
         int, typer.Option(metavar="MIB", min=1, max=1024, help="Largest message that workers read.")
     ] = 4,
     answer_timeout: Annotated[
-        float, typer.Option(metavar="S", min=0.001, help="Seconds until a worker's answer is given up.")
+        float, typer.Option(metavar="S", min=0.001, help="Seconds to wait for a worker's response.")
     ] = 600.0,
     max_workers: Annotated[int, typer.Option(metavar="N", min=1, help="Workers that may be connected.")] = 100,
     target: Target,
@@ -367,7 +367,7 @@ def mcp(
 ) -> None:
     """Offer the cluster's agents as tools to MCP clients.
 
-    A client of the Model Context Protocol starts this command. It speaks by standard input and output, and ends with
+    A Model Context Protocol client starts this command. It uses standard input and output, and exits with
     its client. Needs the extra mcp: pip install 'zmqagents[mcp]'
     """
     from zmqagents.cli.mcp import serve
