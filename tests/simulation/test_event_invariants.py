@@ -17,6 +17,11 @@ def test_items_have_one_effect_in_each_stage_under_all_faults(seed):
     assert simulate(seed, (*FAULTS, "kill_all"), PipelineRun).violations == []
 
 
+@pytest.mark.parametrize("seed", [0, *soak(*range(1, 4))])
+def test_partitions_make_no_dead_letters(seed):
+    assert simulate(seed, ("cut",), PipelineRun).violations == []
+
+
 @pytest.mark.parametrize("how", ["without a store", "plain", "durable", "outbox"])
 @pytest.mark.parametrize("seed", [0, *soak(*range(1, 4))])
 def test_poison_event_is_the_only_dead_letter(seed, how):

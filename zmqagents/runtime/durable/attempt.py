@@ -105,10 +105,11 @@ class Attempt:
         self._message = message
         self._handler.task = self._host.runtime_tasks.current()
         current_attempt.set(self)
+        own = self._host.channel.node.node_id
         if self._host.registry.limits:
             self._host.parts.expect(self.key)
         try:
-            return await self._run(message.crashed(now_ms()) if message.state == "running" else message)
+            return await self._run(message.crashed(now_ms(), own) if message.state == "running" else message)
         finally:
             self.leave_quarantine()
             self._handler.end()

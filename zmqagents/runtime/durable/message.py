@@ -106,6 +106,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     attempts: int = 0
     failures: int = 0
     crashes: int = 0
+    lost_runners: tuple[NodeId, ...] = ()
+    """The processes that ``crashes`` counts."""
     lost_commits: int = 0
     error: str | None = None
     version: int = 0
@@ -147,9 +149,15 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         """The attempt was interrupted through no fault of the message, which keeps its place in the queue."""
         return replace(self, state="queued", attempts=self.attempts - 1)
 
-    def crashed(self, now_ms: int) -> DurableMessage:
-        """The process was lost during the attempt."""
-        after = replace(self, state="queued", crashes=self.crashes + 1, error="its process was lost")
+    def crashed(self, now_ms: int, survivor: NodeId) -> DurableMessage:
+        """The process was lost during the attempt, as ``survivor`` sees it.
+
+        The sides of a network partition take each other for lost again and again. So each process counts once, and the
+        survivor not at all.
+        """
+        lost = tuple(sorted({*self.lost_runners, self.runner} - {survivor}))
+        crashes = self.crashes + len(lost) - len(self.lost_runners)
+        after = replace(self, state="queued", crashes=crashes, lost_runners=lost, error="its process was lost")
         if after.crashes < MAX_CRASHES:
             return after
         return after.dead_lettered(POISON, now_ms)
@@ -189,9 +197,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     def requeued(self, due_ms: int) -> DurableMessage:
         """Queued again, with all of its retries."""
-        return replace(
-            self, state="queued", dead=False, due_ms=due_ms, planned_ms=due_ms, failures=0, crashes=0, lost_commits=0
-        )
+        fresh = replace(self, failures=0, crashes=0, lost_runners=(), lost_commits=0)
+        return replace(fresh, state="queued", dead=False, due_ms=due_ms, planned_ms=due_ms)
 
     def _next_period(self, now_ms: int) -> DurableMessage:
         """Periods that were missed are skipped."""
