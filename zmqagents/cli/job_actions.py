@@ -22,6 +22,7 @@ from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import CommandError
 from zmqagents.runtime.durable.message import DEAD_QUEUE, DurableMessage, Kind, Payload, decode_body, key_of
 from zmqagents.runtime.durable.storage import MessageStore, now_ms
+from zmqagents.runtime.serialization.tagged.document import simplified
 
 
 class Actions:
@@ -157,7 +158,7 @@ def _contents(encoded: bytes) -> dict[str, Any]:
 
 
 def _readable(payload: Payload) -> Any:
-    _, content_type, data = payload
+    content_type, data = simplified(*payload[1:])
     opaque = {"content_type": content_type, "base64": base64.b64encode(data).decode()}
     try:
         return json.loads(data) if content_type.endswith("json") else opaque

@@ -6,12 +6,18 @@ from contextlib import suppress
 
 import pytest
 from autogen_core import UnknownPayload
+from pydantic import BaseModel
 from typer.testing import CliRunner
 
 from tests.integration.clusters import new_cluster
 from tests.unit.runtime.durable.workers import WORKER, Work, Worker
 from zmqagents import JobFailedError
 from zmqagents.cli.main import app
+
+
+class Order(BaseModel):
+    item: str
+    count: int = 1
 
 
 async def fill(url):
@@ -78,3 +84,13 @@ def test_import_restores_what_forget_has_deleted(tmp_path):
     assert (states(), document(commands[-1])["reminders"]) == ({}, [])
     run(f"state import {tmp_path}/backup")
     assert list(map(document, commands)) == before
+
+
+def test_show_prints_a_model_with_unset_fields_as_plain_json(tmp_path):
+    async def submit():
+        async with new_cluster() as cluster:
+            runtime = await cluster.host(Worker, state=f"sqlite://{tmp_path}/shop.db")
+            await runtime.submit(Order(item="tea"), WORKER, job_id="order", in_s=3600)
+
+    asyncio.run(submit())
+    assert document("jobs show worker/1 order")["message"] == {"item": "tea", "count": 1}

@@ -17,7 +17,7 @@ import msgspec
 from autogen_core import CancellationToken, MessageContext
 from msgspec.structs import replace
 
-from zmqagents.errors import SerializationError, StateError, StoreError
+from zmqagents.errors import RemoteCallError, SerializationError, StateError, StoreError
 from zmqagents.protocol.causality.ancestry import DETACHED
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.protocol.wire.records import Phase
@@ -34,6 +34,7 @@ from zmqagents.runtime.durable.message import Body, DurableMessage, Kind, decode
 from zmqagents.runtime.durable.parts import PartBuffers
 from zmqagents.runtime.durable.storage import Storage, now_ms, replacement
 from zmqagents.runtime.identities import agent_id
+from zmqagents.runtime.serialization.exceptions import ancestry_of
 
 logger = logging.getLogger("zmqagents")
 
@@ -203,7 +204,10 @@ class Attempt:
         if may_be_unsaved and self._is_exclusive:
             await catalog.is_written(key)  # what a rollback returns to
         self._activation, self._loading = activation, False
-        return await registry.dispatcher.attempt(agent, key, decoded, context, body.trace)
+        result = await registry.dispatcher.attempt(agent, key, decoded, context, body.trace)
+        if self._interruption is not None:  # the handler has suppressed the cancellation, so its work may be partial
+            raise asyncio.CancelledError
+        return result
 
     @property
     def _is_exclusive(self) -> bool:
@@ -223,12 +227,14 @@ class Attempt:
 
     def _failed(self, message: DurableMessage, body: Body, error: BaseException) -> DurableMessage:
         name, text, _ = exception = self._host.codec.encode_error(error)
-        after = message.raised(type(error), f"{name}: {text}", now_ms(), _jitter())
+        summary = text if isinstance(error, RemoteCallError) else f"{name}: {text}"  # that text names the class
+        after = message.raised(ancestry_of(error), summary, now_ms(), _jitter())
         if after.is_pending and after.failures:
             wait_s = max(after.due_ms - now_ms(), 0) / 1_000
             logger.warning("%s failed, and is retried in %.1f s: %r", message.label, wait_s, after.error)
             return after
-        logger.error("%s failed in attempt %d, and is not retried", message.label, message.attempts, exc_info=error)
+        when = f"in attempt {message.attempts}" if self.has_started else "before its handler started"
+        logger.error("%s failed %s, and is not retried", message.label, when, exc_info=error)
         return after if after.is_pending else replace(after, body=encode(replace(body, exception=exception)))
 
     async def _commit(self, after: DurableMessage | None) -> DurableMessage | None:

@@ -21,9 +21,10 @@ from zmqagents.runtime.durable.attempt import current_attempt
 from zmqagents.runtime.durable.channel import UNREACHABLE
 from zmqagents.runtime.durable.job_client import JobClient
 from zmqagents.runtime.durable.job_server import POLL_S, JobReport, JobRequest
-from zmqagents.runtime.durable.message import RetryPolicy, State, qualified_name
+from zmqagents.runtime.durable.message import RetryPolicy, State
 from zmqagents.runtime.durable.parts import NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
 from zmqagents.runtime.identities import agent_key
+from zmqagents.runtime.serialization.remote_errors import qualified_names
 
 T = TypeVar("T")
 
@@ -61,7 +62,8 @@ def policy_of(retry: Retry | None) -> RetryPolicy:
         raise validation.wrong("on", retry.on, "an exception class, or a tuple of them")
     backoff_ms = validation.as_milliseconds("backoff_s", retry.backoff_s)
     max_backoff_ms = max(validation.as_milliseconds("max_backoff_s", retry.max_backoff_s), backoff_ms)
-    return RetryPolicy(retry.attempts, tuple(map(qualified_name, classes)), backoff_ms, max_backoff_ms)
+    names = tuple(name for cls in classes for name in qualified_names(cls))
+    return RetryPolicy(retry.attempts, names, backoff_ms, max_backoff_ms)
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +141,8 @@ class Job:
         try:
             report = await (waiting if deadline_s is None else asyncio.wait_for(waiting, deadline_s - now_s))
         except asyncio.TimeoutError:
-            raise CallTimeoutError(f"job {self.id!r} of {self._key!r} has not finished in time, and goes on") from None
+            text = f"timed out waiting for job {self.id!r} of {self._key!r}; if it is unfinished, it goes on"
+            raise CallTimeoutError(text) from None
         if report.job.state == "cancelled":
             raise JobCancelledError(f"{report.job.label} was cancelled")
         if report.result is not None:

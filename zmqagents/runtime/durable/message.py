@@ -44,7 +44,7 @@ class Kind(str, Enum):
 
 
 class RetryPolicy(Struct, frozen=True, array_like=True, gc=False):
-    """A ``Retry`` as it is stored: exception classes are qualified names."""
+    """A ``Retry`` as it is stored: exception classes are qualified names, which are compared, never imported."""
 
     attempts: int = 1
     on: tuple[str, ...] = ("builtins.Exception",)
@@ -173,11 +173,11 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
             return self._next_period(now_ms)
         return replace(self, state="succeeded", due_ms=now_ms + self.retention_ms) if self.retention_ms else None
 
-    def raised(self, cls: type[BaseException], error: str, now_ms: int, jitter: float) -> DurableMessage:
-        """The handler has raised. ``jitter`` is a random number from 0 to 1."""
+    def raised(self, classes: set[str], error: str, now_ms: int, jitter: float) -> DurableMessage:
+        """The handler has raised an instance of ``classes``. ``jitter`` is a random number from 0 to 1."""
         retry = self.retry
         after = replace(self, failures=self.failures + 1, error=error[:MAX_ERROR_CHARS])
-        if after.failures < retry.attempts and any(qualified_name(base) in retry.on for base in cls.__mro__):
+        if after.failures < retry.attempts and not classes.isdisjoint(retry.on):
             backoff_ms = min(retry.backoff_ms << self.failures, retry.max_backoff_ms)
             return replace(after, state="queued", due_ms=now_ms + round(backoff_ms * (1 + jitter / 4)))
         if self.every_ms:
@@ -228,8 +228,3 @@ def split_key(key: str) -> tuple[AgentKey, str, str]:
 def queue_of(agent_type: str) -> str:
     """The queue of a type's pending messages."""
     return f"pending/{agent_type}"
-
-
-def qualified_name(cls: type) -> str:
-    """Names an exception class in a ``RetryPolicy``. Such names are compared, never imported."""
-    return f"{cls.__module__}.{cls.__qualname__}"

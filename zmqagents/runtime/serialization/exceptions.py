@@ -30,6 +30,7 @@ from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.runtime.serialization.remote_errors import (
     combined_class,
     nearest,
+    qualified_names,
     validation_args,
     validation_error,
 )
@@ -80,6 +81,7 @@ class ExceptionRegistry:
 
     def __init__(self, classes: Iterable[type[BaseException]] = ()) -> None:
         self._classes: dict[str, type[BaseException]] = {}
+        self._bases: dict[str, type[BaseException]] = {_name_of(cls): cls for cls in _BASES_ONLY}
         self._knows_tools = False
         for source in (builtins, autogen_core.exceptions, errors):
             self._add_all_of(source)
@@ -93,7 +95,9 @@ class ExceptionRegistry:
         if not isinstance(given, type) or not issubclass(given, BaseException) or issubclass(given, _STEERING):
             never = ", ".join(steering.__name__ for steering in _STEERING)
             raise ConfigError(f"{cls!r:.200} can't cross to other processes: write exception classes, but not {never}")
-        self._classes[_name_of(cls)] = cls
+        name, *aliases = _names_of(cls)
+        self._classes[name] = cls
+        self._bases.update(dict.fromkeys(aliases, cls))
 
     def _add_all_of(self, module: ModuleType) -> None:
         for value in vars(module).values():
@@ -156,9 +160,8 @@ class ExceptionRegistry:
         origin = {name: detail[name] for name in ("classes", "args", "attributes", "members") if name in detail}
         if _is_shallow(origin):
             vars(plain)[_ORIGIN] = origin
-        extra = {_name_of(cls): cls for cls in _BASES_ONLY}
-        found = (self._find(name) or extra.get(name) for name in names[:_MAX_CLASSES] if isinstance(name, str))
-        known = [cls for cls in found if cls is not None and not issubclass(cls, _NOT_EXECUTED)]
+        found = (self._find(name) or self._bases.get(name) for name in names[:_MAX_CLASSES] if isinstance(name, str))
+        known = [cls for cls in dict.fromkeys(found) if cls is not None and not issubclass(cls, _NOT_EXECUTED)]
         while bases := nearest(known):
             with contextlib.suppress(Exception):  # a class may refuse in any way; then the next one is tried
                 values = _values_of(detail, plain.message)
@@ -296,6 +299,16 @@ def _name_of(cls: type[BaseException]) -> str:
     return cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"
 
 
+def _names_of(cls: type[BaseException]) -> list[str]:
+    return [name.removeprefix("builtins.") for name in qualified_names(cls)]
+
+
+def ancestry_of(error: BaseException) -> set[str]:
+    """The qualified names of its classes. For a RemoteCallError, also those of the original exception."""
+    names = {name for cls in type(error).__mro__ for name in qualified_names(cls)}
+    return names | {name for name in vars(error).get(_ORIGIN, {}).get("classes", ()) if isinstance(name, str)}
+
+
 def wire_text(subject: object) -> str:
     """The text, or that of an exception, as an ERROR frame may hold it."""
     try:
@@ -320,7 +333,7 @@ def _description_of(error: BaseException, depth: int) -> dict[str, Any]:
     if _ORIGIN in vars(error):
         return {"args": [str(error)], "attributes": attributes, "origin": dict(vars(error)[_ORIGIN])}
     classes = [cls for cls in type(error).__mro__ if issubclass(cls, BaseException) and not issubclass(Exception, cls)]
-    detail: dict[str, Any] = {"classes": list(map(_name_of, classes)), "attributes": attributes}
+    detail: dict[str, Any] = {"classes": [name for cls in classes for name in _names_of(cls)], "attributes": attributes}
     args = [_to_json(argument) for argument in _args_of(error)]
     if isinstance(error, _GROUP):
         args = args[:1]

@@ -7,8 +7,10 @@ So ``except ValueError`` catches an unknown subclass of ValueError, as it does i
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable, Sequence
 from functools import lru_cache
+from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
@@ -17,6 +19,18 @@ from pydantic_core import PydanticCustomError
 from zmqagents.errors import RemoteCallError
 
 Bases = tuple[type[BaseException], ...]
+
+
+def qualified_names(cls: type) -> list[str]:
+    """Its module and name. A class of the running script also has the name under which other processes import it."""
+    modules = [cls.__module__]
+    if cls.__module__ in ("__main__", "__mp_main__"):  # the latter in a child that multiprocessing has spawned
+        script = sys.modules.get(cls.__module__)
+        if spec := getattr(script, "__spec__", None):
+            modules.append(spec.name)
+        elif path := getattr(script, "__file__", None):
+            modules.append(Path(path).stem)
+    return [f"{module}.{cls.__qualname__}" for module in modules]
 
 
 def nearest(classes: Sequence[type[BaseException]]) -> Bases:

@@ -1,0 +1,89 @@
+"""How a job ends if its handler suppresses cancellation, or raises a class that has another name at the submitter."""
+
+import asyncio
+import sys
+from contextlib import suppress
+from types import SimpleNamespace
+
+import pytest
+from autogen_core import AgentId, MessageContext, rpc
+
+from tests.integration.clusters import eventually
+from tests.unit.runtime.durable.workers import Serial, Work, Worker, done_by, gates, started
+from zmqagents import JobCancelledError, RemoteCallError, Retry
+
+DRAFTER = AgentId("drafter", "1")
+
+
+class Drafter(Serial):
+    @rpc
+    async def on_work(self, message: Work, ctx: MessageContext) -> str:
+        with suppress(asyncio.CancelledError):
+            return await super().on_work(message, ctx)
+        return "half a draft"
+
+
+class QuotaError(Exception):
+    pass
+
+
+async def failing_agent(runtime, error):
+    class Failing(Worker):
+        @rpc
+        async def on_work(self, message: Work, ctx: MessageContext) -> str:
+            raise error
+
+    return await Failing().register_instance(runtime, AgentId("failing", "1"))
+
+
+async def test_job_is_cancelled_although_its_handler_returns(start_host):
+    host = await start_host(Drafter)
+    job = await host.submit(Work("a", gate="g"), DRAFTER)
+    await eventually(lambda: started)
+    assert await job.cancel()
+    with pytest.raises(JobCancelledError):
+        await job.result()
+    assert await done_by(host, DRAFTER) == []
+
+
+async def test_partial_result_at_a_shutdown_is_discarded(start_host):
+    first = await start_host(Drafter, drain_timeout_s=0.05)
+    job = await first.submit(Work("a", gate="g"), DRAFTER)
+    await eventually(lambda: started)
+    await first.stop()
+    gates["g"].set()
+    second = await start_host(Drafter)
+    assert await second.job(DRAFTER, job.id).result() == "A"
+    assert await done_by(second, DRAFTER) == ["a"]
+
+
+@pytest.mark.parametrize(("on", "attempts"), [(QuotaError, 2), (RemoteCallError, 2), (KeyError, 1)])
+async def test_retry_covers_a_relayed_exception_that_the_host_has_not_registered(host, on, attempts):
+    child = await failing_agent(host, QuotaError("spent"))
+    job = await host.submit(Work("a", child=str(child)), AgentId("worker", "1"), retry=Retry(2, on, 0.001))
+    with pytest.raises(RemoteCallError):
+        await job.result()
+    status = await job.status()
+    assert (status.attempts, status.last_error) == (attempts, f"{__name__}.QuotaError: spent")
+
+
+@pytest.mark.parametrize(
+    ("raised_in", "known_in", "spec", "matches"),
+    [
+        ("__main__", "worker", None, True),
+        ("worker", "__main__", None, True),
+        ("__main__", "shop.worker", SimpleNamespace(name="shop.worker"), True),
+        ("__main__", "unrelated", None, False),
+    ],
+)
+async def test_exception_of_a_script_matches_its_import(
+    host, caller, monkeypatch, *, raised_in, known_in, spec, matches
+):
+    monkeypatch.setitem(sys.modules, "__main__", SimpleNamespace(__file__="shop/worker.py", __spec__=spec))
+    raised, known = (type("Busy", (Exception,), {"__module__": module}) for module in (raised_in, known_in))
+    agent = await failing_agent(host, raised())
+    caller.register_exception(known)
+    job = await caller.submit(Work("a"), agent, retry=Retry(2, known, 0.001))
+    errors = await asyncio.gather(job.result(), caller.send_message(Work("a"), agent), return_exceptions=True)
+    assert [isinstance(error, known) for error in errors] == [matches, matches]
+    assert (await job.status()).attempts == (2 if matches else 1)
