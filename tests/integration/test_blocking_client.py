@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from subprocess import PIPE
 
 import pytest
-from autogen_core import AgentId, DefaultInterventionHandler
+from autogen_core import AgentId, DefaultInterventionHandler, TopicId
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -143,6 +143,16 @@ async def test_close_releases_waiting_threads(connect, host, tmp_path, wait):
     with pytest.raises(RuntimeError, match="closed"):
         client.call(1, CLERK)
     await eventually(lambda: not host.peers())
+
+
+async def test_durable_event_waits_for_the_next_host(connect, cluster, host):
+    client = connect(state=host.config.state, join_timeout_s=0.1)
+    await host.stop()
+    await to_thread(client.publish, 5, TopicId("numbers", "a"), durable=True)
+    await to_thread(client.close)
+    later = await cluster.host(Clerk, state=host.config.state)
+    await later.get(CLERK, lazy=False)
+    await eventually(lambda: instance_of(later, "clerk/a").total == 5)
 
 
 async def test_failed_start_is_retried_by_the_next_call(connect):

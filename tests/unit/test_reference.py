@@ -58,6 +58,7 @@ VALUES = {
     "state": "sqlite:///var/lib/shop.db",
     "metrics": "127.0.0.1:9464",
     "traces": "autogen",
+    "drain_timeout_s": "60",
 }
 
 

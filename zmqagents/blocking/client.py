@@ -103,10 +103,20 @@ class BlockingClient:
         )
 
     def publish(
-        self, message: Any, topic_id: TopicId, *, sender: AgentId | None = None, message_id: str | None = None
+        self,
+        message: Any,
+        topic_id: TopicId,
+        *,
+        sender: AgentId | None = None,
+        message_id: str | None = None,
+        durable: bool = False,
     ) -> None:
         """Publish an event, as ``ZmqAgentRuntime.publish_message``."""
-        self._run(lambda runtime: runtime.publish_message(message, topic_id, sender=sender, message_id=message_id))
+        self._run(
+            lambda runtime: runtime.publish_message(
+                message, topic_id, sender=sender, message_id=message_id, durable=durable
+            )
+        )
 
     def submit(
         self,

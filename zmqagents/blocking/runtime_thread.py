@@ -36,7 +36,7 @@ class RuntimeThread:
         self._closing = False
         self._stop = asyncio.Event()
         self._started: Future[None] = Future()
-        self._loop = asyncio.new_event_loop()
+        self._loop = asyncio.SelectorEventLoop()  # Windows' default loop would take over the signal wake-up descriptor
         self._thread = threading.Thread(target=self._run_loop, name="zmqagents-client", daemon=True)
         _running.add(self)
         self._thread.start()

@@ -159,9 +159,11 @@ class Supervisor:
         def has_started() -> bool:
             return worker.state == "ready" if must_be_ready else worker.joined_s is not None
 
-        with suppress(asyncio.TimeoutError):
-            settled = self._until(lambda: has_started() or worker.has_exited or bool(worker.report.error))
-            await asyncio.wait_for(settled, self._start_timeout_s)
+        settled = create_task(self._until(lambda: has_started() or worker.has_exited or bool(worker.report.error)))
+        try:  # before Python 3.12, wait_for can swallow the cancellation that stands for SIGTERM
+            await asyncio.wait([settled], timeout=self._start_timeout_s)
+        finally:
+            settled.cancel()
         if has_started():
             return worker
         if worker.report.error:
