@@ -5,7 +5,7 @@ from __future__ import annotations
 import traceback
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from psycopg.conninfo import conninfo_to_dict
 
@@ -34,6 +34,7 @@ def shown_by_client(engine):
 
 @settings(max_examples=500)
 @given(wrappers, forms, passwords)
+@example("{}", "postgresql://ann:{}@db", "qz\0")
 def test_password_is_never_shown(wrapper, form, password):
     if form.endswith("x{}/0"):
         password = password.replace("@", "")  # that would make a correct URL with another password

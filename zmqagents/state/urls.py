@@ -39,7 +39,7 @@ def normalize(text: str) -> str:
 def is_well_formed(url: str) -> bool:
     """Whether a database client will take the password of a normalized URL for the password."""
     parts = _URL.fullmatch(url)
-    if parts is None:
+    if parts is None or "\0" in url:  # libpq stops reading there
         return False
     scheme, user, hosts, path, query = parts.groups("")
     if _MISPLACED_SECRET.search(path + _SECRET_OPTION.sub("", query)):
