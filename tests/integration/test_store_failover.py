@@ -35,11 +35,11 @@ def insert(key):
     return Transaction([Write(key, ABSENT, StoredRecord(key, 1, "queue", 0, b"", b"job"))])
 
 
-async def total_once_available(add):
+async def add_five_once_available(add):
     async def retry():
         while True:
             try:
-                return await add(0)
+                return await add(5, message_id="retried")
             except StateError:
                 await asyncio.sleep(0.1)
 
@@ -166,10 +166,10 @@ async def test_calls_follow_the_primary_that_sentinel_promotes(how):
         with running(Sentinel(primary)) as sentinel:
             await eventually(lambda: sentinel.ask("INFO")["master0"]["slaves"] == 1)
             async with hosting(f"redis+sentinel://127.0.0.1:{sentinel.port}/shop/2") as add:
-                await add(10)
+                await add(5)
                 await eventually(lambda: "db2" in replica.ask("INFO"))
                 fail(primary, how)
-                assert await total_once_available(add) == 10
+                assert await add_five_once_available(add) == 10
         assert await values(f"{replica.url}/2") == TEN
 
 

@@ -34,6 +34,8 @@ def shown_by_client(engine):
 
 @settings(max_examples=500)
 @given(wrappers, forms, passwords)
+@example("{}", "redis://ann:{}@db", "@qz?qz")
+@example("{}", "redis://db:1,password={}", "@qz")
 @example("{}", "postgresql://ann:{}@db", "qz\0")
 def test_password_is_never_shown(wrapper, form, password):
     if form.endswith("x{}/0"):

@@ -44,6 +44,8 @@ def is_well_formed(url: str) -> bool:
     scheme, user, hosts, path, query = parts.groups("")
     if _MISPLACED_SECRET.search(path + _SECRET_OPTION.sub("", query)):
         return False
+    if re.search(rf"[,;\s]{_KEYWORD}", user, re.IGNORECASE) or re.search(r"[?&][^=&]*@|#.*@", query):
+        return False  # the first @ may be inside the password
     is_socket = scheme == "unix" and not hosts and not user and ":" not in path  # systemd has names like redis@shop
     if ("@" in path and not is_socket) or (":" in path and scheme != "unix"):
         return False
