@@ -2,7 +2,7 @@
 
 AgentChat can't abort a run. If the token is cancelled during a tool call, ``AssistantAgent`` waits forever, and its
 team with it; an ``AgentTool`` runs on in a task that nobody owns. The patches add those tasks to their turn. They act
-only on a ``ChatToken``, so agents that aren't hosted behave as before.
+only within hosting, so agents that aren't hosted behave as before.
 """
 # ruff: noqa: SLF001
 
@@ -11,14 +11,15 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing, nullcontext
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, TypeAlias
 
 from autogen_agentchat.agents import MessageFilterAgent, SocietyOfMindAgent
 from autogen_agentchat.base import ChatAgent, Team
+from autogen_agentchat.messages import MessageFactory, StructuredMessage
 from autogen_agentchat.teams import BaseGroupChat
 from autogen_agentchat.teams._group_chat._base_group_chat_manager import BaseGroupChatManager
 from autogen_agentchat.teams._group_chat._sequential_routed_agent import FIFOLock, SequentialRoutedAgent
@@ -31,6 +32,8 @@ from zmqagents.hosting.turn import TurnToken
 from zmqagents.runtime.autogen_compat import patch
 
 Participant: TypeAlias = ChatAgent | Team
+
+_loading = ContextVar("zmqagents_loading", default=False)
 
 
 class ChatToken(TurnToken):
@@ -69,6 +72,15 @@ async def control(agent: Participant, action: str, token: CancellationToken) -> 
         await {"reset": agent.on_reset, "pause": agent.on_pause, "resume": agent.on_resume}[action](token)
 
 
+async def load_state(agent: Participant, state: Mapping[str, Any]) -> None:
+    """A team saves structured messages by field name, but would load them by alias, and so lose their values."""
+    previous = _loading.set(True)
+    try:
+        await agent.load_state(state)
+    finally:
+        _loading.reset(previous)
+
+
 def saves_inner_agents(agent: Participant) -> bool:
     """Whether its state is known to include that of its ``inner_agents``."""
     return isinstance(agent, BaseGroupChat | SocietyOfMindAgent | MessageFilterAgent)
@@ -92,6 +104,7 @@ def install_patches() -> None:
     patch(SequentialRoutedAgent, "on_message_impl", _abortable_handler)
     patch(TaskRunnerTool, "run_stream", _abortable_tool)
     patch(FunctionTool, "run", _with_context)
+    patch(MessageFactory, "create", _by_field_name)
 
 
 def _abortable_handler(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -135,3 +148,13 @@ def _with_context(original: Callable[..., Any]) -> Callable[..., Any]:
         return await original(tool, args, cancellation_token)
 
     return run
+
+
+def _by_field_name(original: Callable[..., Any]) -> Callable[..., Any]:
+    def create(self: MessageFactory, data: Mapping[str, Any]) -> Any:
+        cls = self._message_types.get(data.get("type", "")) if _loading.get() else None
+        if cls is not None and issubclass(cls, StructuredMessage):
+            return cls.model_validate(data, by_name=True)
+        return original(self, data)
+
+    return create

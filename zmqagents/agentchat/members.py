@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -10,10 +11,12 @@ from typing import Any
 from autogen_agentchat.agents import BaseChatAgent
 from autogen_core import CancellationToken
 
-from zmqagents.agentchat.compat import ChatToken, Participant, control, inner_agents, saves_inner_agents
+from zmqagents.agentchat.compat import ChatToken, Participant, control, inner_agents, load_state, saves_inner_agents
 from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.hosting.objects import copied
 from zmqagents.runtime.agents.context import RunningHandler
+
+logger = logging.getLogger("zmqagents")
 
 
 @dataclass(eq=False)
@@ -30,6 +33,8 @@ class Occupancy:
     initial: Mapping[str, Any] | None = None
     """The state with which conversations begin."""
     is_paused: bool = False
+    factory_uses: int = 0
+    """How many results of factories have included it."""
 
 
 class Member:
@@ -47,7 +52,7 @@ class Member:
 
     async def load(self, state: Mapping[str, Any] | None) -> None:
         """Restore a state, by default the initial one."""
-        await self.agent.load_state(copied(self.occupancy.initial if state is None else state))
+        await load_state(self.agent, copied(self.occupancy.initial if state is None else state))
 
     async def clear(self) -> None:
         """Remove another conversation's history, including what its state doesn't cover."""
@@ -78,7 +83,13 @@ def members_of(agent: Participant, *, is_shared: bool) -> list[Member]:
     inner = _inner_members(agent, "", {id(agent)}, set())
     # A factory may share a stateless agent, such as a UserProxyAgent, without making its conversations take turns.
     needed = [one for one in inner if is_shared or type(one.agent).save_state is not BaseChatAgent.save_state]
-    return [*needed, Member(agent, "")]
+    members = [*needed, Member(agent, "")]
+    for member in () if is_shared else members:
+        member.occupancy.factory_uses += 1
+        if member.occupancy.factory_uses == 2:
+            text = "conversations with %r run one at a time, because they share %r: create it inside the factory"
+            logger.warning(text, agent.name, member.agent.name)
+    return members
 
 
 def _inner_members(parent: Participant, prefix: str, seen: set[int], paths: set[str]) -> Iterator[Member]:

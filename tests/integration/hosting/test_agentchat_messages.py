@@ -6,6 +6,7 @@ import PIL.Image
 import pytest
 from autogen_agentchat import messages as m
 from autogen_agentchat.agents import AssistantAgent
+from autogen_agentchat.teams import RoundRobinGroupChat
 from autogen_core import FunctionCall, Image
 from autogen_core.code_executor import CodeBlock, CodeResult
 from autogen_core.memory import MemoryContent, MemoryMimeType
@@ -13,6 +14,7 @@ from autogen_core.models import AssistantMessage, FunctionExecutionResult, Reque
 from autogen_ext.models.replay import ReplayChatCompletionClient
 from pydantic import BaseModel, Field, SecretStr
 
+from tests.conformance.speakers import Speaker
 from tests.integration.clusters import within
 from zmqagents.agentchat import RemoteAgent, host
 from zmqagents.agentchat.wire import read, write
@@ -86,3 +88,12 @@ async def test_conversation_with_a_captioned_picture_survives_a_restart(cluster,
         await within(there.close())
     caption, seen = model.create_calls[-1]["messages"][1].content
     assert (caption, seen.to_base64()) == ("What is it?", picture.to_base64())
+
+
+async def test_aliased_field_survives_in_the_state_of_a_team(there, here):
+    verdict = m.StructuredMessage[Risk](source="judge", content=Risk(riskLevel="high"))
+    speakers = [Speaker("judge", lambda _: verdict), Speaker("clerk", lambda clerk: clerk.text(clerk.heard[1]))]
+    await host(there, RoundRobinGroupChat(speakers, name="court", max_turns=1, custom_message_types=[type(verdict)]))
+    ann = RemoteAgent(here, "court")
+    results = [await within(agent.run(task="Well?")) for agent in (ann, RemoteAgent(here, "court"), ann)]
+    assert results[-1].messages[-1].content == verdict.to_text()

@@ -1,0 +1,36 @@
+"""Hosted agents and their callers can be upgraded one at a time."""
+
+import shutil
+
+import pytest
+
+pytest.importorskip("agent_framework_orchestrations", reason="needs Python 3.11 and the extra agent-framework")
+
+from tests.integration.clusters import within
+from tests.integration.programs import hosted_peer
+from zmqagents import SerializationError
+from zmqagents.agentchat import RemoteAgent
+
+pytestmark = pytest.mark.integration
+
+
+def expected(name):
+    return [text for turn in (1, 2) for text in ("go", "hm", f"{name} {turn}", f"{name}_framework {turn}")]
+
+
+async def test_releases_talk_to_each_other_and_conversations_survive_the_upgrade(
+    cluster, there, store, launch, earlier
+):
+    await hosted_peer.serve(there, "new")
+    shutil.copy(hosted_peer.__file__, earlier / "tests/integration/programs")
+    settings = {"cluster": cluster.name, "discovery": "none", "seeds": cluster.endpoints(), "state": store}
+    old = await launch("hosted_peer", source=earlier, **settings)
+    assert (await old.report("heard"))["value"] == expected("new")
+    assert await within(hosted_peer.talk_to(there, "old")) == expected("old")
+    ann = RemoteAgent(there, "old")
+    await within(ann.run(task="go"))
+    with pytest.raises(SerializationError):  # rather than run without deduplication
+        await within(ann.with_turn_id("1").run(task="go"))
+    await old.stop()
+    await hosted_peer.serve(there, "old")
+    assert (await within(ann.run(task="go"))).messages[-1].content == "old 2"
