@@ -19,13 +19,12 @@ from zmqagents.agentchat import RemoteAgent
 from zmqagents.errors import RuntimeNotStartedError
 
 logger = logging.getLogger(__name__)
-runtime = ZmqAgentRuntime()
+runtime = ZmqAgentRuntime(discovery_timeout_s=60)  # requests wait for workers that are still starting
 
 
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     async with runtime:
-        await runtime.wait_for_agents("support", timeout_s=120)
         yield
 
 

@@ -257,6 +257,35 @@ async def test_job_is_retried_under_its_id_and_can_be_rejoined(cluster, there, h
     assert turns[0].idempotency_key == turns[1].idempotency_key != turns[2].idempotency_key
 
 
+async def test_interrupted_job_does_not_wait_in_line_again(cluster, there, here, store):
+    trap, started = Trap(), []
+
+    async def step(task):
+        started.append(current_turn().id)
+        await trap.step(task)
+
+    async def queue_reaches(depth):
+        while sum(queue.depth for queue in (await heir.stats()).queues) != depth:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+    await host(there, lambda: assistant(before=step), per_process=1)
+    jobs = [await RemoteAgent(here, "desk").submit("wait", turn_id="interrupted")]
+    await eventually(lambda: started)
+    heir = await cluster.host(state=store)
+    await host(heir, lambda: assistant(before=step), per_process=1)
+    await heir.wait_for_agents("desk", 2)
+    keys = (str(key) for key in range(1_000) if node_of(heir).directory.home(f"desk/{key}") == node_of(heir).node_id)
+    for name in ("running", "queued"):
+        jobs.append(await RemoteAgent(heir, "desk", conversation=next(keys)).submit("wait", turn_id=name))
+        await eventually(lambda: "running" in started)
+    await within(queue_reaches(1))
+    await within(there.close())
+    await within(queue_reaches(2))
+    trap.released.set()
+    await within(asyncio.gather(*(job.result() for job in jobs)))
+    assert started == ["interrupted", "running", "interrupted", "queued"]
+
+
 async def test_text_call_streams_tokens(there, here):
     await host(there, assistant)
     async with here.stream("one two", AgentId("desk", "ann")) as parts:

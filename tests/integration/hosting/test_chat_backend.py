@@ -71,6 +71,7 @@ async def test_every_user_gets_one_answer_and_one_refund_through_restarts(backen
 async def test_page_that_is_reloaded_in_mid_answer_shows_the_whole_answer(backend):
     everything = backend.start(f"examples.chat_backend --port {backend.port} --workers 1")
     await backend.logged("Uvicorn running")
+    await backend.logged("is ready")
     question, answer = "<b>Refund</b> order 17", f"Order 17 is refunded, with receipt 1. {CLOSING}"
     half, timeout = answer.partition(" Reload")[0], 1_000 * DEADLINE_S
     async with async_playwright() as playwright:

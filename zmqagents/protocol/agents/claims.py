@@ -144,6 +144,8 @@ class Claims:
 
     def hosts_changed(self, change: HostsChanged) -> None:
         """A type's hosts have changed, and perhaps its agents' homes: renew its census and this node's claims."""
+        if change.agent_type not in self._open and not self._directory.claimants(change.agent_type):
+            self._censuses.pop(change.agent_type, None)
         census = self._censuses.get(change.agent_type)
         if census is not None:
             if change.lost or self._state.node_id in change.gained:

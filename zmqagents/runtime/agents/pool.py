@@ -70,6 +70,8 @@ class Turn(Struct, eq=False):
     """How many calls and jobs its handler awaits."""
     per_agent: int | None = None
     """Overrides the pool's limit, for a type that shares the slots of another."""
+    first: bool = False
+    """Whether it goes to the head of the line for slots."""
 
 
 _Line: TypeAlias = "OrderedDict[Turn, None]"
@@ -218,7 +220,9 @@ class Pool:
         if len(self._active if turn.may_borrow else self._holders) < self._slots:
             self._give_slot(turn)
         else:
-            (self._borrowing if turn.may_borrow else self._line)[turn] = None
+            line = self._borrowing if turn.may_borrow else self._line
+            line[turn] = None
+            line.move_to_end(turn, last=not turn.first)
 
     def _give_slot(self, turn: Turn) -> None:
         self._holders.add(turn)

@@ -47,9 +47,11 @@ class Turns:
         *,
         refusable: bool = True,
         movable: bool = True,
+        first: bool = False,
     ) -> None:
         """Wait until the handler may begin. ``handler.end()`` must follow, also if this raises.
 
+        ``first`` puts it at the head of the line for slots: it was interrupted, and has waited once already.
         Raises DeadlockError; BackpressureError if it is ``refusable``; PassedOnError if it is ``movable``.
         """
         agent_type = agent_type_of(handler.key)
@@ -61,7 +63,7 @@ class Turns:
         pool = self.pools.get(agent_type) or self._new_pool(agent_type)
         interleaves = limits.interleaves(message, context)
         turn = Turn(pool, pool.next_id(), handler.key, type(message), handler.lineage, handler.own_chain, movable)
-        turn.per_agent = limits.concurrency.per_agent
+        turn.per_agent, turn.first = limits.concurrency.per_agent, first
         handler.turn = turn
         handler.lineage += (turn.id,)
         pool.add(turn, interleaves=interleaves, passes_on=self._leaving and self._can_move(turn))

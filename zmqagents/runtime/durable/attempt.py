@@ -157,7 +157,8 @@ class Attempt:
             if incoming is not None and body.submitter != self._host.channel.node.node_id:
                 decoded = await incoming.call(queued.agent, decoded, context)
             self._handler.lineage = (job_marker(queued.agent, queued.id),)
-            await self._host.channel.client.turns.take(self._handler, decoded, context, refusable=False)
+            resumed = queued.starts > 0 and not queued.failures and queued.kind is Kind.JOB
+            await self._host.channel.client.turns.take(self._handler, decoded, context, refusable=False, first=resumed)
         if queued.crashes:
             self.leave_quarantine = await self._host.quarantine.enter(queued.crashes)
         return decoded

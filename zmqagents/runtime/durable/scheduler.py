@@ -72,6 +72,11 @@ class Scheduler:
             self._queues[storage.name, agent_type] = queue
         return queue
 
+    def remove_types(self, agent_types: set[str]) -> None:
+        """Drop the queues of types that are no longer hosted here."""
+        for key in [key for key in self._queues if key[1] in agent_types]:
+            self._queues.pop(key).close()
+
     def written(self, storage: Storage, message: DurableMessage) -> None:
         """A message has been stored or changed by something other than an attempt."""
         key = message.key

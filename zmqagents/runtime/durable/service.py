@@ -157,6 +157,9 @@ class DurableService:
             for name in record.types.keys() | pins.keys()
         }
         self._stale.update(name for name, view in views.items() if self._views.get(name) != view)
+        if unregistered := self._views.keys() - views.keys() - set(map(agent_type_of, record.pinned)):
+            self._stale -= unregistered
+            self.scheduler.remove_types(unregistered)
         self._views = views
         if self._stale and (self._taking_over is None or self._taking_over.done()):
             self._taking_over = self._tasks.spawn(self._take_over(), self._tasks.context)
