@@ -63,6 +63,11 @@ class BlockingClient:
         self._reset()
         _clients.add(self)
 
+    def _reset(self) -> None:
+        self._lock = threading.RLock()
+        self._thread: RuntimeThread | None = None
+        self._finalizer: weakref.finalize[[], BlockingClient] | None = None
+
     def __enter__(self) -> Self:
         return self
 
@@ -171,11 +176,6 @@ class BlockingClient:
         runtime = self._factory(instance_id=self._prefix and f"{self._prefix}-{new_instance_id()}")
         runtime.add_message_serializer(self._serializers)
         return runtime
-
-    def _reset(self) -> None:
-        self._lock = threading.RLock()
-        self._thread: RuntimeThread | None = None
-        self._finalizer: weakref.finalize[[], BlockingClient] | None = None
 
 
 _clients: weakref.WeakSet[BlockingClient] = weakref.WeakSet()
