@@ -36,7 +36,7 @@ async def test_gateway_tells_who_comes_and_goes_and_ends_cleanly_under_load(numb
         worker = await make_worker(address, Echo)
         await line_with(process, r"grpc-\S+ connected from ipv4:127\.0\.0\.1:\d+")
         visitor = await make_worker(address)
-        await line_with(process, r"grpc-\S+ has come")
+        await line_with(process, r"grpc-\S+ connected")
         await stop_worker(visitor)
         await line_with(process, r"grpc-\S+ disconnected; its registrations are retained for 150 s")
 
