@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -52,7 +52,7 @@ class BlockingClient:
         self._serializers = serializers
         self._factory = partial(
             ZmqAgentRuntime,
-            exceptions=list(exceptions) if isinstance(exceptions, Iterable) else exceptions,
+            exceptions=list(exceptions) if isinstance(exceptions, Iterator) else exceptions,
             intervention_handlers=intervention_handlers,
             tracer_provider=tracer_provider,
             on_dead_letter=on_dead_letter,
