@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
@@ -696,3 +697,13 @@ async def test_nothing_is_left_after_close(make_transport: MakeTransport) -> Non
 
 def _descriptors() -> set[str]:
     return {each.name for each in Path("/proc/self/fd").iterdir()} if Path("/proc/self/fd").exists() else set()
+
+
+@pytest.mark.skipif(sys.platform == "darwin", reason="macOS has only one loopback address")
+async def test_rebinding_moves_both_ports_to_the_new_address(a: Node, b: Node) -> None:
+    bound = b.transport.rebind(("127.0.0.2",))
+    assert bound.endpoints == (b.endpoint.replace("127.0.0.1", "127.0.0.2"),)
+    assert [endpoint.rpartition(":")[0] for endpoint in bound.gossip_endpoints] == ["tcp://127.0.0.2"]
+    await a.dial(1, bound.endpoints[0])
+    assert a.send(1, b"hello")
+    await b.seen.saw("message", a.id, [b"hello"])

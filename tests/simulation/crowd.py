@@ -97,6 +97,7 @@ class _Dial:
 
     def __init__(self, owner: Cell, endpoint: str, up: Callback, down: Callback, refused: Callback) -> None:
         self.owner, self.endpoint = owner, endpoint
+        owner.connects += 1
         self.target: Cell | None = None
         """Who is connected; None while nobody is."""
         self.closed = False
@@ -144,6 +145,8 @@ class Cell:
         self.world, self.name, self.alive = world, name, True
         self.node_id = make_node_id(world.random.randbytes(16))
         self.received_bytes = 0
+        self.connects = 0
+        """How many connections it has ever opened, for data and gossip."""
         self.dialled_by: dict[_Dial, None] = {}
         self.listeners: dict[_Dial, None] = {}
         self._paths: dict[int, _Dial] = {}
@@ -160,10 +163,11 @@ class Cell:
             self.node.sighted((f"data://{seed}",), None, self.world.now_s)
         self._settle()
 
-    def sight(self, other: Cell) -> None:
-        """Discovery shows the other."""
-        if self.alive and other.alive:
-            self.node.sighted(other.node.record.endpoints, other.node_id, self.world.now_s)
+    def sight(self, *others: Cell) -> None:
+        """Discovery shows the others."""
+        if self.alive:
+            for other in others:
+                self.node.sighted(other.node.record.endpoints, other.node_id, self.world.now_s)
             self._settle()
 
     def kill(self) -> None:
@@ -184,6 +188,11 @@ class Cell:
     def dials(self) -> int:
         """How many data connections it has made or is making."""
         return len(self._paths)
+
+    @property
+    def open_files(self) -> int:
+        """What its connections would cost over ZeroMQ, where a DEALER and its monitor add three descriptors."""
+        return 4 * self.dials + self.listens_to + len(self.dialled_by)
 
     # -- the shell ---------------------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.simulation.crowd import Cell, World
 from tests.simulation.scale import ScaleReport, decoding_once, print_report, run_scale, show_scale, start_all
-from zmqagents.protocol.members.overlay import BESIDE, FULL_MESH_MAX
+from zmqagents.protocol.members.overlay import BESIDE, CLIQUE_MAX
 
 
 @pytest.fixture(scope="module")
@@ -80,7 +80,7 @@ def test_cluster_whose_members_are_all_shown_to_one_another_converges_with_bound
     world.run(start_all(world, [f"node{number}" for number in range(100)], everybody_sighted=True) - world.now_s)
     world.run_until(lambda: len(world.cells) == 100 and world.converged(), "the start")
     world.run(10.0)
-    assert max(cell.dials for cell in world.cells.values()) <= FULL_MESH_MAX
+    assert max(cell.dials for cell in world.cells.values()) <= 2 * CLIQUE_MAX
     assert world.converged()
 
 
@@ -113,6 +113,17 @@ def test_cluster_that_shrinks_below_the_switch_hears_everything_at_once_again(wo
     world.run_until(world.converged, "the crash")
     world.run(3.0)
     assert {cell.listens_to for cell in world.cells.values()} == {39}
+
+
+def test_hundred_nodes_that_start_together_dial_few_and_close_what_they_do_not_use(world):
+    cells = [Cell(world, f"node{number}") for number in range(100)]
+    for cell in cells:
+        cell.sight(*world.random.sample(cells, len(cells)))
+    assert world.run_until(world.converged, "the start") < 3.0
+    world.run(13.0)
+    assert world.converged()
+    assert max(cell.connects for cell in cells) < 60
+    assert max(cell.open_files for cell in cells) < 100
 
 
 def test_report_names_what_a_person_asks_for(hundred: ScaleReport) -> None:

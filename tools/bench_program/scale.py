@@ -14,11 +14,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from statistics import mean
 
+import psutil
 from rich.console import Console
 from rich.table import Table
 
 from zmqagents import RuntimeConfig
-from zmqagents.protocol.members.overlay import Ring
+from zmqagents.protocol.connections.idle import UNUSED_AFTER_S
+from zmqagents.protocol.members.overlay import CLIQUE_MAX, Ring
 from zmqagents.protocol.wire.codec import Heartbeat, encode_gossip
 
 from . import chart, machine
@@ -30,6 +32,11 @@ from .table import number
 
 DEFAULT_SIZES = (2, 5, 10, 20, 40)
 MOST_PROCESSES = 500
+CLOSING_S = 3 * UNUSED_AFTER_S  # two proposals to close an idle connection, and a margin
+
+# The goals for a hundred processes.
+MOST_TIMES_TEN = 20  # their time to join, relative to that of ten
+MOST_OPEN_FILES = 200
 
 
 @dataclass(frozen=True)
@@ -49,6 +56,8 @@ class Scale:
     """Read by one process at rest on links."""
     cpu_percent: float
     """Of one core, of one process at rest, mean over all."""
+    open_files: int
+    """Of the process that has most, at rest."""
 
 
 def sizes_in(text: str) -> list[int]:
@@ -93,11 +102,12 @@ async def measure(workers: Workers, size: int, seconds: float, shown: Callable[[
         start_s = max(await join(nodes)) - begun_s
         shown("a change spreads")
         change_s = await _change(nodes)
-        await asyncio.sleep(CALM_S)
+        await asyncio.sleep(CALM_S if size <= CLIQUE_MAX else CLOSING_S)
         shown(f"{size} processes at rest")
         before = await _heard(nodes)
         used = await cpu_percent(nodes, seconds)
         after = await _heard(nodes)
+        open_files = max(psutil.Process(node.pid).num_fds() for node in nodes)
     return Scale(
         size,
         start_s,
@@ -106,6 +116,7 @@ async def measure(workers: Workers, size: int, seconds: float, shown: Callable[[
         expected_bytes_per_s(size, RuntimeConfig().heartbeat_s),
         _rate("link_bytes", before, after),
         mean(used),
+        open_files,
     )
 
 
@@ -142,6 +153,7 @@ def make_table(scales: Sequence[Scale]) -> Table:
         "measured / expected",
         "links, read",
         "CPU",
+        "most open files",
     ):
         table.add_column(heading, justify="right")
     for scale in scales:
@@ -154,8 +166,24 @@ def make_table(scales: Sequence[Scale]) -> Table:
             f"{scale.gossip_bytes_per_s / scale.expected_bytes_per_s:.2f}",
             f"{number(scale.link_bytes_per_s)} B/s",
             f"{scale.cpu_percent:.2f} %",
+            str(scale.open_files),
         )
     return table
+
+
+def verdicts(scales: Sequence[Scale]) -> list[str]:
+    """How a hundred processes compare with their goals; needs the sizes 10 and 100."""
+    by_size = {scale.processes: scale for scale in scales}
+    if not {10, 100} <= by_size.keys():
+        return []
+    goals = (
+        ("time to join, relative to 10 processes", by_size[100].start_s / by_size[10].start_s, MOST_TIMES_TEN),
+        ("most open files while idle", by_size[100].open_files, MOST_OPEN_FILES),
+    )
+    return [
+        f"100 processes, {what}: {value:.3g} (at most {most}: {'met' if value <= most else 'MISSED'})"
+        for what, value, most in goals
+    ]
 
 
 async def run(options: argparse.Namespace, console: Console, command: str, workers: Workers) -> None:
@@ -169,6 +197,8 @@ async def run(options: argparse.Namespace, console: Console, command: str, worke
     progress.end()
     console.print(machine.one_line(about), soft_wrap=True, highlight=False)
     console.print(make_table(scales))
+    for verdict in verdicts(scales):
+        console.print(verdict, highlight=False)
     if options.json is not None:
         found = {"machine": about, "scale": [asdict(scale) for scale in scales]}
         options.json.write_text(json.dumps(found, indent=2) + "\n", encoding="utf-8")

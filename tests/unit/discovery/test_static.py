@@ -172,3 +172,22 @@ def test_seeds_given_as_one_text_are_a_config_error_that_shows_the_list() -> Non
 def test_resolve_interval_that_is_not_positive_is_a_config_error() -> None:
     with pytest.raises(ConfigError, match="above 0"):
         StaticDiscovery([], resolve_every_s=0)
+
+
+@pytest.mark.parametrize(
+    ("answer", "gone"),
+    [
+        ([], ["tcp://10.0.0.2:7000"]),
+        (socket.gaierror(socket.EAI_NONAME, "no such name"), ["tcp://10.0.0.2:7000"]),
+        (socket.gaierror(socket.EAI_AGAIN, "the name server is down"), []),
+    ],
+)
+async def test_address_is_withdrawn_once_no_seed_has_it(running, seen, answer, gone):
+    names, withdrawn = Names(pods=["10.0.0.2", "10.0.0.3"]), []
+    seeds = ["tcp://pods:7000", "tcp://10.0.0.3:7000"]
+    running.append(StaticDiscovery(seeds, resolve_every_s=SOON_S, resolver=names, withdrawn=withdrawn.append))
+    await running[0].start(advertisement("c"), seen)
+    await names.again()
+    names.answers["pods"] = answer
+    await names.again(3)
+    assert withdrawn == gone

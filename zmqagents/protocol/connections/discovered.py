@@ -12,6 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from zmqagents.protocol.connections.data_connections import DataConnections
+from zmqagents.protocol.liveness.dial import Dial
 from zmqagents.protocol.members.overlay import CLIQUE_MAX, FULL_MESH_MAX, place
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId
@@ -31,6 +32,11 @@ STRANGER_DIALS_PER_S = 20  # by all members together: one that connects tells th
 
 FREE_ATTEMPTS = 3  # before the backoff starts: a network that has just come back may lose the first ones
 FIRST_RETRY_S, LAST_RETRY_S = 20.0, 600.0  # most likely it has another key, or an incompatible version
+
+
+def is_pending(dial: Dial, age_s: float) -> bool:
+    """Whether a first contact is likely enough to answer that it counts against the limit on concurrent dials."""
+    return age_s < (ANSWERS_WITHIN_S if dial.up else CONNECTS_WITHIN_S)
 
 
 @dataclass(slots=True)
@@ -114,7 +120,7 @@ class DiscoveredNodes:
         for node_id, sighting in self._dialled.items():
             dial, age_s = self._data.dial_to(node_id), now_s - sighting.at_s
             if age_s < ANSWERS_WITHIN_S:
-                slots += -1 if dial is not None and (dial.up or age_s < CONNECTS_WITHIN_S) else 1
+                slots += -1 if dial is not None and is_pending(dial, age_s) else 1
         return max(slots, 0)
 
     def _take_turn(self, now_s: float) -> int:

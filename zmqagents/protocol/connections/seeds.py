@@ -9,6 +9,7 @@ import math
 from dataclasses import dataclass
 
 from zmqagents.protocol.connections.data_connections import DataConnection, DataConnections
+from zmqagents.protocol.connections.discovered import is_pending
 from zmqagents.protocol.members.overlay import CLIQUE_MAX
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId
@@ -75,14 +76,14 @@ class Seeds:
         return bool(untried) and not untried <= self._member_endpoints()
 
     def tick(self, now_s: float) -> None:
-        """Dial seeds that belong to no member. The batch doubles while nobody listens at those already dialled."""
+        """Dial seeds that belong to no member. The batch doubles while nobody answers at those already dialled."""
         due = [(endpoint, seed) for endpoint, seed in self._seeds.items() if seed.checked_s + REDIAL_S <= now_s]
         if not due:
             return
         taken = self._member_endpoints() | {one.dial.endpoint for one in self._data if one.sought is None}
         dials = [connection.dial for connection in self._unidentified()]
-        answering = sum(dial.up and now_s - dial.since_s < REDIAL_S for dial in dials)
-        budget = max(CLIQUE_MAX, sum(not dial.up for dial in dials)) - answering
+        pending = sum(is_pending(dial, now_s - dial.since_s) for dial in dials)
+        budget = max(CLIQUE_MAX, len(dials) - pending) - pending
         for endpoint, seed in due:
             if endpoint in taken or (seed.node_id is not None and seed.node_id in self._state.membership):
                 seed.checked_s = now_s

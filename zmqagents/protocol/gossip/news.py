@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from zmqagents.protocol.members.membership import in_chunks
+from zmqagents.protocol.members.overlay import CLIQUE_MAX
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.codec import Delta, encode_gossip
 from zmqagents.protocol.wire.frames import DeathEntry
@@ -18,7 +19,7 @@ MAX_DEATHS = 4_096  # in one DELTA: 110 kB; anti-entropy spreads the rest
 
 
 class News:
-    """Records and deaths to publish once: immediately in small clusters, batched in large ones."""
+    """Records and deaths to publish once: batched in large clusters, and during bursts of joins."""
 
     def __init__(self, state: NodeState) -> None:
         self._state = state
@@ -47,9 +48,12 @@ class News:
         """Publish the pending updates if they are due."""
         if not self._records and not self._deaths:
             return
-        if self._due_s is None:
-            large = self._state.membership.is_large
-            self._due_s = max(now_s + GATHER_S, self._last_s + DELTA_EVERY_S) if large else now_s
+        membership = self._state.membership
+        if not membership.is_large:
+            is_urgent = bool(self._deaths) or membership.live_count <= CLIQUE_MAX
+            self._due_s = now_s if is_urgent else self._last_s + DELTA_EVERY_S
+        elif self._due_s is None:
+            self._due_s = max(now_s + GATHER_S, self._last_s + DELTA_EVERY_S)
         if now_s < self._due_s:
             self._state.wake_by(self._due_s)
             return

@@ -105,6 +105,19 @@ class TestSeeds:
         bench.state.membership.mark_dead(node_id("a"), 1, bench.now_s)
         assert bench.wait(2.25) == ["x"]
 
+    def test_withdrawn_seed_is_not_dialled_even_for_the_member_that_died_there(self, bench: Bench) -> None:
+        bench.dialling.sighted(("x", "y"), None, bench.now_s)
+        bench.die("a", "x")
+        bench.dialling.remove_seed("x")
+        assert bench.wait(60) == ["y"]
+
+    def test_withdrawn_forwarder_is_not_dialled(self, bench: Bench) -> None:
+        bench.dialling.attachments.add("x", bench.now_s)
+        assert bench.dialled() == ["x"]
+        bench.dialling.attachments.withdraw("x")
+        bench.dialling.attachments.tick(bench.now_s)
+        assert bench.dialled() == []
+
     def test_number_of_seeds_is_bounded(self, bench: Bench) -> None:
         bench.dialling.sighted(tuple(map(str, range(2_000))), None, bench.now_s)
         assert len(bench.dialled()) == CLIQUE_MAX
@@ -144,11 +157,14 @@ class TestTheDead:
         bench.dialling.sighted(("new",), node_id("b"), bench.now_s)
         assert bench.dialled() == ["x", "new"]
 
-    def test_dead_are_looked_for_as_long_as_they_are_remembered(self, bench: Bench) -> None:
+    def test_silent_dead_are_dialled_now_and_then_after_their_tombstone_until_refused(self, bench: Bench) -> None:
         bench.die("a", "x")
         assert bench.wait(TOMBSTONE_LIFE_S - 1) == ["x"]
         bench.state.membership.expire(bench.now_s + 1)
-        assert bench.wait(1) == []
+        assert [bench.wait(seconds) for seconds in (1, 16, 5, 16)] == [[], ["x"], [], ["x"]]
+        bench.dialling.data.get(bench.path()).dial.turned_away()
+        bench.refuse()
+        assert not any(bench.wait(1) for _ in range(60))
 
     def test_newest_of_the_dead_are_looked_for_when_there_are_too_many(self, bench: Bench) -> None:
         for number in range(DEAD.most + 1):
