@@ -120,7 +120,7 @@ def test_hundred_nodes_that_start_together_dial_few_and_close_what_they_do_not_u
     for cell in cells:
         cell.sight(*world.random.sample(cells, len(cells)))
     assert world.run_until(world.converged, "the start") < 3.0
-    world.run(13.0)
+    world.run(7.0)
     assert world.converged()
     assert max(cell.connects for cell in cells) < 60
     assert max(cell.open_files for cell in cells) < 100

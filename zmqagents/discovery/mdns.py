@@ -182,6 +182,8 @@ class MdnsFinder:
         zeroconf.async_add_listener(_Listener(self._on_change), None)
         await self._announce(own)
         await self._ask(locals_)
+        if not beyond and self._announcing is not None:  # loopback needs no repetitions, which every node has to parse
+            asyncio.get_running_loop().call_soon(self._announcing.cancel)
         querying = self._query(zeroconf, self._filter, repeatedly=bool(beyond))
         self._querying = asyncio.create_task(querying, name="mdns query")
 

@@ -17,7 +17,6 @@ from zmqagents.protocol.connections.seeds import Seeds
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.dial import Dial
 from zmqagents.protocol.members.membership import Change, MemberChange
-from zmqagents.protocol.members.overlay import FULL_MESH_MAX
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import Record
@@ -117,13 +116,14 @@ class Dialling:
     def changed(self, change: MemberChange, now_s: float) -> None:
         """A member joined, changed, left or died: keep dialling one that died."""
         record = change.record
+        if self.discovered.changed(change, now_s):
+            self.reach(self._state.peer(record.node_id), record.endpoints, now_s)
         if change.change is Change.DIED:
             self.candidates.died(record.node_id, record.endpoints, now_s)
             return
         self.candidates.drop(Reason.DEAD, record.node_id)
         if change.change is Change.JOINED:
             self.candidates.drop(Reason.LOST, record.node_id)
-            self.discovered.forget(record.node_id)
             self.attachments.joined(record.node_id, now_s)
         elif change.change is Change.UPDATED and change.previous and change.previous.endpoints != record.endpoints:
             self._follow(record, change.previous, now_s)
@@ -156,10 +156,8 @@ class Dialling:
         self.attachments.listen(now_s)
 
     def has_strangers(self) -> bool:
-        """Whether a node has yet to send its record, for example because its program is busy."""
+        """Whether a connected node has yet to send its record, for example because its program is busy."""
         membership = self._state.membership
-        if self.discovered.has_untried and membership.live_count <= FULL_MESH_MAX:
-            return True
         return self.seeds.has_unidentified(connected=True) or any(
             peer.path is not None and membership.get(node_id) is None and not membership.has_tombstone(node_id)
             for node_id, peer in self._state.peers.items()
@@ -179,6 +177,8 @@ class Dialling:
 
     def excuses(self, node_id: NodeId, now_s: float) -> bool:
         """Whether it is too early to suspect the node."""
+        if self._state.membership.is_crowded and not any(one.complete or one.refused for one in self.dials_to(node_id)):
+            return True  # first handshakes are slow during a mass start, and false deaths would add to the load
         return self.attachments.excuses(node_id, now_s)
 
     def listens_to(self, node_id: NodeId) -> bool:

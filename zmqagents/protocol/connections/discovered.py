@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from zmqagents.protocol.connections.data_connections import DataConnections
 from zmqagents.protocol.liveness.dial import Dial
+from zmqagents.protocol.members.membership import Change, MemberChange
 from zmqagents.protocol.members.overlay import CLIQUE_MAX, FULL_MESH_MAX, place
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId
@@ -21,6 +22,7 @@ from zmqagents.protocol.wire.records import Phase
 MAX_SIGHTINGS = 1_024  # that wait, and that were dialled in vain
 
 CONTACTS = 3  # concurrent dials of a newcomer, and about how many members dial it
+CROWD = 16  # with more nodes joining at once, nobody can tell yet how large the cluster will be
 CONNECTS_WITHIN_S = 0.2  # on a LAN
 ANSWERS_WITHIN_S = 2.0  # once connected; a busy node must not hold its slot for the whole join timeout
 
@@ -57,6 +59,7 @@ class DiscoveredNodes:
         self._waiting: dict[NodeId, _Sighting] = {}
         self._dialled: dict[NodeId, _Sighting] = {}
         self._turn_at_s = 0.0
+        self._joining: set[NodeId] = set()
         self._credit = float(UNKNOWN_AT_ONCE)
         self._credited_s = 0.0
 
@@ -73,7 +76,7 @@ class DiscoveredNodes:
         """Handle a sighting. True if the caller should dial the node now."""
         membership = self._state.membership
         if node_id in membership:
-            return membership.live_count + len(self._waiting) <= CLIQUE_MAX
+            return self._size() <= CLIQUE_MAX
         last = self._dialled.get(node_id)
         if last is not None and last.endpoints == endpoints and now_s < last.at_s + last.backoff_s:
             return False
@@ -82,23 +85,42 @@ class DiscoveredNodes:
             return True
         if len(self._waiting) < MAX_SIGHTINGS:
             self._waiting.setdefault(node_id, _Sighting(endpoints, now_s)).endpoints = endpoints
-            membership.expect(membership.live_count + len(self._waiting), now_s)
+            self._detect_crowd(now_s)
         return False
 
+    def _size(self) -> int:
+        """How large the cluster seems to be."""
+        return max(self._state.membership.live_count, len(self._data) + 1) + len(self._waiting)
+
+    def _detect_crowd(self, now_s: float) -> None:
+        """Sightings alone don't tell a mass start from a running cluster; members that are still joining do."""
+        joining, waiting = len(self._joining), len(self._waiting)
+        if (waiting and self._size() > FULL_MESH_MAX) or (joining and joining + waiting > CROWD):
+            self._state.membership.expect_crowd(now_s)
+
     def _dials_at_once(self, node_id: NodeId) -> bool:
-        membership = self._state.membership
-        size = max(membership.live_count, len(self._data) + 1) + len(self._waiting)
+        membership, size = self._state.membership, self._size()
+        if membership.own.phase is Phase.JOINING:
+            return len(self._data) < CONTACTS
         if size < CLIQUE_MAX:
             return True
-        if self._waiting or membership.is_large or membership.own.phase is Phase.JOINING:
+        if self._waiting or membership.is_large:
             return False
         # A firewall may have dropped the answers to the newcomer's query, so those before it on the ring dial it.
         return (place(node_id) - place(self._state.node_id)) % 1 * size < CONTACTS
 
-    def forget(self, node_id: NodeId) -> None:
-        """The node's record has arrived."""
-        self._waiting.pop(node_id, None)
+    def changed(self, change: MemberChange, now_s: float) -> bool:
+        """A member joined, changed or is gone. True if it was waiting here, and the caller should still dial it."""
+        node_id = change.record.node_id
+        self._joining.discard(node_id)
+        if change.record.phase is Phase.JOINING and change.change is not Change.DIED:
+            self._joining.add(node_id)
+        if change.change is not Change.JOINED:
+            return False
         self._dialled.pop(node_id, None)
+        was_waiting = self._waiting.pop(node_id, None) is not None
+        self._detect_crowd(now_s)
+        return was_waiting and self._size() <= CLIQUE_MAX
 
     def take_due(self, now_s: float) -> list[tuple[NodeId, tuple[str, ...]]]:
         """Remove and return the waiting nodes that the caller should dial now, with their endpoints."""
@@ -115,13 +137,20 @@ class DiscoveredNodes:
         return due
 
     def _free_slots(self, now_s: float) -> int:
-        """Each dial that fails to connect adds a slot, so that unreachable nodes delay a join only a little."""
-        slots = CONTACTS
-        for node_id, sighting in self._dialled.items():
-            dial, age_s = self._data.dial_to(node_id), now_s - sighting.at_s
-            if age_s < ANSWERS_WITHIN_S:
-                slots += -1 if dial is not None and is_pending(dial, age_s) else 1
-        return max(slots, 0)
+        """Until a node has answered, each failed dial adds a slot, so unreachable nodes delay a join only a little."""
+        if self._size() <= CLIQUE_MAX:
+            return len(self._waiting)
+        recent = [
+            (self._data.dial_to(node_id), now_s - sighting.at_s)
+            for node_id, sighting in self._dialled.items()
+            if now_s - sighting.at_s < ANSWERS_WITHIN_S
+        ]
+        if self._state.membership.is_crowded and self._state.membership.live_count > 1:
+            return int(not recent)  # the others are dialling too, and gossip merges what all of them find
+        if self._state.membership.live_count > 1 or any(connection.dial.up for connection in self._data):
+            return max(CONTACTS - sum(dial is not None for dial, _ in recent), 0)
+        pending = sum(dial is not None and is_pending(dial, age_s) for dial, age_s in recent)
+        return 0 if pending else max(CONTACTS, len(recent))
 
     def _take_turn(self, now_s: float) -> int:
         """1 if it is this member's turn to dial the longest-waiting node, else 0."""

@@ -54,7 +54,7 @@ class IdleConnections:
         record = self._state.membership.get(peer.node_id)
         if record is None or not record.endpoints or not isinstance(path, bytes) or not self._is_dispensable(peer):
             return
-        if not peer.dialable:
+        if not peer.dialable and not self._state.membership.shares_host(record):
             self._dialling.dial(peer, record.endpoints, now_s)
             return
         peer.accepted = peer.spared = False

@@ -134,7 +134,7 @@ class Sync:
         self._news.flush(now_s)
 
     def heartbeat(self, beat: Heartbeat, now_s: float) -> Peer | None:
-        """Handle a HEARTBEAT; returns the sender if a pull from it is due because our tables differ.
+        """Handle a HEARTBEAT; returns the peer to pull from, if a pull is due because the tables differ.
 
         One pull at a time: if this table differs from everybody's, a single answer repairs it.
         """
@@ -154,6 +154,9 @@ class Sync:
         self._mismatches[beat.source] = seen
         if seen < MISMATCHES_BEFORE_PULL or now_s - self._asked_at_s < self._pull_every_s():
             return None
+        if state.membership.is_crowded and peer.path is None:  # all tables differ now, which is not worth a connection
+            linked = [other for other in state.peers.values() if other.link.up and other.path is not None]
+            peer = min(linked, key=lambda other: other.sync.pulled_at_s, default=peer)
         self._asked, self._asked_at_s = peer.node_id, now_s
         return peer
 

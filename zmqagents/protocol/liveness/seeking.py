@@ -51,6 +51,8 @@ class Seeking:
         if peer.path is not None:
             peer.liveness.seek_wait_s = 0.0
             return
+        if self._state.membership.is_crowded and dial.endpoints and peer.link.is_quiet():
+            return  # the handshake is probably just slow, and no message waits for it
         if now_s < peer.liveness.seek_at_s and peer.liveness.seek_wait_s:
             return
         peer.liveness.seek_wait_s = min(2 * peer.liveness.seek_wait_s or AGAIN_S, LAST_S)
@@ -67,7 +69,8 @@ class Seeking:
                 seeker = state.peer(frame.seeker)
                 self._reach(seeker, record.endpoints, now_s)
                 state.control(seeker, f.Ping(0, 0))  # it may have forgotten whose that is
-                self._dial_members(now_s)
+                if not state.membership.shares_host(record):  # else the host is only overloaded
+                    self._dial_members(now_s)
         elif frame.seeker == peer.node_id:
             sought = state.peers.get(frame.node)
             if sought is not None and sought.link.up and state.membership.get(frame.node) is not None:

@@ -13,6 +13,7 @@ import hashlib
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
+from string import digits
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -38,7 +39,7 @@ from zmqagents.protocol.wire.records import (
 MAX_NODES = 8_192  # SPEC.md section 10
 MAX_TOMBSTONES = 4_096
 TOMBSTONE_LIFE_S = 600.0  # far longer than stale gossip circulates
-CROWDED_S = 5.0  # after the last sighting; by then the nodes of a mass start have joined, or never will
+CROWDED_S = 5.0  # after the last sign of a mass start
 MAX_PUSH_BYTES = 1 << 20
 
 
@@ -129,6 +130,11 @@ class Membership:
         record = self.get(node_id)
         return record is not None and record.quiet > 0
 
+    def shares_host(self, record: Record) -> bool:
+        """Whether the record's endpoints differ from ours only in their ports."""
+        ours, theirs = ({endpoint.rstrip(digits) for endpoint in one.endpoints} for one in (self.own, record))
+        return bool(ours) and ours == theirs
+
     def __contains__(self, node_id: NodeId) -> bool:
         return node_id in self._entries
 
@@ -153,13 +159,12 @@ class Membership:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether so many nodes are joining that a full mesh would be built only to be torn down."""
+        """Whether so many nodes are joining that a full mesh might be built only to be torn down."""
         return self._crowded_until_s is not None
 
-    def expect(self, count: int, now_s: float) -> None:
-        """Discovery suggests that the cluster is about to have so many members."""
-        if count > FULL_MESH_MAX:
-            self._crowded_until_s = now_s + CROWDED_S
+    def expect_crowd(self, now_s: float) -> None:
+        """Many nodes are starting together."""
+        self._crowded_until_s = now_s + CROWDED_S
 
     def unheld(self, records: Iterable[bytes]) -> list[bytes]:
         """The records that are not in the table byte for byte; merging the others would change nothing."""
