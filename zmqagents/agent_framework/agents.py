@@ -208,7 +208,7 @@ class Conversation(RoutedAgent):
     async def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from a saved state."""
         self._session, self._revision, self._recent = state["session"], state["revision"], RecentTurns(state)
-        self._runner = self._workflows.pop(self._revision, None) or Runner(self._make)
+        self._runner = self._workflows.pop(self._revision, Runner(self._make))
 
     async def close(self) -> None:
         """The conversation leaves memory."""

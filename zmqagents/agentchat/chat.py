@@ -107,7 +107,7 @@ class Chat(RoutedAgent):
         self._begun = True
         return answer
 
-    @rpc(match=lambda message, _: message.action == "reset")  # type: ignore[arg-type, attr-defined]
+    @rpc(match=lambda message, _: message.action == "reset")  # type: ignore[attr-defined]
     async def on_reset(self, message: ChatControl, ctx: MessageContext) -> None:
         """Reset the agent between turns."""
         async with self._seat.taken_by(self._history):
@@ -115,7 +115,7 @@ class Chat(RoutedAgent):
         self._recent = RecentTurns({})
 
     @interleave
-    @rpc(match=lambda message, _: message.action != "reset")  # type: ignore[arg-type, attr-defined]
+    @rpc(match=lambda message, _: message.action != "reset")  # type: ignore[attr-defined]
     async def on_control(self, message: ChatControl, ctx: MessageContext) -> None:
         """Pause or resume the agent, also during a turn."""
         if self._seat.has(self._history):
