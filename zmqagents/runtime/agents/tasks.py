@@ -52,16 +52,24 @@ class Tasks:
         """Run ``work`` as a task, in a copy of ``context`` if given. Tasks start in the order of these calls."""
         task = create_task(work, self._loop) if context is None else context.run(create_task, work, self._loop)
         self._running[task] = None
-        task.add_done_callback(self._end, context=self._callback_context)
+        task.add_done_callback(self.end, context=self._callback_context)
         return task
 
-    def _end(self, task: asyncio.Task[Any]) -> None:
+    def spawn_handler(self, work: Coroutine[Any, Any, None]) -> None:
+        """As ``spawn`` in ``context``, for an incoming message. ``work`` must call ``end`` last.
+
+        A done callback would cost each message another step of the event loop, and keep its task in memory until then.
+        """
+        self._running[self.context.run(create_task, work, self._loop)] = None
+
+    def end(self, task: asyncio.Task[Any]) -> None:
+        """The task has done its work. It may be reported more than once."""
         self._running.pop(task, None)
         self._ended()
 
-    def current(self) -> asyncio.Task[Any] | None:
+    def current(self) -> asyncio.Task[Any]:
         """The task that is running now."""
-        return asyncio.current_task(self._loop)
+        return asyncio.current_task(self._loop)  # type: ignore[return-value]  # only tasks ask
 
     def close(self) -> None:
         """The runtime has stopped. Running tasks go on."""
@@ -136,6 +144,7 @@ class Tasks:
         tasks = [task for task in self._running if task not in self._spared]
         for task in tasks:
             task.cancel()
+            task.add_done_callback(self.end)  # one that has not started can't call it
         for outcome in await asyncio.gather(*tasks, return_exceptions=True):
             if isinstance(outcome, Exception):
                 logger.warning("a task ended with an error while the runtime stopped: %r", outcome)

@@ -90,7 +90,7 @@ class EventDelivery:
         for key in event.recipients:
             self.own_running += peer == self._node.node_id
             delivery = _Delivery(peer, receipt, key, event, self._rank)
-            self._tasks.spawn(self._handle(delivery, opened), self._tasks.context)
+            self._tasks.spawn_handler(self._handle(delivery, opened))
 
     def deliver_own(self, key: AgentKey, opened: Opened) -> None:
         """Start the handler of an event that was published here, and that the node has let in."""
@@ -102,8 +102,8 @@ class EventDelivery:
 
     async def _handle(self, delivery: _Delivery, opened: Opened | None) -> None:
         """An event is decoded here, not on arrival, so the garbage collector has few objects to scan in a burst."""
-        key, frame = delivery.key, delivery.frame
-        handler = RunningHandler(self._node.agents.chains, key, None, self._tasks.current())
+        key, frame, task = delivery.key, delivery.frame, self._tasks.current()
+        handler = RunningHandler(self._node.agents.chains, key, None, task)
         leave_quarantine: Callable[[], None] | None = None
         is_done = True
         try:
@@ -135,6 +135,7 @@ class EventDelivery:
             if leave_quarantine is not None:
                 leave_quarantine()
             self._ended(delivery, handler.token, is_done=is_done)
+            self._tasks.end(task)
 
     def _is_foreign(self, delivery: _Delivery, stamp: f.Stamp | None) -> bool:
         """Whether it has come from another process, or from the store."""

@@ -217,14 +217,14 @@ class RpcServer:
             served.parts = PartsToPeer(self._parts, peer, request.call_id)
         if len(request.payload) > MOST_KEPT_BYTES:
             request = replace(request, payload=b"")
-        self._tasks.spawn(self._handle(peer, request, message, served), self._tasks.context)
+        self._tasks.spawn_handler(self._handle(peer, request, message, served))
 
     def _refuse(self, peer: NodeId, call_id: int, code: f.ErrorCode, reason: object) -> None:
         """End a call whose handler was not started."""
         self._answer(peer, f.Error(call_id, code, "", wire_text(reason), b""))
 
     async def _handle(self, peer: NodeId, request: f.Request, message: Any, served: _Served) -> None:
-        served.task = self._tasks.current()
+        task = served.task = self._tasks.current()
         handler = RunningHandler(self._node.agents.chains, request.agent, request.chain, served.task, served.parts)
         try:
             if served.cancelled:
@@ -253,6 +253,7 @@ class RpcServer:
         finally:
             served.task = None
             handler.end()
+            self._tasks.end(task)
 
     def _reply(self, peer: NodeId, request: f.Request, response: Any) -> f.Reply | f.Error:
         record = self._node.membership.get(peer)
