@@ -5,18 +5,13 @@ from __future__ import annotations
 import importlib
 import importlib.metadata
 import json
-import shutil
 import subprocess
 import sys
-import zipfile
-from pathlib import Path
 
 import pytest
 
 import zmqagents
 from tests.timeouts import DEADLINE_S
-
-ROOT = Path(__file__).resolve().parents[2]
 
 # What costs a program its start-up time, or must not be needed to ask for the version.
 HEAVY = ("autogen_core", "autogen_agentchat", "zmq", "zeroconf", "google.protobuf", "msgspec", "typer", "rich")
@@ -62,20 +57,3 @@ def test_a_name_that_is_not_public_is_an_attribute_error_that_names_it() -> None
 
 def test_version_is_that_of_the_installed_package() -> None:
     assert zmqagents.__version__ == importlib.metadata.version("zmqagents")
-
-
-def test_wheel_carries_every_module_and_data_file(tmp_path: Path) -> None:
-    source = tmp_path / "source"
-    shutil.copytree(ROOT / "zmqagents", source / "zmqagents", ignore=shutil.ignore_patterns("__pycache__", ".*"))
-    for name in ("setup.cfg", "pyproject.toml", "LICENSE"):
-        shutil.copy(ROOT / name, source)
-    expected = {path.relative_to(source).as_posix() for path in (source / "zmqagents").rglob("*") if path.is_file()}
-    pip = [sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", str(tmp_path)]
-
-    built = subprocess.run([*pip, str(source)], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
-
-    assert built.returncode == 0, built.stdout + built.stderr
-    (wheel,) = tmp_path.glob("*.whl")
-    packed = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
-    assert {"zmqagents/py.typed", "zmqagents/protocol/SPEC.md"} <= expected
-    assert packed == expected

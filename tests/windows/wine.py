@@ -2,24 +2,17 @@
 
 from __future__ import annotations
 
-import configparser
 import contextlib
 import hashlib
-import os
 import platform
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
-from packaging.requirements import Requirement
-
+from tests.cache import ROOT, cached, declared_requirements
 from tests.requirements import require, require_tool
 from tests.timeouts import DEADLINE_S
-from zmqagents._platform.locks import FileLock
 
-ROOT = Path(__file__).parents[2]
-CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "zmqagents"
 WINE = Path("/usr/lib/wine/wine64")  # Debian's wrapper script asks for 32-bit Wine
 VERSION = "3.12"
 EXTRAS = ("postgresql", "redis")
@@ -30,11 +23,11 @@ INDIRECT = ("colorama", "tzdata")  # needed on Windows only; pip evaluates the m
 def windows_python():
     """The command that runs it. Wine's background processes end by themselves soon after the block."""
     require(WINE.exists() and platform.machine() == "x86_64", "needs Debian's wine64 on x86-64")
-    requirements = _requirements()
+    requirements = [*declared_requirements(EXTRAS, sys_platform="win32", python_version=VERSION), *INDIRECT]
     digest = hashlib.sha256(" ".join([VERSION, *requirements]).encode()).hexdigest()[:12]
-    python = _cached(f"windows-python-{VERSION}", _install_python)
-    packages = _cached(f"windows-packages-{digest}", lambda folder: _install_packages(folder, requirements))
-    prefix = _cached("wine-prefix", lambda folder: _run_wine(folder, "winecfg", "-v", "win10"))
+    python = cached(f"windows-python-{VERSION}", _install_python)
+    packages = cached(f"windows-packages-{digest}", lambda folder: _install_packages(folder, requirements))
+    prefix = cached("wine-prefix", lambda folder: _run_wine(folder, "winecfg", "-v", "win10"))
     # The first program starts Wine's services, which would hold its pipes open. The shell keeps them running.
     _run_wine(prefix, "cmd", "/c", "exit")
     quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
@@ -52,28 +45,6 @@ def _wine(prefix, *variables):
 def _run_wine(prefix, *arguments):
     quiet = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
     subprocess.run([*_wine(prefix), *arguments], check=True, timeout=5 * DEADLINE_S, **quiet)
-
-
-def _cached(name, build):
-    folder = CACHE / name
-    CACHE.mkdir(parents=True, exist_ok=True)
-    with contextlib.closing(FileLock(CACHE / f"{name}.lock")) as lock, lock:
-        if not (folder / ".complete").exists():
-            shutil.rmtree(folder, ignore_errors=True)  # left by an interrupted run
-            build(folder)
-            (folder / ".complete").touch()
-    return folder
-
-
-def _requirements():
-    """What setup.cfg requires on Windows."""
-    metadata = configparser.ConfigParser()
-    metadata.read(ROOT / "setup.cfg")
-    lists = [metadata["options"]["install_requires"], *(metadata["options.extras_require"][name] for name in EXTRAS)]
-    markers = {line: Requirement(line).marker for text in lists for line in text.strip().splitlines()}
-    windows = {"sys_platform": "win32", "python_version": VERSION}
-    wanted = [line.partition(";")[0] for line, marker in markers.items() if marker is None or marker.evaluate(windows)]
-    return [*wanted, *INDIRECT]
 
 
 def _install_python(folder):

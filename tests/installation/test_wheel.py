@@ -1,0 +1,109 @@
+"""The built wheel, on the oldest Python with the lowest declared versions, and on the newest with the highest."""
+
+import contextlib
+import hashlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from tests.cache import ROOT, cached, declared_requirements
+from tests.integration.clusters import new_name
+from tests.integration.forwarders import clean_environment
+from tests.requirements import require_tool
+from tests.timeouts import DEADLINE_S
+from zmqagents.keys import make_key
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]  # the first run installs Pythons
+
+EXTRAS = ("agentchat", "dashboard", "mcp", "otel", "postgresql", "prometheus", "redis", "uvloop")
+
+
+def uv(*arguments):
+    subprocess.run([sys.executable, "-m", "uv", "--quiet", *arguments], check=True)
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory):
+    source = tmp_path_factory.mktemp("source")
+    shutil.copytree(ROOT / "zmqagents", source / "zmqagents", ignore=shutil.ignore_patterns("__pycache__", ".*"))
+    for name in ("setup.cfg", "pyproject.toml", "LICENSE", "README.md"):
+        shutil.copy(ROOT / name, source)
+    uv("build", "--wheel", "--no-build-isolation", "--python", sys.executable, source)
+    [built] = source.glob("dist/*.whl")
+    return built
+
+
+def python_with(version, resolution, extras):
+    """An interpreter with the dependencies. Extras raise some versions; without any, each is exactly its bound."""
+    requirements = declared_requirements(extras, python_version=version)
+    if resolution == "lowest-direct" and not extras:
+        requirements = [line.replace(">=", "==") for line in requirements]
+
+    def install_python(folder):
+        create = [require_tool("micromamba"), "create", "--yes", "--override-channels", "--channel=conda-forge"]
+        subprocess.run([*create, "--prefix", folder, f"python={version}"], check=True)
+
+    def install_packages(folder):
+        uv("venv", "--python", base / "bin/python", folder)
+        uv("pip", "install", "--python", folder, "--only-binary=:all:", "--resolution", resolution, *requirements)
+
+    base = cached(f"python-{version}", install_python)
+    digest = hashlib.sha256(" ".join(requirements).encode()).hexdigest()[:12]
+    return cached(f"packages-{version}-{resolution}-{digest}", install_packages) / "bin/python"
+
+
+def test_wheel_carries_every_module_and_data_file(wheel):
+    source = wheel.parents[1]
+    expected = {path.relative_to(source).as_posix() for path in (source / "zmqagents").rglob("*") if path.is_file()}
+    assert {"zmqagents/py.typed", "zmqagents/protocol/SPEC.md"} <= expected
+    with zipfile.ZipFile(wheel) as archive:
+        assert {name for name in archive.namelist() if ".dist-info/" not in name} == expected
+
+
+@pytest.mark.parametrize(
+    ("version", "resolution", "extras", "server"),
+    [
+        pytest.param("3.10", "lowest-direct", (), None, id="lowest"),
+        pytest.param("3.10", "lowest-direct", (*EXTRAS, "grpc"), "redis_server", id="lowest extras"),
+        pytest.param("3.14", "highest", (), None, id="newest"),
+        # AutoGen pins a grpcio that has no wheel for Python 3.14.
+        pytest.param(
+            "3.14", "highest", (*EXTRAS, "agent-framework"), "redis_server", id="newest extras", marks=pytest.mark.soak
+        ),
+        pytest.param(
+            "3.11",
+            "lowest-direct",
+            ("agent-framework", "postgresql"),
+            "postgresql_server",
+            id="lowest agent-framework and postgresql",
+            marks=pytest.mark.soak,
+        ),
+    ],
+)
+def test_installed_wheel_works(*, version, resolution, extras, server, wheel, tmp_path, request):
+    python, site = python_with(version, resolution, extras), tmp_path / "site"
+    uv("pip", "install", "--python", python, "--no-deps", "--no-cache", "--target", site, wheel)
+    environment = clean_environment() | {
+        "PATH": str(site / "bin"),
+        "PYTHONPATH": str(site),
+        "ZMQAGENTS_CLUSTER": new_name(),
+        "ZMQAGENTS_CLUSTER_KEY": make_key(),
+        "ZMQAGENTS_LISTEN": "loopback",
+        "ZMQAGENTS_STATE": request.getfixturevalue(server).fresh_url() if server else "sqlite:state.db",
+    }
+    command = [python, Path(__file__).with_name("smoke.py"), *extras]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command, cwd=tmp_path, env=environment, start_new_session=True, **pipes) as smoke:
+        try:
+            output, log = smoke.communicate(timeout=3 * DEADLINE_S)
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(smoke.pid, signal.SIGKILL)
+    assert "Traceback" not in log, log
+    assert (smoke.returncode, output) == (0, str(site / "zmqagents/__init__.py")), log
