@@ -10,6 +10,7 @@ from zmqagents.config import make_config
 from zmqagents.errors import ConfigError
 from zmqagents.forwarder import ForwarderSettings
 from zmqagents.forwarder.main import main as forwarder
+from zmqagents.gateway.settings import GatewaySettings
 from zmqagents.keys import make_key
 
 KEY, OTHER = make_key(), make_key()
@@ -96,6 +97,12 @@ def test_mangled_key_is_not_mistaken_for_a_self_chosen_one(typed):
     with pytest.raises(ConfigError, match="must start with 'zak1-'") as caught:
         make_config({"cluster_key": typed}, {})
     assert KEY[5:] not in str(caught.value)
+
+
+def test_pem_file_may_be_utf_16(tmp_path):
+    path = tmp_path / "pem"
+    path.write_text("-----BEGIN CERTIFICATE-----", encoding="utf-16")
+    assert GatewaySettings(cert=str(path), tls_key=str(path)).certificate()[1] == b"-----BEGIN CERTIFICATE-----"
 
 
 def piped(monkeypatch, content):

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 import re
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from zmqagents._input import decode_text
 from zmqagents.config import check_number
 from zmqagents.endpoints import ip_or_none
 from zmqagents.errors import ConfigError
@@ -79,7 +81,7 @@ class GatewaySettings:
 def is_loopback(host: str) -> bool:
     """Whether only this machine reaches the address. Of names, only ``localhost`` is sure to be one."""
     address = ip_or_none(host)
-    return host == "localhost" if address is None else address.is_loopback
+    return host.lower() == "localhost" if address is None else address.is_loopback
 
 
 def _read(option: str, path: str) -> bytes:
@@ -87,6 +89,8 @@ def _read(option: str, path: str) -> bytes:
         content = Path(path).read_bytes()
     except OSError as error:
         raise ConfigError(f"{option} {path} can't be read: {error.strerror}") from None
+    with suppress(ValueError):  # OpenSSL skips whatever surrounds the PEM blocks
+        content = decode_text(content).encode()
     if b"-----BEGIN " not in content:
         raise ConfigError(f"{option} {path} is not a PEM file: it has no line that starts with -----BEGIN")
     return content
