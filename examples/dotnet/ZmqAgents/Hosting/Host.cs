@@ -15,6 +15,7 @@ namespace ZmqAgents.Hosting
         private readonly Node _node;
         private readonly Dictionary<string, AgentType> _types = new Dictionary<string, AgentType>();
         private readonly Dictionary<string, Resident> _residents = new Dictionary<string, Resident>();
+        private readonly HashSet<string> _yielding = new HashSet<string>();
         private List<Action> _held = new List<Action>();
         private bool _isClosed;
 
@@ -43,7 +44,22 @@ namespace ZmqAgents.Hosting
         public IEnumerable<string> Active(string agentType) =>
             _residents.Values.Where(resident => resident.Type.Name == agentType).Select(resident => resident.Id);
 
-        public void GiveWay(string agent) => _residents.Remove(agent);
+        public void GiveWay(string agent)
+        {
+            Resident resident;
+            if (!_residents.TryGetValue(agent, out resident))
+            {
+                return;
+            }
+            // New messages wait until those in the agent's queue have started, or they would overtake them.
+            _residents.Remove(agent);
+            _yielding.Add(agent);
+            Run(resident, () => Task.FromResult<Action>(() =>
+            {
+                _yielding.Remove(agent);
+                Release();
+            }));
+        }
 
         public void Handle(Served call, CallFrame frame)
         {
@@ -109,6 +125,11 @@ namespace ZmqAgents.Hosting
 
         public bool Holds(string agent, bool isNested, Action again)
         {
+            if (_yielding.Contains(agent))
+            {
+                _held.Add(again);
+                return true;
+            }
             Resident resident;
             if (!_isClosed || (isNested && Running > 0) || !_residents.TryGetValue(agent, out resident))
             {
@@ -116,7 +137,7 @@ namespace ZmqAgents.Hosting
             }
             if (resident.Running == 0 && !resident.Type.KeepsState && _node.Homes.Find(agent) != null)
             {
-                _residents.Remove(agent);  // nothing keeps it from being elsewhere
+                LetGo(resident);  // it can run elsewhere now; its held messages go first
                 return false;
             }
             _held.Add(again);

@@ -87,6 +87,7 @@ namespace ZmqAgents.Hosting
         private async Task StopHandlers()
         {
             await Tell(() => _host.Close(true)).ConfigureAwait(false);
+            await Tell(_node.Traffic.Arrivals.AbandonRunning).ConfigureAwait(false);
             _stopping.Cancel();
             await Tell(_node.Traffic.Serving.StopAll).ConfigureAwait(false);
             await Until(() => _host.Running == 0, _node.Time + 1).ConfigureAwait(false);

@@ -32,6 +32,12 @@ namespace ZmqAgents.Nodes
             new Dictionary<Tuple<Peer, long>, Receipt>();
         private readonly Dictionary<Peer, Load> _loads = new Dictionary<Peer, Load>();
         private readonly Dictionary<string, Part> _running = new Dictionary<string, Part>();
+
+        /// <summary>
+        /// Senders and agents of events that this node leaves unfinished. The sender retries them when this node has
+        /// gone, so forwarding a later one would let it overtake them.
+        /// </summary>
+        private readonly HashSet<Tuple<Peer, string>> _abandoned = new HashSet<Tuple<Peer, string>>();
         private HashSet<string> _seen = new HashSet<string>();
         private HashSet<string> _seenBefore = new HashSet<string>();
         private HashSet<string> _repeated = new HashSet<string>();
@@ -99,13 +105,11 @@ namespace ZmqAgents.Nodes
                 return;
             }
             receipt.Ended?.Invoke();
-            var key = Tuple.Create(receipt.Peer, receipt.Number);
-            Receipt known;
-            if (receipt.Peer == null || !_receipts.TryGetValue(key, out known) || known != receipt)
+            if (!IsAwaited(receipt))
             {
-                return;  // of an earlier life of the link
+                return;
             }
-            _receipts.Remove(key);
+            _receipts.Remove(Tuple.Create(receipt.Peer, receipt.Number));
             var load = _loads[receipt.Peer];
             load.Remove(receipt.Weight);
             _loads[receipt.Peer] = load;
@@ -113,14 +117,26 @@ namespace ZmqAgents.Nodes
             _node.Peers.Touch(receipt.Peer);
         }
 
+        /// <summary>The running handlers are about to be cancelled.</summary>
+        public void AbandonRunning() => _abandoned.UnionWith(_running.Values.Where(part => IsAwaited(part.Receipt))
+            .Select(part => Tuple.Create(part.Receipt.Peer, part.Agent)));
+
         /// <summary>Its events are handled all the same, but nobody is told.</summary>
         public void LinkLost(Peer peer)
         {
             _loads.Remove(peer);
+            _abandoned.RemoveWhere(one => one.Item1 == peer);
             foreach (var key in _receipts.Keys.Where(key => key.Item1 == peer).ToList())
             {
                 _receipts.Remove(key);
             }
+        }
+
+        /// <summary>Whether the event came from a peer, over a link that has not been reset since.</summary>
+        private bool IsAwaited(Receipt receipt)
+        {
+            Receipt known;
+            return _receipts.TryGetValue(Tuple.Create(receipt.Peer, receipt.Number), out known) && known == receipt;
         }
 
         /// <summary>
@@ -166,10 +182,14 @@ namespace ZmqAgents.Nodes
             {
                 return;
             }
+            if (_abandoned.Count > 0 && _abandoned.Contains(Tuple.Create(receipt.Peer, agent)))
+            {
+                return;
+            }
             bool isHere = _node.Traffic.IsHere(agent);
             if (isHere && !_node.Traffic.Publishing.IsUnderWay(receipt, agent))
             {
-                _running[part] = new Part();
+                _running[part] = new Part { Receipt = receipt, Agent = agent };
                 _seen.Add(part);
                 _node.Traffic.Host.Handle(receipt, agent, frame);
             }
@@ -200,7 +220,8 @@ namespace ZmqAgents.Nodes
             }
             else if (_node.Own.Phase == Phase.Leaving && _node.Table.Find(receipt.Peer.Id)?.Phase == Phase.Active)
             {
-                return;  // whoever sent it keeps it, and looks for a host when this node has gone
+                _abandoned.Add(Tuple.Create(receipt.Peer, agent));
+                return;
             }
             _node.Traffic.Publishing.SendOn(receipt, agent, frame);
         }
@@ -211,6 +232,8 @@ namespace ZmqAgents.Nodes
         /// <summary>What one recipient has to do with one event, and the copies that came meanwhile.</summary>
         private sealed class Part
         {
+            public Receipt Receipt;
+            public string Agent;
             public readonly List<Receipt> Copies = new List<Receipt>();
         }
     }
