@@ -147,6 +147,7 @@ namespace ZmqAgents
                 throw new ArgumentException($"policy '{policy}': write one of {string.Join(", ", Homes.Policies)}");
             }
             var handlers = Handlers.Of(agentClass);
+            handlers.Warnings.ForEach(warning => Log(warning));
             return Change(() =>
             {
                 if (_host.Hosts(type + "/"))

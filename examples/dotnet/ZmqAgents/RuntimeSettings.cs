@@ -6,6 +6,7 @@ using System.Linq;
 using System.Net;
 using System.Net.NetworkInformation;
 using System.Net.Sockets;
+using System.Text.RegularExpressions;
 using ZmqAgents.Nodes;
 using ZmqAgents.Transport;
 using ZmqAgents.Wire;
@@ -18,6 +19,8 @@ namespace ZmqAgents
     /// </summary>
     public sealed class RuntimeSettings
     {
+        private static readonly string[] Yes = { "1", "true", "yes", "on" }, No = { "0", "false", "no", "off" };
+
         /// <summary>
         /// Only processes of the same cluster see each other. <c>ZMQAGENTS_CLUSTER</c>; <c>default</c>.
         /// </summary>
@@ -66,17 +69,24 @@ namespace ZmqAgents
         /// <summary>Raises <see cref="ConfigException"/>, which says what to write.</summary>
         internal NodeSettings Read()
         {
-            string cluster = Given(Cluster, "ZMQAGENTS_CLUSTER") ?? "default";
+            string cluster = Literal(Cluster, "ZMQAGENTS_CLUSTER") ?? "default";
+            if (cluster != StripQuotes(cluster))
+            {
+                Log?.Invoke($"The cluster name {cluster} includes quotes, so it is a different cluster from "
+                    + StripQuotes(cluster));
+            }
             CheckLabel("cluster", cluster);
             string instance = Given(InstanceId, "INSTANCE_ID")
                 ?? $"{Environment.MachineName}-{Process.GetCurrentProcess().Id}-{Guid.NewGuid().ToString("N").Substring(0, 6)}";
             CheckLabel("instanceId", instance);
-            string discovery = Given(Discovery, "ZMQAGENTS_DISCOVERY") ?? "mdns";
+            string discovery = Given(Discovery, "ZMQAGENTS_DISCOVERY")?.ToLowerInvariant() ?? "mdns";
+            discovery = Yes.Contains(discovery) ? "mdns" : No.Contains(discovery) ? "none" : discovery;
             if (discovery != "mdns" && discovery != "none")
             {
                 throw new ConfigException($"discovery='{discovery}': write 'mdns' or 'none'");
             }
             var keys = Keys(cluster);
+            bool isInsecure = Yes.Contains(Given(null, "ZMQAGENTS_INSECURE_LAN")?.ToLowerInvariant());
             return new NodeSettings
             {
                 Cluster = cluster,
@@ -85,15 +95,27 @@ namespace ZmqAgents
                 Seeds = Endpoints("seeds", Given(Seeds, "ZMQAGENTS_SEEDS")),
                 UsesMdns = discovery == "mdns",
                 Keys = keys,
-                Listen =
-                Addresses(keys.Length > 0
-                || Environment.GetEnvironmentVariable("ZMQAGENTS_INSECURE_LAN") == "1", keys.Length > 0),
+                Listen = Addresses(keys.Length > 0 || isInsecure, keys.Length > 0),
                 Port = ReadPort(),
                 Log = Log,
             };
         }
 
         private static string Given(string setting, string variable)
+        {
+            string text = StripQuotes(Literal(setting, variable) ?? "");
+            return text.Length == 0 ? null : text;
+        }
+
+        /// <summary>Without the pair of quotes that environment files leave.</summary>
+        private static string StripQuotes(string text)
+        {
+            text = text.TrimStart('\uFEFF');
+            bool isQuoted = text.Length > 1 && text[0] == text[text.Length - 1] && (text[0] == '"' || text[0] == '\'');
+            return isQuoted ? text.Substring(1, text.Length - 2).Trim() : text;
+        }
+
+        private static string Literal(string setting, string variable)
         {
             string text = setting ?? Environment.GetEnvironmentVariable(variable);
             return string.IsNullOrWhiteSpace(text) ? null : text.Trim();
@@ -110,7 +132,9 @@ namespace ZmqAgents
 
         private static string[] Endpoints(string setting, string text)
         {
-            var endpoints = Split(text);
+            var endpoints = Split(text?.Replace(' ', ',').Replace(';', ','))
+                .Select(one => Regex.Replace(one, "^tcp://|/$", "", RegexOptions.IgnoreCase))
+                .Select(one => one.Contains("://") ? one : "tcp://" + one).Distinct().ToArray();
             foreach (string endpoint in endpoints)
             {
                 string host;
@@ -125,7 +149,8 @@ namespace ZmqAgents
         }
 
         private static string[] Split(string text) =>
-            (text ?? "").Split(',').Select(one => one.Trim()).Where(one => one.Length > 0).Distinct().ToArray();
+            (text ?? "").Split(',').Select(one => one.Trim().Trim('"', '\'')).Where(one => one.Length > 0)
+                .Distinct().ToArray();
 
         private int ReadPort()
         {
@@ -144,15 +169,16 @@ namespace ZmqAgents
             foreach (string one in Split(Given(Listen, "ZMQAGENTS_LISTEN") ?? (hasKey ? "all" : "loopback")))
             {
                 IPAddress address;
-                if (one == "none")
+                string word = one.ToLowerInvariant();
+                if (word == "none")
                 {
                     return new string[0];
                 }
-                if (one == "loopback")
+                if (word == "loopback" || word == "localhost")
                 {
                     addresses.Add("127.0.0.1");
                 }
-                else if (one == "all")
+                else if (word == "all")
                 {
                     addresses.AddRange(OwnAddresses());
                 }
@@ -189,7 +215,7 @@ namespace ZmqAgents
         {
             string first = Given(ClusterKey, "ZMQAGENTS_CLUSTER_KEY"),
                 second = Given(OtherClusterKey, "ZMQAGENTS_OTHER_CLUSTER_KEY");
-            string file = Environment.GetEnvironmentVariable("ZMQAGENTS_CLUSTER_KEY_FILE");
+            string file = Given(null, "ZMQAGENTS_CLUSTER_KEY_FILE");
             if (first == null && !string.IsNullOrEmpty(file))
             {
                 var lines = ReadKeys(file);
@@ -209,7 +235,11 @@ namespace ZmqAgents
         {
             try
             {
-                var lines = File.ReadAllText(file).Split((char[])null, StringSplitOptions.RemoveEmptyEntries);
+                string home = Environment.GetFolderPath(Environment.SpecialFolder.UserProfile);
+                var lines = File.ReadAllLines(file.StartsWith("~/") ? home + file.Substring(1) : file)
+                    .Select(line => line.Split((char[])null, StringSplitOptions.RemoveEmptyEntries))
+                    .Where(words => words.FirstOrDefault() != "#").SelectMany(words => words.Select(StripQuotes))
+                    .ToArray();
                 if (lines.Length == 1 || lines.Length == 2)
                 {
                     return lines;

@@ -73,7 +73,7 @@ namespace ZmqAgents.Tests
             await ExpectAsync<ArgumentException>(() => Counting.RegisterAsync(runtime, "a/b", () => new Counting()));
             await ExpectAsync<ArgumentException>(() =>
                 Counting.RegisterAsync(runtime, "other", () => new Counting(), "nearest"));
-            await ExpectAsync<ConfigException>(() => DistributedRuntime.CreateAsync(seeds: "localhost:5"));
+            await ExpectAsync<ConfigException>(() => DistributedRuntime.CreateAsync(seeds: "localhost"));
             await ExpectAsync<ConfigException>(() => DistributedRuntime.CreateAsync(new RuntimeSettings
             {
                 Listen = "all",
@@ -81,6 +81,17 @@ namespace ZmqAgents.Tests
             Expect.Throws<ArgumentException>(() => new AgentId("a/b"));
             Expect.Throws<InvalidOperationException>(() => new Counting());
             await runtime.StopAsync();
+        }
+
+        public static void SettingsAreReadAsPeopleTypeThem()
+        {
+            var read = new RuntimeSettings
+            {
+                Seeds = "\"a:1 TCP://b:2/\"", Discovery = "False", Listen = " 'LocalHost' ",
+            }.Read();
+            Expect.Equal("tcp://a:1 tcp://b:2", string.Join(" ", read.Seeds));
+            Expect.Equal("127.0.0.1", read.Listen.Single());
+            Expect.Equal(false, read.UsesMdns);
         }
 
         public static async Task SubscriberThatIsStuckHoldsUpItsPublisherAndNobodyElse()

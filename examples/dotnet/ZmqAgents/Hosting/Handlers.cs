@@ -35,6 +35,9 @@ namespace ZmqAgents.Hosting
             }
         }
 
+        /// <summary>Types within messages that can't be read. A message that leaves them out still works.</summary>
+        public List<string> Warnings { get; } = new List<string>();
+
         /// <summary>Raises <see cref="ConfigException"/> for a handler that can't be one.</summary>
         public static Handlers Of(Type agentClass) => Known.GetOrAdd(agentClass, type => new Handlers(type));
 
@@ -54,7 +57,7 @@ namespace ZmqAgents.Hosting
             return handlers.TryGetValue(typeName, out handler) ? handler : null;
         }
 
-        private static void Add(Dictionary<string, Handler> handlers, MethodInfo method)
+        private void Add(Dictionary<string, Handler> handlers, MethodInfo method)
         {
             string place = method.DeclaringType.Name + "." + method.Name;
             var parameters = method.GetParameters();
@@ -71,6 +74,13 @@ namespace ZmqAgents.Hosting
                 throw new ConfigException(place + " handles messages of type " + name
                     + ", as another method of the class does");
             }
+            string problem = Shape.ProblemOf(messageType);
+            if (problem != null)
+            {
+                throw new ConfigException($"{place} can't receive its messages: {problem}");
+            }
+            Warnings.AddRange(
+                Shape.ProblemsWithin(messageType).Select(one => $"{place} can't read a field of {name}: {one}"));
             bool hasResult = method.ReturnType.IsGenericType;
             var result = hasResult ? method.ReturnType.GetGenericArguments()[0] : typeof(object);
             var make = typeof(Handlers).GetMethod(nameof(Make), BindingFlags.Static | BindingFlags.NonPublic)

@@ -1,5 +1,6 @@
 using System;
 using System.Collections.Generic;
+using System.Linq;
 using System.Reflection;
 using System.Text;
 
@@ -12,33 +13,41 @@ namespace ZmqAgents.Messages
         public Type Type;
         public Func<object, object> Get;
         public Action<object, object> Set;
+
+        /// <summary>The constructor's parameter for it; null if it is set after construction.</summary>
+        public ParameterInfo Parameter;
     }
 
-    /// <summary>The public properties and fields of a message class that can be read and written.</summary>
+    /// <summary>The public properties and fields of a message class that a setter or its constructor takes.</summary>
     internal sealed class MessageFields
     {
         private readonly Type _type;
         private readonly Dictionary<string, MessageField> _byKey = new Dictionary<string, MessageField>();
+        private readonly ConstructorInfo _constructor;
+        private readonly ParameterInfo[] _parameters;
 
         public MessageFields(Type type)
         {
+            const BindingFlags Public = BindingFlags.Public | BindingFlags.Instance;
             _type = type;
-            foreach (var property in type.GetProperties(BindingFlags.Public | BindingFlags.Instance))
-            {
-                if (property.GetGetMethod() != null && property.GetSetMethod() != null
-                    && property.GetIndexParameters().Length == 0)
-                {
-                    Add(property, property.PropertyType, property.GetValue, property.SetValue);
-                }
-            }
-            foreach (var field in type.GetFields(BindingFlags.Public | BindingFlags.Instance))
-            {
-                if (!field.IsInitOnly)
-                {
-                    Add(field, field.FieldType, field.GetValue, field.SetValue);
-                }
-            }
+            var members = type.GetProperties(Public)
+                .Where(property => property.GetGetMethod() != null && property.GetIndexParameters().Length == 0)
+                .Concat<MemberInfo>(type.GetFields(Public)).ToList();
+            _constructor = FindConstructor(members);
+            _parameters = _constructor?.GetParameters() ?? new ParameterInfo[0];
+            members.ForEach(Add);
         }
+
+        /// <summary>Why the class can't be deserialized; null if it can.</summary>
+        public string Problem =>
+            _type.IsAbstract ? _type.Name + " is abstract or an interface: use a concrete class"
+            : IsFrameworkType && All.Count == 0 ? _type.Name + " is not supported: use a string or a number"
+            : _constructor != null || _type.IsValueType ? null
+            : _type.Name + " needs a public constructor that has no parameters, or whose parameters match its public "
+                + "properties by name and type";
+
+        /// <summary>The properties of such types, like those of TimeSpan, mean nothing to Python.</summary>
+        private bool IsFrameworkType => (_type.Namespace + ".").StartsWith("System.", StringComparison.Ordinal);
 
         public List<MessageField> All { get; } = new List<MessageField>();
 
@@ -51,15 +60,31 @@ namespace ZmqAgents.Messages
             return _byKey.TryGetValue(name, out field) || _byKey.TryGetValue(Key(name), out field) ? field : null;
         }
 
-        public object Make()
+        /// <summary>An instance with these values. Raises <see cref="JsonException"/>.</summary>
+        public object Make(Dictionary<MessageField, object> values)
         {
+            if (_constructor == null && !_type.IsValueType)
+            {
+                throw new JsonException(Problem);
+            }
+            var arguments = new object[_parameters.Length];
+            foreach (var field in All.Where(one => one.Parameter != null))
+            {
+                object value;
+                arguments[field.Parameter.Position] = values.TryGetValue(field, out value) ? value : DefaultOf(field);
+            }
             try
             {
-                return Activator.CreateInstance(_type);
+                object result = _constructor?.Invoke(arguments) ?? Activator.CreateInstance(_type);
+                foreach (var given in values.Where(one => one.Key.Parameter == null))
+                {
+                    given.Key.Set(result, given.Value);
+                }
+                return result;
             }
-            catch (MissingMethodException)
+            catch (TargetInvocationException error)
             {
-                throw new JsonException(_type.Name + " needs a public constructor without parameters to be read");
+                throw new JsonException(_type.Name + " rejected its values: " + error.InnerException.Message);
             }
         }
 
@@ -79,12 +104,58 @@ namespace ZmqAgents.Messages
             return result.ToString();
         }
 
-        private void Add(MemberInfo member, Type type, Func<object, object> get, Action<object, object> set)
+        private static Type TypeOf(MemberInfo member) =>
+            (member as PropertyInfo)?.PropertyType ?? ((FieldInfo)member).FieldType;
+
+        private static bool Matches(ParameterInfo parameter, MemberInfo member) =>
+            Key(parameter.Name ?? "") == Key(member.Name) && parameter.ParameterType.IsAssignableFrom(TypeOf(member));
+
+        /// <summary>The one without parameters, or else the longest whose parameters all match members.</summary>
+        private ConstructorInfo FindConstructor(List<MemberInfo> members)
         {
+            if (_type.IsAbstract)
+            {
+                return null;
+            }
+            var plain = _type.GetConstructor(Type.EmptyTypes);
+            return plain != null || IsFrameworkType ? plain : _type.GetConstructors()
+                .Where(one => one.GetParameters().All(parameter => members.Any(member => Matches(parameter, member))))
+                .OrderByDescending(one => one.GetParameters().Length).FirstOrDefault();
+        }
+
+        /// <summary>The argument for a missing field. Reflection turns null into a value type's default.</summary>
+        private object DefaultOf(MessageField field)
+        {
+            var nullable = Nullable.GetUnderlyingType(field.Type);
+            if (field.Parameter.IsOptional)
+            {
+                object value = field.Parameter.HasDefaultValue ? field.Parameter.DefaultValue : null;
+                return value != null && nullable?.IsEnum == true ? Enum.ToObject(nullable, value) : value;
+            }
+            if (nullable != null || _type.IsValueType)
+            {
+                return null;
+            }
+            throw new JsonException("the required field " + field.Name + " is missing");
+        }
+
+        private void Add(MemberInfo member)
+        {
+            var property = member as PropertyInfo;
+            var variable = member as FieldInfo;
+            var parameter = _parameters.FirstOrDefault(one => Matches(one, member));
+            if (parameter == null && (property != null ? property.GetSetMethod() == null : variable.IsInitOnly))
+            {
+                return;
+            }
             var given = member.GetCustomAttribute<WireNameAttribute>();
             var field = new MessageField
             {
-                Name = given?.Name ?? SnakeCase(member.Name), Type = type, Get = get, Set = set,
+                Name = given?.Name ?? SnakeCase(member.Name),
+                Type = TypeOf(member),
+                Parameter = parameter,
+                Get = property != null ? (Func<object, object>)property.GetValue : variable.GetValue,
+                Set = property != null ? (Action<object, object>)property.SetValue : variable.SetValue,
             };
             string key = given?.Name ?? Key(member.Name);
             if (_byKey.ContainsKey(key))

@@ -3,6 +3,7 @@ using System.Collections;
 using System.Collections.Concurrent;
 using System.Collections.Generic;
 using System.Globalization;
+using System.Linq;
 using System.Reflection;
 
 namespace ZmqAgents.Messages
@@ -12,8 +13,15 @@ namespace ZmqAgents.Messages
     {
         private static readonly ConcurrentDictionary<Type, Shape> Known = new ConcurrentDictionary<Type, Shape>();
 
-        private Shape(Func<JsonReader, object> read, Action<JsonWriter, object> write)
+        private readonly string _problem;
+        private readonly Type[] _nested;
+
+        private Shape(
+            Func<JsonReader, object> read, Action<JsonWriter, object> write, string problem = null,
+            params Type[] nested)
         {
+            _problem = problem;
+            _nested = nested;
             Read = read;
             Write = write;
         }
@@ -30,12 +38,41 @@ namespace ZmqAgents.Messages
             return Known.TryGetValue(type, out shape) ? shape : Known.GetOrAdd(type, Make);
         }
 
+        /// <summary>Why the type itself can't be deserialized; null if it can.</summary>
+        public static string ProblemOf(Type type)
+        {
+            try
+            {
+                return Of(type)._problem;
+            }
+            catch (JsonException error)
+            {
+                return error.Message;
+            }
+        }
+
+        /// <summary>The problems of the type and of all types within it.</summary>
+        public static IEnumerable<string> ProblemsWithin(Type type)
+        {
+            var types = new List<Type> { type };
+            for (int i = 0; i < types.Count; i++)
+            {
+                string problem = ProblemOf(types[i]);
+                if (problem != null)
+                {
+                    yield return problem;
+                    continue;
+                }
+                types.AddRange(Of(types[i])._nested.Except(types).ToList());
+            }
+        }
+
         private static Shape Make(Type type)
         {
             var inner = Nullable.GetUnderlyingType(type);
             if (inner != null)
             {
-                return new Shape(from => from.Null() ? null : Of(inner).Read(from), WriteAny);
+                return new Shape(from => from.Null() ? null : Of(inner).Read(from), WriteAny, null, inner);
             }
             if (type == typeof(object))
             {
@@ -50,7 +87,7 @@ namespace ZmqAgents.Messages
             {
                 return new Shape(from => ReadEnum(from, type), (to, value) => to.Text(value.ToString()));
             }
-            var map = Generic(type, typeof(IDictionary<,>));
+            var map = Generic(type, typeof(IDictionary<,>)) ?? Generic(type, typeof(IReadOnlyDictionary<,>));
             if (map != null && map[0] == typeof(string))
             {
                 return MapOf(type, map[1]);
@@ -138,6 +175,7 @@ namespace ZmqAgents.Messages
         private static Shape MapOf(Type type, Type valueType)
         {
             var made = type.IsInterface ? typeof(Dictionary<,>).MakeGenericType(typeof(string), valueType) : type;
+            bool isReadable = type.IsAssignableFrom(made) && made.GetConstructor(Type.EmptyTypes) != null;
             return new Shape(
                 from =>
                 {
@@ -159,12 +197,18 @@ namespace ZmqAgents.Messages
                         WriteWithin(to, (string)entry.Key, entry.Value);
                     }
                     to.Close('}');
-                });
+                },
+                isReadable ? null : type.Name + " can't be constructed: use Dictionary<string, T>",
+                valueType);
         }
 
         private static Shape ListOf(Type type, Type itemType)
         {
             var listType = typeof(List<>).MakeGenericType(itemType);
+            bool isReadable =
+                type.IsArray || type.IsAssignableFrom(listType) || type.GetConstructor(new[] { listType }) != null;
+            string problem = Generic(type, typeof(IDictionary<,>)) != null ? type.Name + " needs string keys"
+                : isReadable ? null : type.Name + " can't be constructed: use an array or List<T>";
             return new Shape(
                 from =>
                 {
@@ -193,7 +237,9 @@ namespace ZmqAgents.Messages
                         place++;
                     }
                     to.Close(']');
-                });
+                },
+                problem,
+                itemType);
         }
 
         private static Shape ObjectOf(Type type)
@@ -206,14 +252,17 @@ namespace ZmqAgents.Messages
                     {
                         return null;
                     }
-                    object result = fields.Make();
+                    var values = new Dictionary<MessageField, object>();
                     from.Object(name =>
                     {
                         var field = fields.Find(name);
                         object value = field == null ? from.Value() : Of(field.Type).Read(from);
-                        field?.Set(result, value);
+                        if (field != null)
+                        {
+                            values[field] = value;
+                        }
                     });
-                    return result;
+                    return fields.Make(values);
                 },
                 (to, value) =>
                 {
@@ -224,7 +273,9 @@ namespace ZmqAgents.Messages
                         WriteWithin(to, field.Name, field.Get(value));
                     }
                     to.Close('}');
-                });
+                },
+                fields.Problem,
+                fields.All.Select(field => field.Type).ToArray());
         }
 
         private static void WriteWithin(JsonWriter to, string name, object value)
