@@ -5,7 +5,6 @@ import subprocess
 
 import pytest
 
-from tests.effort import soak
 from tests.integration.actors import ask
 from tests.network.namespaces import lan
 from tests.network.test_lan import KEY, TALLY, Hosts, listening, totals
@@ -31,7 +30,9 @@ async def until_answered(caller):
     await until(caller, "add", lambda said: isinstance(said["answers"]["probe"], list), keys=["probe"], number=1)
 
 
-@pytest.mark.parametrize("listen", ["all", pytest.param("eth0", marks=soak), pytest.param("::", marks=soak)])
+@pytest.mark.parametrize(
+    "listen", ["all", pytest.param("eth0", marks=pytest.mark.soak), pytest.param("::", marks=pytest.mark.soak)]
+)
 async def test_processes_follow_their_hosts_into_another_subnet(launch, listen):
     with lan("a", "b") as net:
         hosts = Hosts(net, launch)
