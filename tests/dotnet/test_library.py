@@ -12,6 +12,7 @@ from tests.dotnet.programs import HERE, MARKS, RUNTIMES, built, shared
 from tests.integration.clusters import within
 from tests.integration.forwarders import clean_environment
 from tests.integration.processes import ROOT
+from tests.timeouts import DEADLINE_S
 
 pytestmark = MARKS
 
@@ -22,7 +23,7 @@ async def test_own_tests_of_the_library_pass(runtime: str, tmp_path_factory: pyt
     command = [*program, str(ROOT / "tests" / "vectors")]
     tests = await asyncio.create_subprocess_exec(*command, env=clean_environment(), stdout=PIPE, stderr=STDOUT)
     try:
-        output, _ = await within(tests.communicate())
+        output, _ = await within(tests.communicate(), 3 * DEADLINE_S)  # for the whole suite
     finally:
         if tests.returncode is None:
             tests.kill()
