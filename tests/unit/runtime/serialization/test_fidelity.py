@@ -145,7 +145,7 @@ VALUES = [
 
 
 @pytest.mark.parametrize("holder", [in_dataclass, in_model])
-@pytest.mark.parametrize(("annotation", "value"), VALUES, ids=ascii)
+@pytest.mark.parametrize(("annotation", "value"), VALUES)
 def test_value_arrives_equal(holder, annotation, value):
     message = holder(annotation, value)
     assert arrived(message) == message
@@ -156,7 +156,7 @@ def test_message_arrives_equal(message):
     assert arrived(message) == message
 
 
-@pytest.mark.parametrize("value", ["cut \ud83d", np.mean([1, 2]), [FunctionCall("1", "{}", "f")]], ids=ascii)
+@pytest.mark.parametrize("value", ["cut \ud83d", np.mean([1, 2]), [FunctionCall("1", "{}", "f")]])
 def test_bare_value_arrives_equal(value):
     assert PayloadRegistry().decode(*PayloadRegistry().encode(value, {})) == value
 
@@ -171,7 +171,6 @@ def test_bare_value_arrives_equal(value):
         (Pair, Pair((1,))),
         (str, "\ud83d\ude00"),
     ],
-    ids=ascii,
 )
 def test_value_that_would_change_is_refused_by_its_sender(annotation, value):
     with pytest.raises(SerializationError, match="serialized: value"):
