@@ -16,8 +16,8 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from tests.databases import PostgresqlServer, RedisServer, Server, running
-from tests.integration.processes import Program
-from tools.chaos_program.site import LEAVE_S, START_S, start_program
+from tools.chaos_program.site import START_S, ChaosError
+from tools.chaos_program.stage_worker import Worker
 from tools.chaos_program.stages import INTAKE, KEYS, STAGES, Item, enter, wrong_effects
 from zmqagents import ZmqAgentRuntime
 from zmqagents.runtime.durable.message import PREFIX
@@ -42,8 +42,8 @@ class Pipeline:
         self._cluster = f"chaos-{secrets.token_hex(6)}"
         self._random = random.Random(seed)
         self._durations = random.Random(f"items {seed}")
-        self._programs: list[Program] = []
-        self._workers: list[Program] = []
+        self._started = 0
+        self._workers: list[Worker] = []
         self._items: list[asyncio.Task[None]] = []
         self._faults: Counter[str] = Counter()
 
@@ -61,9 +61,7 @@ class Pipeline:
         finally:
             for item in self._items:
                 item.cancel()
-            await asyncio.gather(*(program.end() for program in self._programs))
-            for program in self._programs:
-                (self._folder / f"{program.name}.log").write_text(program.stderr, encoding="utf-8")
+            await asyncio.gather(*(worker.end(signal.SIGKILL) for worker in self._workers), return_exceptions=True)
 
     async def _work_under_faults(self, client: ZmqAgentRuntime, kills: int) -> None:
         feeding = asyncio.create_task(self._feed(client))
@@ -84,13 +82,11 @@ class Pipeline:
             await asyncio.sleep(1 / ITEMS_PER_S)
 
     async def _refill(self) -> None:
-        survivors = len(self._workers)
         while len(self._workers) < WORKERS:
-            settings = {"cluster": self._cluster, "state": self._url}
-            self._programs.append(await start_program("stage_worker", f"worker.{len(self._programs)}", settings))
-            self._workers.append(self._programs[-1])
-        for worker in self._workers[survivors:]:
-            await worker.report("started", START_S)
+            self._started += 1
+            self._workers.append(Worker(self._cluster, self._url, self._folder / f"worker.{self._started}.log"))
+        for worker in self._workers:
+            await worker.started()
 
     async def _befall(self, fault: str) -> None:
         if fault == "store":
@@ -99,14 +95,9 @@ class Pipeline:
             return
         number = signal.SIGTERM if fault == "term" else signal.SIGKILL
         victims = self._random.sample(self._workers, WORKERS if fault == "kill all" else 1)
-        for victim in victims:
-            self._faults[number.name] += 1
-            self._workers.remove(victim)
-            victim.signal(number)
-        for victim in victims:
-            code = await victim.exit_code(LEAVE_S)
-            if code != (0 if fault == "term" else -number):
-                raise AssertionError(f"{victim} ended with {code} after {number.name}")
+        self._faults[number.name] += len(victims)
+        await asyncio.gather(*(victim.end(number) for victim in victims))
+        self._workers = [worker for worker in self._workers if worker not in victims]
 
     async def _interrupt_store(self, seconds: float) -> None:
         if self._server is not None:
@@ -144,5 +135,5 @@ async def run_pipeline(engine: str, kills: int, seed: int, folder: Path) -> list
             server = stack.enter_context(running(RedisServer() if engine == "redis" else PostgresqlServer()))
         try:
             return await Pipeline(folder, server, seed).run(kills)
-        except AssertionError as error:
+        except ChaosError as error:
             return [str(error)]

@@ -10,7 +10,6 @@ import signal
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -34,20 +33,6 @@ def make_lab() -> Lab:
     lab = Lab(f"{PREFIX}{os.getpid()}-0", flat([*BRANCHES, TELLERS]))
     lab.make()
     return lab
-
-
-async def start_program(module: str, name: str, settings: dict[str, Any], inside: Sequence[str] = ()) -> Program:
-    """Run a module of this package; ``inside`` is the command that enters a host of the lab."""
-    process = await asyncio.create_subprocess_exec(
-        *inside,
-        *(sys.executable, "-m", f"tools.chaos_program.{module}", json.dumps(settings)),
-        cwd=ROOT,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        start_new_session=True,  # Ctrl-C comes to the conductor alone
-    )
-    return Program(name, process)
 
 
 class Site:
@@ -83,7 +68,16 @@ class Site:
         if self._lab is not None:
             inside = self._lab.inside(host)
             settings |= {"insecure_lan": True, "listen": [self._lab.address(host)], "interfaces": ["eth0"]}
-        program = await start_program(module, settings["life"], settings, inside)
+        process = await asyncio.create_subprocess_exec(
+            *inside,
+            *(sys.executable, "-m", f"tools.chaos_program.{module}", json.dumps(settings)),
+            cwd=ROOT,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            start_new_session=True,  # Ctrl-C comes to the conductor alone
+        )
+        program = Program(settings["life"], process)
         self._programs.append(program)
         await program.report("started", START_S)
         return program
