@@ -137,8 +137,8 @@ def end_twice(original: Function) -> Function:
 
 
 def drop_events(original: Function) -> Function:
-    def drain(self: EventOutbox) -> list[Any]:
-        original(self)
+    def drain(self: EventOutbox, **named: Any) -> list[Any]:
+        original(self, **named)
         return []
 
     return drain
