@@ -10,7 +10,7 @@ from typing import Any
 from weakref import WeakSet
 
 from agent_framework import AgentResponse, AgentSession, Message, SupportsAgentRun, WorkflowAgent
-from autogen_core import MessageContext, RoutedAgent, rpc
+from autogen_core import MessageContext, rpc
 
 from zmqagents.agent_framework.runner import Runner, workflows_with_history
 from zmqagents.agent_framework.sessions import apply_changes, changes_between, read_state, snapshot, write_state
@@ -24,6 +24,7 @@ from zmqagents.agent_framework.wire import (
     conversation_type,
 )
 from zmqagents.config import Concurrency
+from zmqagents.hosting.checks import HostedAgent
 from zmqagents.hosting.limits import check_per_agent, configured
 from zmqagents.hosting.objects import copied
 from zmqagents.hosting.recent import RecentTurns
@@ -111,7 +112,7 @@ class _Held:
     """Empty after a failed turn: the caller's state is what counts."""
 
 
-class FrameworkAgent(RoutedAgent):
+class FrameworkAgent(HostedAgent):
     """Runs a hosted agent for the sessions of one slot."""
 
     def __init__(self, name: str, description: str, make: Callable[[], SupportsAgentRun]) -> None:
@@ -167,7 +168,7 @@ class FrameworkAgent(RoutedAgent):
         return held
 
 
-class Conversation(RoutedAgent):
+class Conversation(HostedAgent):
     """A named conversation. Each turn works on a copy of its session, which replaces the original on success.
 
     Checkpoints can't be persisted without pickle. So a workflow waits in ``workflows``, under the conversation's

@@ -39,6 +39,7 @@ from zmqagents.agent_framework.wire import (
     response_of,
     to_dict,
 )
+from zmqagents.hosting.checks import check_runtime
 from zmqagents.hosting.jobs import TurnJob
 from zmqagents.hosting.objects import copied
 from zmqagents.hosting.recent import check_turn_id
@@ -70,6 +71,7 @@ class RemoteAgent(StreamedAgent):
 
     def __init__(self, runtime: ZmqAgentRuntime, name: str, *, conversation: str | None = None) -> None:
         super().__init__(id=name, name=name, description=f"The agent {name}")
+        check_runtime(runtime)
         runtime.register_exception(*EXCEPTIONS)
         self._runtime = runtime
         self._remote_name = name

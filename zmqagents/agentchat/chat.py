@@ -10,13 +10,14 @@ from typing import Any, TypeVar
 
 from autogen_agentchat.base import ChatAgent, Response, TaskResult, Team
 from autogen_agentchat.messages import BaseAgentEvent, BaseChatMessage, ModelClientStreamingChunkEvent
-from autogen_core import CancellationToken, MessageContext, RoutedAgent, rpc
+from autogen_core import CancellationToken, MessageContext, rpc
 
 from zmqagents.agentchat.compat import ChatToken, Participant
 from zmqagents.agentchat.remote import forgotten
 from zmqagents.agentchat.seat import History, Seat
 from zmqagents.agentchat.wire import ChatControl, ChatTask, ChatTurn, ChatTurnAnswer, ChatTurnPart, Written, read, write
 from zmqagents.config import Concurrency
+from zmqagents.hosting.checks import HostedAgent
 from zmqagents.hosting.limits import check_per_agent, configured
 from zmqagents.hosting.recent import RecentTurns
 from zmqagents.hosting.turn import Turn
@@ -60,7 +61,7 @@ async def host(
 
 
 @concurrency(per_agent=1)
-class Chat(RoutedAgent):
+class Chat(HostedAgent):
     """One conversation with a hosted agent."""
 
     def __init__(self, seat: Seat) -> None:

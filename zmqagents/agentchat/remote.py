@@ -23,6 +23,7 @@ from typing_extensions import Self
 
 from zmqagents.agentchat.wire import RESPONSE_SERIALIZERS, ChatControl, ChatTask, ChatTurn, ChatTurnAnswer, read, write
 from zmqagents.errors import StateError
+from zmqagents.hosting.checks import check_runtime
 from zmqagents.hosting.jobs import TurnJob
 from zmqagents.hosting.objects import copied
 from zmqagents.hosting.recent import check_turn_id
@@ -42,6 +43,7 @@ class RemoteAgent(BaseChatAgent):
 
     def __init__(self, runtime: ZmqAgentRuntime, name: str, *, conversation: str | None = None) -> None:
         super().__init__(name, f"The agent {name}")
+        check_runtime(runtime)
         self._runtime = runtime
         self._is_named = bool(conversation)
         self._turn_id: str | None = None
