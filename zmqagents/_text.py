@@ -44,6 +44,15 @@ def traceback_of(error: BaseException, *, margin: str = "") -> str:
     return "".join(shown.format())
 
 
+def abridged(text: str, max_chars: int) -> str:
+    """The text, or as many of its words as fit together with an ellipsis. Only a very long word is split."""
+    if len(text) <= max_chars:
+        return text
+    limit = max_chars - len(" ...")
+    space = text.rfind(" ", limit * 3 // 4, limit + 1)
+    return f"{text[: limit if space < 0 else space]} ..."
+
+
 def counted(number: int, noun: str) -> str:
     """Such as "1 process" or "2,000 agents"."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}{'es' if noun.endswith('s') else 's'}"

@@ -19,7 +19,7 @@ from typing import IO, Any, BinaryIO
 import msgspec
 import typer
 
-from zmqagents._text import printable
+from zmqagents._text import abridged, printable
 from zmqagents.admin import durable
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.backup_file import Marks, marked, read_lines
@@ -121,7 +121,7 @@ async def _check(file: BinaryIO, checked: IO[bytes], *, partial: bool, max_line_
                     _row(document)[0].encode()  # fails for a lone surrogate, as the store would
                     checked.write(f"{line}\n".encode())
             except (ValueError, TypeError, KeyError, RecursionError) as error:
-                raise CommandError(f"line {number} is not a line of an export: {error!r:.200}") from None
+                raise CommandError(f"line {number} is not a line of an export: {abridged(repr(error), 200)}") from None
             done(1)
     if not number:
         print_note("the input is empty: check that the export succeeded")

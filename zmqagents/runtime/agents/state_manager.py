@@ -28,7 +28,7 @@ from typing import Any, Protocol, TypeAlias
 from autogen_core import Agent
 
 from zmqagents._tasks import create_task, raise_if_interrupted
-from zmqagents._text import printable
+from zmqagents._text import abridged, printable
 from zmqagents.errors import SerializationError, StateError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.serialization.state import decode_state, encode_state
@@ -90,6 +90,8 @@ class Activation:
     """Whether that is because another process has the agent."""
     in_doubt: bool = False
     """Whether its last commit failed, but may have been applied."""
+    unstorable: bool = False
+    """Whether it ended because its state can't be serialized, or is too large."""
 
 
 _Snapshot: TypeAlias = tuple[Activation, _Request, int, Transaction]  # the int is the digest of the state
@@ -374,11 +376,12 @@ class StateManager:
         try:
             state = await state_of(activation.agent)
             if len(state) > self._max_bytes:
-                raise StateError(f"it has {len(state):,} bytes, over max_message_bytes={self._max_bytes:,}")
+                raise SerializationError(f"it has {len(state):,} bytes, over max_message_bytes={self._max_bytes:,}")
         except BaseException as error:
             raise_if_interrupted(error)
             logger.exception("the state of %s can't be kept", printable(activation.key))
-            self._end(activation, f"save_state() failed: {error!r:.200}", request)
+            activation.unstorable = isinstance(error, SerializationError)
+            self._end(activation, f"save_state() failed: {abridged(repr(error), 1_000)}", request)
             return
         self._add_snapshot(activation, request, state)
 

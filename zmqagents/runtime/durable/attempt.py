@@ -246,9 +246,13 @@ class Attempt:
         if self._activation.in_turn:  # an interleaved handler: that turn commits its changes, and may be waiting for it
             return await self._write(after)
         write, after = replacement(self._message, after)
+        # In a shared agent, another handler may have spoiled the state, so the first failure proves nothing.
+        is_responsible = not self._activation.ended and (self._is_exclusive or self._message.lost_commits > 0)
         try:
             await state_manager.keep(self._activation, writes=[write])
         except StateError as error:  # if the commit was applied after all, this write is refused
+            if is_responsible and self._activation.unstorable:
+                return await self._write(self._message.dead_lettered(str(error), now_ms()))
             return await self._write(self._message.commit_lost(str(error), now_ms()))
         self._report(after)
         return after

@@ -80,6 +80,8 @@ class JobClient:
         try:
             return await self.at_home(request.agent, operation, request, response)
         except StoreError as error:
+            if operation is Operation.JOB_STATUS:
+                raise StateError(f"could not read job {request.id!r} of {request.agent!r}: {error}") from error
             raise StateError(
                 f"the store failed during a request for job {request.id!r} of {request.agent!r}, which may have taken"
                 f" effect; it is safe to repeat it with that job_id: {error}"

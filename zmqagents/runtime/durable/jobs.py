@@ -30,6 +30,7 @@ T = TypeVar("T")
 
 MAX_ATTEMPTS = 1_000_000
 FIRST_POLL_S = 0.005  # of a reader of parts, until the job runs
+LOOKUP_S = 2.0  # to fetch the outcome of a finished job, however short the timeout is
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,14 +133,19 @@ class Job:
         """Wait for the job, across restarts of its hosts and of the store, and return what its handler returned.
 
         Raises what the handler raised in the last attempt, JobCancelledError, or JobFailedError for a dead letter.
-        After ``timeout_s`` it raises CallTimeoutError, and the job goes on.
+        After ``timeout_s`` it raises CallTimeoutError, and the job goes on. Pass 0 to poll: looking the job up may
+        take two seconds, however short the timeout is.
         """
+        client = await self._connect()
         now_s = asyncio.get_running_loop().time()
         deadline_s = current_deadline_s(timeout_s, None, now_s)
-        client = await self._connect()
-        waiting = self._as_child(client, self._finished)
         try:
-            report = await (waiting if deadline_s is None else asyncio.wait_for(waiting, deadline_s - now_s))
+            if timeout_s is not None and timeout_s < LOOKUP_S:
+                lookup_deadline_s = current_deadline_s(LOOKUP_S, None, now_s)
+                request = JobRequest(self._key, self.id, nested=running_handler() is not None)
+                if not (await _until(lookup_deadline_s, client.follow(request))).job.is_pending:
+                    deadline_s = lookup_deadline_s
+            report = await _until(deadline_s, self._as_child(client, self._finished))
         except asyncio.TimeoutError:
             text = f"timed out waiting for job {self.id!r} of {self._key!r}; if it is unfinished, it goes on"
             raise CallTimeoutError(text) from None
@@ -207,3 +213,8 @@ class Job:
 
     async def _ask(self, operation: Operation, response: type[T]) -> T:
         return await (await self._connect()).ask(operation, JobRequest(self._key, self.id), response)
+
+
+async def _until(deadline_s: float | None, waiting: Awaitable[T]) -> T:
+    timeout_s = None if deadline_s is None else deadline_s - asyncio.get_running_loop().time()
+    return await asyncio.wait_for(waiting, timeout_s)

@@ -19,6 +19,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmqagents._text import abridged
 from zmqagents.protocol.agents.event_order import MAX_CRASHES, POISON
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 
@@ -164,7 +165,9 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     def commit_lost(self, error: str, now_ms: int) -> DurableMessage:
         """The agent's state could not be loaded or committed."""
-        after = replace(self, state="queued", lost_commits=self.lost_commits + 1, error=error[:MAX_ERROR_CHARS])
+        after = replace(
+            self, state="queued", lost_commits=self.lost_commits + 1, error=abridged(error, MAX_ERROR_CHARS)
+        )
         return after if after.lost_commits < MAX_LOST_COMMITS else after.dead_lettered(error, now_ms)
 
     def succeeded(self, now_ms: int) -> DurableMessage | None:
@@ -176,7 +179,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     def raised(self, classes: set[str], error: str, now_ms: int, jitter: float) -> DurableMessage:
         """The handler has raised an instance of ``classes``. ``jitter`` is a random number from 0 to 1."""
         retry = self.retry
-        after = replace(self, failures=self.failures + 1, error=error[:MAX_ERROR_CHARS])
+        after = replace(self, failures=self.failures + 1, error=abridged(error, MAX_ERROR_CHARS))
         if after.failures < retry.attempts and not classes.isdisjoint(retry.on):
             backoff_ms = min(retry.backoff_ms << self.failures, retry.max_backoff_ms)
             return replace(after, state="queued", due_ms=now_ms + round(backoff_ms * (1 + jitter / 4)))
@@ -193,7 +196,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     def dead_lettered(self, error: str, now_ms: int) -> DurableMessage:
         """It will not run again until an operator retries it."""
         due_ms = now_ms + max(DEAD_LETTER_RETENTION_MS, self.retention_ms)
-        return replace(self, state="failed", dead=True, error=error[:MAX_ERROR_CHARS], due_ms=due_ms)
+        return replace(self, state="failed", dead=True, error=abridged(error, MAX_ERROR_CHARS), due_ms=due_ms)
 
     def requeued(self, due_ms: int) -> DurableMessage:
         """Queued again, with all of its retries."""

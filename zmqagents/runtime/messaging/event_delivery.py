@@ -12,7 +12,7 @@ from autogen_core import CancellationToken, MessageContext, TopicId
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmqagents._text import check_text
+from zmqagents._text import abridged, check_text
 from zmqagents.driver import Driver
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.link.events import Receipt
@@ -154,7 +154,9 @@ class EventDelivery:
     async def _raised(self, delivery: _Delivery, opened: Opened, error: BaseException) -> None:
         """A durable event becomes a dead letter, with a new token because the old one has a receipt."""
         if base_of(opened[-1] or "").endswith(DURABLE) and (frame := self._frame_of(delivery, opened)) is not None:
-            await self._give_up(replace(frame, token=new_token() + DURABLE), f"its handler raised {error!r:.300}")
+            await self._give_up(
+                replace(frame, token=new_token() + DURABLE), f"its handler raised {abridged(repr(error), 300)}"
+            )
 
     async def _failed(self, delivery: _Delivery, opened: Opened | None, error: BaseException) -> bool:
         """It was interrupted, is unreadable, or its state can't be saved. Returns whether that finishes it."""

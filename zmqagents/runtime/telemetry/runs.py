@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 
 from autogen_core import MessageContext
 
+from zmqagents._text import abridged
 from zmqagents.protocol.wire.ids import AgentKey, ChainId
 from zmqagents.runtime.serialization.exceptions import wire_text
 from zmqagents.runtime.telemetry import stats as document
@@ -68,7 +69,7 @@ class Runs:
         report = self._report(run, now_s)
         report.number = self._last
         if error is not None:
-            report.error = f"{type(error).__name__}: {wire_text(error)[:MAX_ERROR_CHARS]}"
+            report.error = f"{type(error).__name__}: {abridged(wire_text(error), MAX_ERROR_CHARS)}"
         report.chain = "" if chain is None else f"{chain:016x}"
         self._ended.append(report)
 

@@ -1,4 +1,4 @@
-"""How a job ends if its handler suppresses cancellation, or raises a class that has another name at the submitter."""
+"""How a job ends in unusual cases, and how its outcome reaches the submitter."""
 
 import asyncio
 import sys
@@ -9,8 +9,8 @@ import pytest
 from autogen_core import AgentId, MessageContext, rpc
 
 from tests.integration.clusters import eventually
-from tests.unit.runtime.durable.workers import Serial, Work, Worker, done_by, gates, started
-from zmqagents import JobCancelledError, RemoteCallError, Retry
+from tests.unit.runtime.durable.workers import WORKER, Serial, Work, Worker, done_by, gates, started
+from zmqagents import CallTimeoutError, JobCancelledError, JobFailedError, JobNotFoundError, RemoteCallError, Retry
 
 DRAFTER = AgentId("drafter", "1")
 
@@ -87,3 +87,56 @@ async def test_exception_of_a_script_matches_its_import(
     errors = await asyncio.gather(job.result(), caller.send_message(Work("a"), agent), return_exceptions=True)
     assert [isinstance(error, known) for error in errors] == [matches, matches]
     assert (await job.status()).attempts == (2 if matches else 1)
+
+
+@pytest.mark.parametrize("timeout_s", [0, 1e-6, -1])
+async def test_short_timeout_polls_a_job(caller, timeout_s):
+    job = await caller.submit(Work("a", gate="g"), WORKER)
+    with pytest.raises(CallTimeoutError):
+        await job.result(timeout_s)
+    gates["g"].set()
+    assert await job.result() == await job.result(timeout_s) == "A"
+    with pytest.raises(JobNotFoundError):
+        await caller.job(WORKER, "unknown").result(timeout_s)
+
+
+async def test_poll_times_out_without_a_host(wired, monkeypatch):
+    monkeypatch.setattr("zmqagents.runtime.durable.jobs.LOOKUP_S", 0.01)
+    with pytest.raises(CallTimeoutError):
+        await (await wired.host()).job(WORKER, "a").result(0)
+
+
+def spoiled(base, value):
+    class Spoiled(base):
+        async def save_state(self):
+            return {"done": self.done, "extra": value if "bad" in self.done else None}
+
+    return Spoiled
+
+
+@pytest.mark.parametrize(("base", "attempts"), [(Serial, 1), (Worker, 2)])
+@pytest.mark.parametrize("value", [object(), "x" * 2**21], ids=["unserializable", "large"])
+async def test_job_that_leaves_an_unstorable_state_is_given_up_early(start_host, base, attempts, value):
+    host = await start_host(spoiled(base, value), max_message_bytes=2**20)
+    job = await host.submit(Work("bad"), AgentId("spoiled", "1"))
+    with pytest.raises(JobFailedError, match=r"""["']\)\. The agent continues from the state in the store$"""):
+        await job.result()
+    assert (await job.status()).attempts == attempts
+    assert await done_by(host, job.agent) == []
+
+
+async def test_job_survives_a_neighbour_that_spoils_the_state(start_host):
+    host = await start_host(spoiled(Worker, object()))
+    good = await host.submit(Work("good", gate="g"), AgentId("spoiled", "1"))
+    with pytest.raises(JobFailedError):
+        await (await host.submit(Work("bad"), good.agent)).result()
+    gates["g"].set()
+    assert await good.result() == "GOOD"
+    assert await done_by(host, good.agent) == ["good"]
+
+
+async def test_long_error_is_shortened_between_words(host):
+    job = await host.submit(Work("overloaded " * 100, failures=1), WORKER)
+    with pytest.raises(ConnectionResetError):
+        await job.result()
+    assert (await job.status()).last_error.endswith(" overloaded ...")
