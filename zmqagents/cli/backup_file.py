@@ -40,7 +40,7 @@ class Marks:
     def read(self, line: str) -> dict[str, Any] | None:
         """The line's object; None if it has only marks. Raises ValueError, TypeError or KeyError."""
         document = json.loads(line)
-        if not isinstance(document, dict) or not document:
+        if not isinstance(document, dict) or len(document) == 0:
             raise TypeError("a line is an object with an agent or a record")
         self._lines += 1
         if "begin" in document:

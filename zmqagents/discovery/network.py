@@ -47,7 +47,7 @@ def to_rebind(listen: Sequence[str], host: Host, initial: Sequence[str]) -> tupl
 
     The ``initial`` addresses stay while the host has them, so a cluster on a VPN survives that a cable is plugged in.
     """
-    available = []
+    available: list[str] = []
     for place in listen:
         with suppress(ConfigError):
             available += to_bind((place,), host)

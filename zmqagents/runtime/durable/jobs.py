@@ -58,7 +58,7 @@ def policy_of(retry: Retry | None) -> RetryPolicy:
     validation.check("attempts", retry.attempts, int, "a whole number, such as 3")
     if not 1 <= retry.attempts <= MAX_ATTEMPTS:
         raise ValueError(f"attempts={retry.attempts}: write a number from 1 to {MAX_ATTEMPTS:,}")
-    classes = retry.on if isinstance(retry.on, (tuple, list)) else (retry.on,)
+    classes: tuple[Any, ...] = retry.on if isinstance(retry.on, (tuple, list)) else (retry.on,)
     if not all(isinstance(cls, type) and issubclass(cls, BaseException) for cls in classes):
         raise validation.wrong("on", retry.on, "an exception class, or a tuple of them")
     backoff_ms = validation.as_milliseconds("backoff_s", retry.backoff_s)

@@ -34,7 +34,7 @@ class Listener:
         old, self._bound = self._bound, {}
         for address in addresses:
             with suppress(ConfigError):
-                self._bound[address] = old.pop(address, None) or _bind(
+                self._bound[address] = old.pop(address, "") or _bind(
                     self._socket, address, self._port, self._setting, or_free=self._any_port
                 )
         for endpoint in old.values():
