@@ -48,7 +48,7 @@ class HttpServer:
             self._server = await asyncio.start_server(self._connected, host, port, limit=_REQUEST_BYTES)
         except OSError as error:
             raise ConfigError(
-                f"--health {host}:{port}: can't listen there: {error.strerror}; take another one"
+                f"--health {host}:{port}: can't listen there: {error.strerror}; choose another one"
             ) from None
         name = self._server.sockets[0].getsockname()
         self.address = f"[{name[0]}]:{name[1]}" if ":" in name[0] else f"{name[0]}:{name[1]}"

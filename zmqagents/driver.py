@@ -196,7 +196,7 @@ class Driver:
             return BackpressureError(f"too many events have waited {timeout_s:g} s for a process that hosts their type")
         label = self.node.label(node_id)
         return BackpressureError(
-            f"{label} has taken no more messages for {timeout_s:g} s: its window is full. It is stuck, or"
+            f"{label} has accepted no messages for {timeout_s:g} s: its window is full. It is stuck, or"
             " slower than this process sends; nothing of this message was sent.",
             peer=label,
         )
@@ -331,7 +331,7 @@ class Driver:
         who = ", ".join(map(self.node.label, effect.nodes)) or "a process that has not said what it hosts"
         if effect.given_up:
             logger.error(
-                "No answer for %.0f s from %s, which is connected: its agents of type %r are made anew elsewhere,"
+                "No response for %.0f s from %s, which is connected: its agents of type %r are recreated elsewhere,"
                 " without their state. Restart it",
                 effect.waited_s,
                 who,

@@ -41,7 +41,9 @@ def parse_endpoint(text: str) -> Endpoint:
         hint = f"write 'tcp://{text}'" if re.fullmatch(r"[^/\s]+:[0-9]+", text) else _EXAMPLE
         raise ConfigError(f"endpoint {text!r} has no scheme: {hint}")
     if scheme != "tcp":
-        raise ConfigError(f"endpoint {text!r} has the scheme {scheme!r}, and only tcp is spoken: write 'tcp://{rest}'")
+        raise ConfigError(
+            f"endpoint {text!r} has the scheme {scheme!r}, and only tcp is supported: write 'tcp://{rest}'"
+        )
     host, port_text = _split(text, rest)
     _check_host(text, host, bracketed=rest.startswith("["))
     if not port_text:
@@ -106,7 +108,7 @@ def _check_host(text: str, host: str, *, bracketed: bool) -> None:
     address = ip_or_none(host)
     if bracketed:
         if address is None or address.version != 6:
-            raise ConfigError(f"endpoint {text!r} has brackets around what is no IPv6 address: {_EXAMPLE}")
+            raise ConfigError(f"endpoint {text!r} has brackets around an invalid IPv6 address: {_EXAMPLE}")
     elif host == "*":
         raise ConfigError(f"endpoint {text!r} names no host: {_EXAMPLE}")
     elif address is None:

@@ -6,7 +6,7 @@
     └── ZmqAgentsError               catch this for "anything from zmqagents"
         ├── ConfigError              (also ValueError) a setting is wrong; the text says what to write
         ├── SerializationError       (also ValueError) a payload can't be encoded or decoded; names the class
-        ├── MessageTooLargeError     (also ValueError) a payload is over ``max_message_bytes``; gives both figures
+        ├── MessageTooLargeError     (also ValueError) a payload is over ``max_message_bytes``; gives both sizes
         ├── RuntimeNotStartedError   (also RuntimeError) the operation needs a running runtime
         ├── ForkedProcessError       (also RuntimeError) a runtime was used in a child made by fork
         ├── StoreError               the store of agents' states failed; the text says why and what to do
@@ -15,12 +15,12 @@
         │   ├── JobConflictError     (also ValueError) the id names a job with another message; nothing was stored
         │   ├── JobCancelledError    the job was cancelled, and has no result
         │   └── JobFailedError       the job is a dead letter; the text says why
-        ├── DeliveryError            a message did not do what was asked
+        ├── DeliveryError            a message failed
         │   ├── PeerLost             the target process went away; whether the handler ran is unknown
         │   ├── CallTimeoutError     (also TimeoutError) the deadline passed; whether the handler ran is unknown
         │   ├── BackpressureError    the peer's window stayed full; certainly not sent
         │   ├── DeadlockError        handlers waited for each other's turns; not executed
-        │   ├── StateError           an agent's state can't be loaded, or was not kept; says whether the handler ran
+        │   ├── StateError           an agent's state was not loaded or persisted; says whether the handler ran
         │   ├── PolicyConflictError  the target's hosts name different placement policies; nothing was sent
         │   └── RemoteCallError      the remote handler raised a class that this process doesn't know
         ├── LocalProtocolError       this process asked the protocol for something illegal: our own bug
@@ -37,7 +37,7 @@ from typing import Any
 
 
 class ZmqAgentsError(Exception):
-    """Base of everything below."""
+    """Base class of all zmqagents exceptions."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickled and copied by what it keeps, as subclasses ask for other arguments than ``args``."""
@@ -52,17 +52,17 @@ def _restored(cls: type[ZmqAgentsError], args: tuple[Any, ...]) -> ZmqAgentsErro
 
 
 class ConfigError(ZmqAgentsError, ValueError):
-    """A setting is wrong. The text says what to write instead."""
+    """A setting is invalid. The message says how to correct it."""
 
 
 class SerializationError(ZmqAgentsError, ValueError):
-    """A payload can't be encoded or decoded. The text names the class or type name and what to do."""
+    """A payload can't be encoded or decoded. The message names the class or type name and what to do."""
 
 
 class MessageTooLargeError(ZmqAgentsError, ValueError):
     """A payload is over the limit; nothing was sent.
 
-    ``size_bytes`` and ``limit_bytes`` are the two figures.
+    ``size_bytes`` is the payload's size, and ``limit_bytes`` the limit.
     """
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
@@ -116,7 +116,7 @@ class JobFailedError(JobError):
 
 
 class DeliveryError(ZmqAgentsError):
-    """A message did not do what was asked. ``peer`` is the label of the process concerned, where there is one.
+    """A message failed. ``peer`` is the label of the process concerned, if any.
 
     ``executed`` is True if the handler ran, False if it certainly did not, and None if that is unknown.
     """
@@ -131,15 +131,15 @@ class DeliveryError(ZmqAgentsError):
 
 
 class PeerLost(DeliveryError):  # noqa: N818 - the name of the outcome in SPEC.md
-    """The target process went away, or stopped the handler to end: whether that ran is unknown."""
+    """The target process was lost, or interrupted the handler at shutdown. The handler may have run."""
 
 
 class CallTimeoutError(DeliveryError, TimeoutError):
-    """The call's deadline passed: whether its handler ran is unknown. The remote handler is told to stop."""
+    """The call's deadline passed, and its handler is cancelled. See ``executed`` for whether it ran."""
 
 
 class BackpressureError(DeliveryError):
-    """The peer's window stayed full for the send timeout: the message was certainly not sent."""
+    """The peer's window stayed full for the send timeout, or ``max_queued`` was reached. The handler did not run."""
 
     executed = False
 
@@ -168,7 +168,7 @@ class StateError(DeliveryError):
 class PolicyConflictError(DeliveryError):
     """Processes that host the target's agent type name different placement policies: nothing was sent.
 
-    The text names two of them, what each says, and what to do.
+    The message names two of them and their policies.
     """
 
     executed = False
@@ -178,7 +178,7 @@ class RemoteCallError(DeliveryError):
     """The handler raised an exception whose class this process doesn't know, or that would end or cancel its caller.
 
     ``type_name`` is the qualified name of that class and ``message`` its text; the remote traceback is a note of this
-    exception and stands in ``remote_traceback``.
+    exception and is also in ``remote_traceback``.
     """
 
     executed = True
@@ -193,7 +193,7 @@ class RemoteCallError(DeliveryError):
 
 
 class WireCode(IntEnum):
-    """Why a peer's message was refused (SPEC.md section 9); travels in BYE and stands in log lines and counters."""
+    """Why a peer's message was rejected (SPEC.md section 9). Appears in BYE frames, logs and counters."""
 
     MALFORMED = 1  # not the msgpack or CBOR that the clause asks for
     TOO_LARGE = 2  # over a bound of SPEC.md section 10

@@ -5,8 +5,7 @@ So a team moves from one to the other agent by agent. Each class takes an agent 
     team = RoundRobinGroupChat([writer, TeamParticipant(new_editor)], max_turns=4)
     workflow = SequentialBuilder(participants=[WorkflowParticipant(writer), new_editor]).build()
 
-Only texts go from one framework to the other: what an agent does with its tools remains with it, and of a picture
-others hear that it was there.
+Only text crosses between the frameworks: tool calls stay with their agent, and images become placeholders.
 """
 
 from __future__ import annotations
@@ -139,7 +138,7 @@ class TeamParticipant(BaseChatAgent):
         return {"session": self._session.to_dict()}
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
-        """Go on with a session that was saved."""
+        """Resume a saved session."""
         self._session = AgentSession.from_dict(state["session"])
 
 

@@ -1,12 +1,12 @@
-"""A pytest plugin: runtimes of a cluster that is a test's own, and that are stopped whatever happens.
+"""A pytest plugin that gives each test an isolated cluster, and always stops its runtimes.
 
 It is loaded where a conftest.py or a test module says ``pytest_plugins = ["zmqagents.testing"]``, and nowhere else::
 
     async def test_worker_answers(agent_cluster):
         host, caller = agent_cluster.runtime(), agent_cluster.runtime()
 
-Each runtime is to the others as another process would be. They find each other by address alone, at ports that are
-taken for them beforehand, so two test runs on one machine never meet, and no multicast is needed.
+The runtimes communicate as separate processes would. They find each other at reserved ports, without multicast, so
+concurrent test runs never meet.
 
 (PYTEST_DONT_REWRITE: there are no assertions here, and a conftest.py may import this before pytest does.)
 """

@@ -26,7 +26,7 @@ async def test_publisher_waits_for_handlers_of_a_full_window_and_is_told_who_is_
     topic = TopicId("news", "default")
     for _ in range(EVENT_WINDOW):
         await publisher.publish_message(Text("hi"), topic)
-    with pytest.raises(BackpressureError, match=r"node-1 .* has taken no more messages for 2 s"):
+    with pytest.raises(BackpressureError, match=r"node-1 .* has accepted no messages for 2 s"):
         await within(publisher.publish_message(Text("hi"), topic))
 
     patient: Patient = instance_of(host, "patient/default")
@@ -44,7 +44,7 @@ async def test_caller_waits_for_the_answers_of_a_full_window_and_is_told_who_is_
         count = len(calls)
         await eventually(lambda count=count: len(node_of(host).served) == count)  # type: ignore[misc]
     calls.pop().cancel()  # its handler goes on, so it makes no room
-    with pytest.raises(BackpressureError, match=r"node-1 .* has taken no more messages for 0.2 s"):
+    with pytest.raises(BackpressureError, match=r"node-1 .* has accepted no messages for 0.2 s"):
         await within(caller.send_message(Text("one more"), agent("patient")))
     assert len(node_of(host).served) == CALL_WINDOW
 

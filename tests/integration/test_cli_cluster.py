@@ -125,7 +125,7 @@ async def test_doctor_tries_seeds_and_forwarders(cluster: Cluster) -> None:
     findings = findings_of(done)
     assert findings["seeds"]["status"] == findings["forwarders"]["status"] == "fail"
     assert f"{nobody}: nobody listens there (connection refused)" in findings["seeds"]["seen"]
-    assert f"{other}: somebody listens there, who is not in this cluster" in findings["seeds"]["seen"]
+    assert f"{other}: the process that listens there is not in this cluster" in findings["seeds"]["seen"]
     assert f"{web}: another program listens there" in findings["seeds"]["seen"]
     assert "tcp://no-host.invalid:1: the name does not resolve" in findings["seeds"]["seen"]
     assert f"{forwarder}: nobody listens there" in findings["forwarders"]["seen"]

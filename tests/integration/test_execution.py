@@ -32,7 +32,7 @@ async def test_retry_that_finds_no_host_reports_the_lost_attempt(cluster, launch
 
 async def test_timeout_of_a_call_that_has_passed_its_interventions_is_unknown(cluster):
     caller = await cluster.host(Patient, intervention_handlers=[DefaultInterventionHandler()])
-    with pytest.raises(CallTimeoutError, match="did not answer") as late:
+    with pytest.raises(CallTimeoutError, match="did not respond") as late:
         await caller.send_message(Text("hi"), agent("patient"), timeout_s=1)
     assert late.value.executed is None
 

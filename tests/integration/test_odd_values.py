@@ -197,9 +197,9 @@ def test_odd_values_end_their_own_message_at_most(scene: Scene) -> None:
     [
         (lambda one: one.send_message("?", agent("echo"), timeout_s="3"), "timeout_s='3': write a number of seconds"),
         (lambda one: one.wait_for_agents("echo", timeout_s="3"), "timeout_s='3': write a number of seconds"),
-        (lambda one: one.send_message("?", "echo/a"), r"'echo/a' is no AgentId: write AgentId\(type, key\)"),
-        (lambda one: one.publish_message("?", "news"), r"'news' is no TopicId: write TopicId\(type, source\)"),
-        (lambda one: one.recipients("news"), r"'news' is no TopicId: write TopicId\(type, source\)"),
+        (lambda one: one.send_message("?", "echo/a"), r"'echo/a' is not an AgentId: write AgentId\(type, key\)"),
+        (lambda one: one.publish_message("?", "news"), r"'news' is not a TopicId: write TopicId\(type, source\)"),
+        (lambda one: one.recipients("news"), r"'news' is not a TopicId: write TopicId\(type, source\)"),
     ],
 )
 async def test_argument_of_a_wrong_type_is_told_with_what_to_write(

@@ -111,7 +111,7 @@ async def test_frozen_server_fails_its_callers_in_time_and_then_goes_on(server: 
     for process in server.processes():
         process.suspend()
     try:
-        with pytest.raises(StoreError, match=r"no answer within 0\.5 s"):
+        with pytest.raises(StoreError, match=r"no response within 0\.5 s"):
             await store.claim(["cart/1"])
     finally:
         for process in server.processes():
@@ -257,7 +257,7 @@ async def test_full_disk_is_named_and_work_goes_on_once_there_is_room(small_disk
     store = open_store(f"sqlite://{small_disk}/shop.db")
     await keep(store, b"first")
     (small_disk / "other").write_bytes(bytes(600_000))
-    with pytest.raises(StoreError, match=r"shop\.db: database or disk is full; make room on its disk"):
+    with pytest.raises(StoreError, match=r"shop\.db: database or disk is full; free up disk space"):
         await keep(store, bytes(500_000))
     (small_disk / "other").unlink()
     assert (await store.claim(["cart/1"]))[0].value == b"first"
@@ -280,7 +280,7 @@ async def test_damaged_file_is_an_error(tmp_path: Path) -> None:
     with file.open("r+b") as content:
         content.seek(4_096)
         content.write(b"\xff" * 60_000)
-    assert "malformed; put a backup in its place" in await failure(file)
+    assert "malformed; restore a backup" in await failure(file)
 
 
 async def test_place_that_cant_be_written_is_an_error(tmp_path: Path) -> None:
@@ -337,7 +337,7 @@ async def test_process_that_is_frozen_with_the_lock_is_waited_for_only_so_long(t
         await keep(store)
     with (tmp_path / "shop.db-lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        with pytest.raises(StoreError, match=r"no answer within 0\.3 s"):
+        with pytest.raises(StoreError, match=r"no response within 0\.3 s"):
             await store.claim(["cart/1"])
     with patience(store):
         await keep(store)

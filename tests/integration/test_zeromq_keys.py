@@ -76,7 +76,7 @@ async def test_both_sides_are_told_of_keys_that_differ_and_nothing_passes(
         assert host == "127.0.0.1"
         assert reason.startswith(f"{endpoint} ")
         assert told_here in reason
-    assert turned_away(a)[0][1].endswith("It is dialled again in 10 s")
+    assert turned_away(a)[0][1].endswith("Retrying in 10 s")
     assert {host for host, _ in turned_away(b)} <= {"127.0.0.1", "an address that was gone before it could be seen"}
     b.transport.publish([b"zmqagents/1", b"secret"])
     assert not a.send(1, b"x")

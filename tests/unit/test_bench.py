@@ -175,11 +175,11 @@ def test_contender_tells_why_it_cannot_run(contender: Contender, why: str) -> No
         ("--rows ,", "nothing is none of"),
         ("--peers carrier-pigeon", "carrier-pigeon is none of zmqagents"),
         ("--rounds 0", "0 is not above 0"),
-        ("--rounds many", "'many' is no number"),
+        ("--rounds many", "'many' is not a number"),
         ("--seconds nan", "nan is not above 0"),
         ("--rows start --peers pyzmq", "none of these peers is in one of these rows"),
         ("--chart run.gif", "write a name that ends in .png or .svg"),
-        ("--json no/such/folder/run.json", "no/such/folder is no folder"),
+        ("--json no/such/folder/run.json", "no/such/folder is not a directory"),
         ("scale --sizes 2,few", "write numbers separated by commas"),
         ("scale --sizes 1", "write numbers from 2 to"),
         ("scale --quick", "unrecognized arguments: --quick"),
@@ -439,7 +439,9 @@ async def test_worker_answers_commands_in_turn(workers: Workers) -> None:
 async def test_worker_that_ends_early_is_an_error_with_its_last_words(workers: Workers) -> None:
     worker = await workers.start("quitter", python("sys.exit('no luck')"))
 
-    with pytest.raises(BenchError, match=r"quitter ended with status 1 during 'imports'; its last words:\n    no luck"):
+    with pytest.raises(
+        BenchError, match=r"quitter ended with status 1 during 'imports'; its last output:\n    no luck"
+    ):
         await worker.ready()
 
 

@@ -56,7 +56,7 @@ async def test_children_are_ended_when_the_block_fails() -> None:
 
 
 async def test_child_that_ends_early_is_an_error_with_its_last_words() -> None:
-    with pytest.raises(DemoError, match=r"a ended with status 3; its last words:\n    no luck"):
+    with pytest.raises(DemoError, match=r"a ended with status 3; its last output:\n    no luck"):
         async with children.running() as started:
             await started.start("a", python("import sys; print('no luck', file=sys.stderr); sys.exit(3)"))
             await started.next_report()

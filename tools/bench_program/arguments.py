@@ -27,7 +27,7 @@ def positive(kind: type[int | float]) -> Callable[[str], int | float]:
         try:
             value = kind(text)
         except ValueError:
-            raise argparse.ArgumentTypeError(f"{text!r} is no number") from None
+            raise argparse.ArgumentTypeError(f"{text!r} is not a number") from None
         if not value > 0:
             raise argparse.ArgumentTypeError(f"{text} is not above 0")
         return value
@@ -37,5 +37,5 @@ def positive(kind: type[int | float]) -> Callable[[str], int | float]:
 
 def add_outputs(parser: argparse.ArgumentParser) -> None:
     """The files that can be written."""
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results there, too")
-    parser.add_argument("--chart", type=Path, metavar="FILE", help="draw them there: .svg or .png")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to this file")
+    parser.add_argument("--chart", type=Path, metavar="FILE", help="write a chart: .svg or .png")

@@ -124,7 +124,7 @@ _ALL = (
     Contender("zmqagents-store-unused", "zmqagents, a store and no states", _KEPT, {"store": True, "type": "echo"}),
     Contender("zmqagents-no-store", "zmqagents, no store", _KEPT, {"store": False, "type": "echo"}),
     Contender("zmqagents-saves", "SQLite, 64 callers", _KEPT, {"store": True, "at_once": 64}),
-    Contender("sqlite-saves", "SQLite, one after the other", _KEPT, {"store": True, "at_once": 1}),
+    Contender("sqlite-saves", "SQLite, sequential", _KEPT, {"store": True, "at_once": 1}),
     Contender("zmqagents-idle-agents", "zmqagents", _KEPT, {"store": True, "idle_s": 1.0}),
     Contender("zmqagents-job", "zmqagents, a job", _JOBS, {"engine": "sqlite", "type": "kept"}, _WITH_HOST),
     Contender("zmqagents-due", "zmqagents, 1,000 agents", _JOBS, {"engine": "sqlite", "agents": 1_000}, _WITH_HOST),

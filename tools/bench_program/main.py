@@ -55,9 +55,7 @@ def make_parser() -> argparse.ArgumentParser:
         epilog=f"rows: {', '.join(ROWS)}\n\npeers: {', '.join(CONTENDERS)}\n\n{EXAMPLES}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument(
-        "--quick", action="store_true", help="one short round, small clusters: for the shape, not the times"
-    )
+    parser.add_argument("--quick", action="store_true", help="one short round, small clusters: a smoke test")
     parser.add_argument("--rows", type=names_in(list(ROWS)), default=list(ROWS), metavar="LIST", help="default: all")
     parser.add_argument(
         "--peers", type=names_in(list(CONTENDERS)), default=list(CONTENDERS), metavar="LIST", help="default: all"
@@ -90,7 +88,7 @@ def check_present(rows: Sequence[str], peers: Sequence[str]) -> None:
     wanted = [name for name in CONTENDERS if name in peers and any(name in ROWS[row].contenders for row in rows)]
     missing = [f"{name}: {why}" for name in wanted if (why := CONTENDERS[name].absent()).startswith("not installed")]
     if missing:
-        raise BenchError("\n".join(["--require-all, and not everybody is there:", *missing]))
+        raise BenchError("\n".join(["--require-all, but some peers are missing:", *missing]))
 
 
 async def compare(options: argparse.Namespace, console: Console, command: str, workers: Workers) -> None:
@@ -164,7 +162,7 @@ def _work_of(arguments: Sequence[str], console: Console) -> Work:
             parser.error(str(error))
     for path in (options.json, options.chart):
         if path is not None and not path.parent.is_dir():
-            parser.error(f"{path.parent} is no folder")
+            parser.error(f"{path.parent} is not a directory")
     run = compare if module is None else module.run
     return lambda workers: run(options, console, command, workers)
 
@@ -182,7 +180,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"\ntools/bench: {error}", file=sys.stderr)
         return 1
     except asyncio.CancelledError:
-        print(f"\nEnded by {signal.Signals(interrupt.number).name}; every process has left.", file=sys.stderr)
+        print(f"\nEnded by {signal.Signals(interrupt.number).name}; all processes have exited.", file=sys.stderr)
         return 128 + interrupt.number
     return 0
 

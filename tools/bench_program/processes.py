@@ -79,7 +79,7 @@ class Worker:
 
     def _said(self) -> str:
         said = "".join(f"\n    {text}" for text in self._stderr)
-        return f"; its last words:{said}" if said else ""
+        return f"; its last output:{said}" if said else ""
 
     async def end(self) -> None:
         """Ask it to leave, kill it if it doesn't, and return when nothing of its session is left. Idempotent."""

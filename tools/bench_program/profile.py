@@ -118,7 +118,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--peers", type=names_in(PROFILED), default=["zmqagents"], metavar="LIST", help=f"of {', '.join(PROFILED)}"
     )
     parser.add_argument("--seconds", type=positive(float), default=5.0, metavar="S", help="default: 5")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results there, too")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to this file")
     parser.set_defaults(chart=None)
     return parser
 

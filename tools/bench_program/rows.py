@@ -48,7 +48,7 @@ _ALL = (
     ),
     Row(
         "sequential",
-        f"one call after the other, {TEXT_SIZE} characters, p50",
+        f"sequential calls, {TEXT_SIZE} characters, p50",
         "µs",
         LESS,
         _CALLED,
@@ -76,7 +76,7 @@ _ALL = (
     ),
     Row(
         "parts",
-        f"parts of one answer, {TEXT_SIZE} characters each, beside calls one after the other",
+        f"streamed parts, {TEXT_SIZE} characters each, beside sequential calls",
         "a second",
         MORE,
         ("zmqagents-streamed", OWN),
@@ -231,7 +231,7 @@ _ALL = (
     ),
     Row(
         "local-sequential",
-        "one call after the other within a process, p50",
+        "sequential calls within a process, p50",
         "µs",
         LESS,
         ("zmqagents-local", "autogen-local"),
@@ -267,7 +267,7 @@ _ALL = (
     ),
     Row(
         "start",
-        "from start to the first answer, both processes new, without imports",
+        "from start to the first response, both processes new, without imports",
         "s",
         LESS,
         (OWN, AUTOGEN),
@@ -365,7 +365,7 @@ _ALL = (
     ),
     Row(
         "kept-sequential",
-        "one call after the other: what keeping a state adds beyond one flush of the disk",
+        "sequential calls: latency added by persistence beyond one disk flush",
         "ms",
         LESS,
         ("zmqagents-kept",),
@@ -374,7 +374,7 @@ _ALL = (
     ),
     Row(
         "saves",
-        "states that SQLite keeps, by 64 callers and by one",
+        "states persisted in SQLite, by 64 callers and by one",
         "saves/s",
         MORE,
         ("zmqagents-saves", "sqlite-saves"),
@@ -392,7 +392,7 @@ _ALL = (
     ),
     Row(
         "lone-job",
-        "one job after the other, beside persisted calls, on SQLite, p50",
+        "sequential jobs, beside persisted calls, on SQLite, p50",
         "µs",
         LESS,
         ("zmqagents-job", "zmqagents-kept"),
@@ -411,7 +411,7 @@ _ALL = (
     ),
     Row(
         "idle-agents",
-        "{agents} agents that have left memory: what each still takes",
+        "{agents} unloaded agents: residual memory per agent",
         "B",
         LESS,
         ("zmqagents-idle-agents",),

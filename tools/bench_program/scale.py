@@ -146,8 +146,8 @@ def make_table(scales: Sequence[Scale]) -> Table:
     table = Table(title="A process of a cluster; bytes without ZMTP and TCP", title_justify="left")
     for heading in (
         "processes",
-        "all know all after",
-        "a change is known after",
+        "time to converge",
+        "time to propagate",
         "gossip read",
         "expected (SPEC 6.3)",
         "measured / expected",
@@ -204,7 +204,7 @@ async def run(options: argparse.Namespace, console: Console, command: str, worke
         options.json.write_text(json.dumps(found, indent=2) + "\n", encoding="utf-8")
     if options.chart is not None:
         curves: dict[str, dict[str, Sequence[float]]] = {
-            "s until all know all": {"start": [scale.start_s for scale in scales]},
+            "time to converge, s": {"start": [scale.start_s for scale in scales]},
             "gossip read by a process, B/s": {
                 "measured": [scale.gossip_bytes_per_s for scale in scales],
                 "expected": [scale.expected_bytes_per_s for scale in scales],

@@ -138,4 +138,4 @@ async def _read_stderr(child: Child) -> None:
 
 def _ended_badly(child: Child) -> DemoError:
     said = "".join(f"\n    {line}" for line in child.stderr) or " nothing"
-    return DemoError(f"{child.name} ended with status {child.process.returncode}; its last words:{said}")
+    return DemoError(f"{child.name} ended with status {child.process.returncode}; its last output:{said}")

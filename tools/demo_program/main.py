@@ -78,7 +78,7 @@ def main() -> int:
         console.print(f"[bold red]The demo failed:[/] {escape(str(error))}", soft_wrap=True)
         return 1
     except asyncio.CancelledError:
-        console.print(f"Ended by {signal.Signals(interrupt.number).name}; every process has left.")
+        console.print(f"Ended by {signal.Signals(interrupt.number).name}; all processes have exited.")
         return 128 + interrupt.number
     return 0
 

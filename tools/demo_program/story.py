@@ -129,7 +129,7 @@ class Story:
         if len(answers) < len(NUMBERS):
             return
         if is_later:
-            self._say(report.at_s, "calls     all agents are asked again, and none has forgotten the first time")
+            self._say(report.at_s, "calls     all agents are called again, and none has lost its state")
             self._show_later()
         else:
             self._say(report.at_s, f"calls     all {len(NUMBERS)}, made at once, are answered")

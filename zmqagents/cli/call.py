@@ -55,7 +55,7 @@ def _hint(peers: list[PeerInfo], agent_type: str, message_type: str) -> str:
         return unreading_hosts(peers, {agent_type}, message_type)
     hosted = sorted({name for peer in peers for name in peer.agent_types})
     if not peers:
-        return "nobody else is in the cluster; `zmqagents doctor` looks for reasons"
+        return "no other process is in the cluster; `zmqagents doctor` can diagnose why"
     return f"the cluster hosts {', '.join(hosted) or 'no agents'}"
 
 
@@ -66,5 +66,5 @@ def _print_reply(agent: str, answer: dict[str, Any], *, as_json: bool) -> None:
         typer.echo(json.dumps(answer["reply"]))
     else:
         why = answer.get("unreadable", "that is not JSON")
-        print_note(f"the reply is a {answer['type']} as {answer['content_type']} ({why}); its bytes in base64:")
+        print_note(f"the response is a {answer['type']} as {answer['content_type']} ({why}); its bytes in base64:")
         typer.echo(answer["base64"])

@@ -42,7 +42,7 @@ async def find(target: Target, wait_s: float) -> list[Finding]:
         config = target.config()
     except ConfigError as error:
         if findings[0].status is not Status.FAIL:
-            findings.insert(0, fail(SETTINGS, str(error), "correct the option or variable that the text names"))
+            findings.insert(0, fail(SETTINGS, str(error), "correct the option or variable named above"))
         return findings
     findings.insert(0, ok(SETTINGS, _summary(config)))
     exposure = key.check_exposure(config)
@@ -56,7 +56,7 @@ async def find(target: Target, wait_s: float) -> list[Finding]:
         return [
             *findings,
             network.check_ports(config, adapters, ()),
-            fail(around.CLUSTER, f"can't join: {error}", "correct the setting that the text names"),
+            fail(around.CLUSTER, f"can't join: {error}", "correct the setting named above"),
         ]
     return [
         *findings,

@@ -17,7 +17,9 @@ jobs = typer.Typer(
     no_args_is_help=True, rich_markup_mode=None, help="List, show, cancel and retry the jobs in a store."
 )
 dead_letters = typer.Typer(
-    no_args_is_help=True, rich_markup_mode=None, help="List, show, retry and delete the messages that were given up."
+    no_args_is_help=True,
+    rich_markup_mode=None,
+    help="List, show, retry and delete the messages that could not be handled.",
 )
 
 Limit = Annotated[int, typer.Option("--limit", metavar="N", min=0, help="Only the newest N; 0 for all.")]

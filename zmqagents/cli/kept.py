@@ -44,7 +44,7 @@ class Place:
             return default_url(config.cluster)
         except (OSError, RuntimeError) as error:
             raise ConfigError(
-                f"there is no folder for this user's states ({error}): name a store with --state"
+                f"there is not a directory for this user's states ({error}): name a store with --state"
             ) from None
 
     @asynccontextmanager
@@ -57,7 +57,7 @@ class Place:
         store = open_store(url)
         file = file_of(url)
         if file is not None and not new and not file.exists():
-            raise CommandError(f"{file} does not exist: no agent has kept a state there; --state names another store")
+            raise CommandError(f"{file} does not exist: no state has been persisted there; --state names another store")
         try:
             yield store, describe_store(url)
         finally:

@@ -106,7 +106,7 @@ HostWait = Annotated[
 SubscriberWait = Annotated[
     float, typer.Option("--wait", metavar="S", min=0.0, help="Seconds to wait for a subscriber.")
 ]
-LookWait = Annotated[float, typer.Option("--wait", metavar="S", min=0.0, help="Seconds to look for others, at most.")]
+LookWait = Annotated[float, typer.Option("--wait", metavar="S", min=0.0, help="Discovery timeout in seconds.")]
 Message = Annotated[str, typer.Argument(metavar="MESSAGE", help="The message as JSON; - reads the standard input.")]
 
 
@@ -171,9 +171,9 @@ def keygen(
 ) -> None:
     """Print a new cluster key: 256 random bits as one line of text.
 
-    Give the same key to every process of a cluster, in ZMQAGENTS_CLUSTER_KEY, in a file that ZMQAGENTS_CLUSTER_KEY_FILE
-    names, or as cluster_key=. Then everything is encrypted and nobody without the key gets in. Whoever has it can call
-    every agent, so keep it as you keep passwords: not in code, not as an argument of a command.
+    Give every process of a cluster the same key, through ZMQAGENTS_CLUSTER_KEY, ZMQAGENTS_CLUSTER_KEY_FILE or
+    cluster_key=. It encrypts traffic and authenticates peers. Anyone who has it can call every agent, so treat it as a
+    password: keep it out of code and command lines.
     """
     from zmqagents.keys import canonical_key, make_key
 
@@ -194,7 +194,7 @@ def keygen(
 @app.command(epilog=_PEERS_EXAMPLES)
 @takes_target
 def peers(*, target: Target, wait: LookWait = 3.0, as_json: AsJson = False, verbose: Verbose = False) -> None:
-    """Show who is in a cluster, and which agents they host.
+    """List a cluster's processes and their agent types.
 
     Joins the cluster for a moment, as a process without agents. STATE is up, busy, suspected, unreachable or known (no
     connection yet); PATH says how messages go there.
@@ -230,9 +230,9 @@ def call(
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
-    """Call an agent with a message in JSON, and print its reply.
+    """Call an agent with a JSON message, and print its response.
 
-    A reply that is not JSON is printed in base64.
+    A response that is not JSON is printed in base64.
     """
     from zmqagents.cli.call import call_agent
 
@@ -257,7 +257,7 @@ def publish(
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
-    """Publish an event in JSON, and say which agents it went to.
+    """Publish a JSON event, and list its recipients.
 
     Returns once their handlers have ended. Fails if nobody subscribes to the topic.
     """
@@ -274,7 +274,7 @@ def publish(
 def dashboard(
     *,
     host: Annotated[str, typer.Option(help="The address to serve the page on.")] = "127.0.0.1",
-    port: Annotated[int, typer.Option(min=0, max=65_535, help="0: any that is free.")] = 0,
+    port: Annotated[int, typer.Option(min=0, max=65_535, help="0 selects a free port.")] = 0,
     allowed_host: Annotated[
         list[str] | None,
         typer.Option(metavar="NAME", help="Another host name to accept, such as a proxy's; repeatable."),
@@ -296,11 +296,11 @@ def dashboard(
 @app.command(epilog=_DOCTOR_EXAMPLES)
 @takes_target
 def doctor(*, target: Target, wait: LookWait = 2.0, as_json: AsJson = False, verbose: Verbose = False) -> None:
-    """Find out what is wrong, and say what to do.
+    """Diagnose settings and connectivity, and suggest fixes.
 
-    Checks what a process with these settings needs here: settings, key, interfaces, multicast, ports, open files and
-    clock of this host; then, from inside the cluster, who is there, who is kept out, and whose protocol versions,
-    sizes, clocks, policies or state stores differ. Fails if a check fails.
+    Checks this host's settings, key, interfaces, multicast, ports, open-file limit and clock. Then joins the cluster to
+    find rejected peers, and mismatched protocol versions, size limits, clocks, policies or state stores. Fails if a
+    check fails.
     """
     from zmqagents.cli.doctor import examine
 

@@ -12,7 +12,7 @@ Cluster = Annotated[
 ]
 Seeds = Annotated[
     list[str] | None,
-    typer.Option("--seed", metavar="tcp://HOST:PORT", help="A process to ask; may be repeated. Else ZMQAGENTS_SEEDS."),
+    typer.Option("--seed", metavar="tcp://HOST:PORT", help="A peer's address; repeatable. Else ZMQAGENTS_SEEDS."),
 ]
 Discovery = Annotated[
     str | None, typer.Option("--discovery", metavar="mdns|none", help="Else ZMQAGENTS_DISCOVERY, 'mdns'.")
@@ -22,7 +22,7 @@ Interfaces = Annotated[
     typer.Option(
         "--interface",
         metavar="PLACE",
-        help="Where mDNS asks: loopback, all, an interface or an address; repeatable. Else ZMQAGENTS_INTERFACES,"
+        help="mDNS interfaces: loopback, all, an interface or an address; repeatable. Else ZMQAGENTS_INTERFACES,"
         " or as --listen.",
     ),
 ]

@@ -26,7 +26,7 @@ async def show_peers(target: Target, *, wait_s: float, as_json: bool) -> None:
     elif found:
         print_table(_HEADINGS, [_row(peer) for peer in found])
     else:
-        print_note(f"nobody else is in cluster {cluster!r}; `zmqagents doctor` looks for reasons")
+        print_note(f"no other process is in cluster {cluster!r}; `zmqagents doctor` can diagnose why")
 
 
 async def settled_peers(runtime: ZmqAgentRuntime, wait_s: float) -> list[PeerInfo]:

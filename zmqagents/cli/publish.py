@@ -49,7 +49,7 @@ def publish_event(
         if dead:
             raise CommandError("\n".join(f"the event did not reach {one.recipient}: {one.reason}" for one in dead))
         if not handled:
-            print_note(f"its handlers have not all ended within {timeout_s:g} s; they go on")
+            print_note(f"its handlers have not all ended within {timeout_s:g} s; they keep running")
         if as_json:
             print_json({"topic": str(topic_id), "agents": agents, "handled": handled, "hint": unread or None})
         else:

@@ -53,19 +53,19 @@ Place = Annotated[
 ]
 Cluster = Annotated[
     str | None,
-    typer.Option("--cluster", metavar="NAME", help="Whose file, without --state. Else ZMQAGENTS_CLUSTER, 'default'."),
+    typer.Option("--cluster", metavar="NAME", help="Selects the default store. Else ZMQAGENTS_CLUSTER, 'default'."),
 ]
 Beginning = Annotated[
-    str, typer.Argument(metavar="[BEGINNING]", help="Only agents whose TYPE/KEY begins so.", show_default=False)
+    str, typer.Argument(metavar="[BEGINNING]", help="Only agents whose TYPE/KEY has this prefix.", show_default=False)
 ]
 
 
 @app.callback()
 def state() -> None:
-    """See and change the states that a store keeps.
+    """Inspect, export, import and delete persisted state.
 
-    It works while agents run, too. A running agent whose state was changed here goes on with the new one: a call that
-    it has just handled may end with a StateError.
+    Agents may be running. One whose state is changed here continues with the new state, and its current call may fail
+    with StateError.
     """
 
 
@@ -73,7 +73,7 @@ def state() -> None:
 def list_(
     *,
     beginning: Beginning = "",
-    reminders: Annotated[bool, typer.Option("--reminders", help="List what agents will be reminded of.")] = False,
+    reminders: Annotated[bool, typer.Option("--reminders", help="List pending reminders.")] = False,
     place: Place = None,
     cluster: Cluster = None,
     as_json: AsJson = False,
@@ -112,7 +112,7 @@ def forget(
 ) -> None:
     """Delete the states of agents, and their reminders and jobs.
 
-    Their next messages create them anew. Deletes nothing if one of them is unknown.
+    Each agent is recreated by its next message. Deletes nothing if one of them is unknown.
     """
     from zmqagents.cli import kept
 
@@ -132,7 +132,7 @@ def export(
 @app.command("import", epilog=_IMPORT_EXAMPLES)
 def import_(
     *,
-    file: Annotated[str, typer.Argument(metavar="FILE", help="What `export` has printed; - reads the standard input.")],
+    file: Annotated[str, typer.Argument(metavar="FILE", help="An export file; - reads the standard input.")],
     partial: Annotated[bool, typer.Option("--partial", help="Accept an export that lacks some of its lines.")] = False,
     max_line: Annotated[int, typer.Option(metavar="MIB", min=1, help="The longest line to accept.")] = 256,
     place: Place = None,
@@ -140,12 +140,12 @@ def import_(
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
-    """Put exported states, reminders and jobs into a store.
+    """Import exported states, reminders and jobs into a store.
 
     Nothing is written unless all lines are valid and the export is complete.
 
-    They replace those that it has of the same agents. Can be repeated if it fails half-way. Reminders that are due are
-    sent once a process that hosts their agents starts.
+    Existing data of the same agents is replaced. An interrupted import is safe to retry. Due reminders are delivered
+    once a host of their agents starts.
     """
     from zmqagents.cli import backup, kept
 

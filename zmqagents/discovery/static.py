@@ -63,7 +63,7 @@ class StaticDiscovery:
     ) -> None:
         """``what`` is what the endpoints lead to, for log lines. ``withdrawn`` gets those that no name has any more."""
         if isinstance(seeds, str):
-            raise ConfigError(f"seeds is the text {seeds!r}: write a list, seeds=[{seeds!r}]")
+            raise ConfigError(f"seeds is the string {seeds!r}: write a list, seeds=[{seeds!r}]")
         if resolve_every_s <= 0:
             raise ConfigError(f"resolve_every_s is {resolve_every_s}: write a number of seconds above 0")
         self._seeds = tuple(dict.fromkeys(_parse_seed(seed, what) for seed in seeds))
@@ -102,7 +102,7 @@ class StaticDiscovery:
             await asyncio.wait_for(self._looked_up.wait(), SETTLE_S)
         except asyncio.TimeoutError:
             slow = ", ".join(sorted(host for host, _port in self._pending))
-            _log.info("Looking up the %ss takes more than %.0f s, going on without: %s", self._what, SETTLE_S, slow)
+            _log.info("Looking up the %ss takes more than %.0f s, continuing without: %s", self._what, SETTLE_S, slow)
         await asyncio.sleep(0)  # callbacks that are queued run first
 
     def clues(self) -> list[str]:
@@ -129,7 +129,7 @@ class StaticDiscovery:
                 addresses = await self._resolver(*seed)
             except (OSError, UnicodeError) as error:
                 if not failing:
-                    text = "The %s name %s does not resolve (%s); it is tried again every %g s, silently"
+                    text = "The %s name %s does not resolve (%s); it is retried every %g s, silently"
                     _log.warning(text, self._what, seed[0], error, self._resolve_every_s)
                 failing = True
                 self._unresolved[seed[0]] = str(error)

@@ -155,14 +155,14 @@ class Cluster:
         absent = node.missing_forwarders() if self._forwarders_named else self._config.forwarders()
         if absent:
             logger.warning(
-                "No forwarder answers at %s yet; going on, and trying again. Processes that can be reached only there"
+                "No forwarder answers at %s yet; retrying in the background. Processes that can be reached only there"
                 " are not known until then",
                 ", ".join(absent),
             )
         missing = node.unsynchronised()
         if missing:
             logger.warning(
-                "%s did not answer within %g s; going on without what they know",
+                "%s did not respond within %g s; continuing without what they know",
                 ", ".join(missing),
                 self._config.join_timeout_s,
             )

@@ -24,14 +24,14 @@ _ids: dict[AgentKey, AgentId] = {}
 def agent_key(agent_id: AgentId) -> AgentKey:
     """The text ``type/key``. Raises TypeError for anything but an AgentId."""
     if not isinstance(agent_id, AgentId):
-        raise TypeError(f"{agent_id!r:.80} is no AgentId: write AgentId(type, key)")
+        raise TypeError(f"{agent_id!r:.80} is not an AgentId: write AgentId(type, key)")
     return str(agent_id)
 
 
 def check_topic(topic_id: TopicId) -> None:
     """Raises TypeError for anything but a TopicId."""
     if not isinstance(topic_id, TopicId):
-        raise TypeError(f"{topic_id!r:.80} is no TopicId: write TopicId(type, source)")
+        raise TypeError(f"{topic_id!r:.80} is not a TopicId: write TopicId(type, source)")
 
 
 def is_agent_key(text: object) -> bool:

@@ -64,7 +64,7 @@ class PeerInfo:
     started_ms: int
     """When it was started, by its own clock: milliseconds since 1970; 0 if unknown."""
     guest: bool = False
-    """Whether it only looks into the cluster, as the command line does."""
+    """Whether it is only an observer, such as the command line."""
 
 
 def info_of(record: Record, reach: Reach, source: str | None) -> PeerInfo:

@@ -72,9 +72,8 @@ T = TypeVar("T", bound=Agent)
 class ZmqAgentRuntime(AgentRuntime):
     """Runs AutoGen agents in this process, and reaches those in the cluster's other processes.
 
-    It can be made outside of an event loop, and agents can be registered before or after ``start``. The settings
-    are those of ``RuntimeConfig``, as keyword arguments. Raises ConfigError for a wrong setting, and says what to
-    write instead.
+    It can be created outside of an event loop, and agents can be registered before or after ``start``. The settings are
+    those of ``RuntimeConfig``, as keyword arguments. Raises ConfigError for an invalid setting.
     """
 
     def __init__(
@@ -124,14 +123,14 @@ class ZmqAgentRuntime(AgentRuntime):
     def start(self) -> Awaitable[None]:
         """Join the cluster. Messages that are sent meanwhile wait.
 
-        It need not be awaited. If it is, it returns once the processes that were discovered have told what they
-        host, and raises the error if that fails. RuntimeError if it is started already.
+        Awaiting the result is optional: it waits until the discovered peers have reported their agent types, and raises
+        any startup error. Raises RuntimeError if the runtime is already started.
         """
         starting, self.config = self._lifecycle.start(), self._lifecycle.config
         return starting
 
     async def stop(self) -> None:
-        """Accept no new work, let handlers finish (for at most ``drain_timeout_s``), and leave the cluster.
+        """Shut down gracefully: refuse new work, drain handlers for up to ``drain_timeout_s``, and leave.
 
         RuntimeError if it is not started. With ``ignore_unhandled_exceptions=False``, raises the first
         exception of an event handler.
@@ -139,7 +138,10 @@ class ZmqAgentRuntime(AgentRuntime):
         await self._lifecycle.stop()
 
     async def stop_when_idle(self) -> None:
-        """Stop once no handler runs here, and all that this process has sent is answered or handled."""
+        """Stop once local handlers have finished, as has the remote work that this process caused.
+
+        The wait for that remote work is limited by ``idle_timeout_s``.
+        """
         await self._lifecycle.stop_when(self._is_idle)
 
     async def stop_when(self, condition: Callable[[], bool], check_period: float = 1.0) -> None:
@@ -204,7 +206,7 @@ class ZmqAgentRuntime(AgentRuntime):
         message_id: str | None = None,
         timeout_s: float | None = None,
     ) -> Any:
-        """Call an agent in any process of the cluster, and return its answer.
+        """Call an agent in any process of the cluster, and return its response.
 
         ``timeout_s`` sets a deadline; where it can't be passed, use ``call_timeout``. Raises what the handler
         raised (RemoteCallError if that class is unknown here), UndeliverableException if no process hosts the
@@ -223,7 +225,7 @@ class ZmqAgentRuntime(AgentRuntime):
         message_id: str | None = None,
         timeout_s: float | None = None,
     ) -> Stream:
-        """As ``send_message``, for an agent that answers in parts: see ``Stream``."""
+        """As ``send_message``, with a streaming response: see ``Stream``."""
         return Stream(partial(self._sender.call, message, recipient, sender, cancellation_token, message_id, timeout_s))
 
     async def submit(
@@ -399,7 +401,7 @@ class ZmqAgentRuntime(AgentRuntime):
         return cast("AgentMetadata", await self._operate(agent, Operation.METADATA))
 
     async def agent_save_state(self, agent: AgentId) -> Mapping[str, Any]:
-        """The agent's state, from whatever process it lives in. Between processes it has to be JSON."""
+        """The agent's state, from any process. Remote state must consist of JSON or standard Python values."""
         return cast("Mapping[str, Any]", await self._operate(agent, Operation.SAVE_STATE))
 
     async def agent_load_state(self, agent: AgentId, state: Mapping[str, Any]) -> None:
@@ -423,18 +425,18 @@ class ZmqAgentRuntime(AgentRuntime):
     ) -> str:
         """Send ``message`` to the agent in ``in_s`` seconds, and then every ``every_s``. Returns the reminder's name.
 
-        It comes as a call whose answer is dropped, also if all processes were restarted meanwhile; one that fails is
-        tried again, 8 times at most. A reminder replaces one of the same name. That takes a state store (``state``) in
-        the processes that host the agent's type. Raises StateError if there is none, or if it fails.
+        A reminder is persisted, so it survives restarts, and replaces one of the same name. It is delivered as a call
+        whose response is discarded; one that fails is retried, 8 times at most. The hosts of the agent's type need a
+        store (``state``). Raises StateError if there is none, or if it fails.
         """
         return await (await self._durable()).reminders.add(agent_key(agent), message, in_s, every_s, name)
 
     async def cancel_reminder(self, agent: AgentId, name: str) -> bool:
-        """Drop a reminder of the agent; returns whether there was one."""
+        """Cancel a reminder of the agent, and return whether it existed."""
         return await (await self._durable()).reminders.cancel(agent_key(agent), name)
 
     async def reminders(self, agent: AgentId) -> list[Reminder]:
-        """What the agent is going to be reminded of, by name."""
+        """The agent's pending reminders, by name."""
         return await (await self._durable()).reminders.of(agent_key(agent))
 
     async def _durable(self) -> DurableService:
@@ -488,7 +490,7 @@ class ZmqAgentRuntime(AgentRuntime):
     """An alias of ``stats``."""
 
     def metric_producer(self) -> MetricProducer:
-        """The same figures for a MetricReader of OpenTelemetry's SDK: pass it as one of its ``metric_producers``."""
+        """This process's metrics, to pass in the ``metric_producers`` of an OpenTelemetry MetricReader."""
         from zmqagents.runtime.telemetry.otel import StatsProducer  # noqa: PLC0415 - an extra
 
         def take(timeout_s: float) -> Stats | None:
@@ -544,8 +546,8 @@ def create_distributed_runtime(  # type: ignore[misc]  # these two are of Settin
     default to the environment variables ``BROKER_URL`` and ``INSTANCE_ID``; all other settings are those of
     ``RuntimeConfig``. Raises ConfigError, which says what to write instead.
 
-    Unless ``state`` says otherwise, agents' states are kept in an SQLite file of this user as long as the cluster is
-    this machine alone: ``~/.local/state/zmqagents/<cluster>.db``.
+    Unless ``state`` is set, a cluster that is confined to this machine persists agent state in a per-user SQLite file:
+    ``~/.local/state/zmqagents/<cluster>.db``.
     """
     if broker_url is not None:
         settings["broker_url"] = broker_url
@@ -566,7 +568,7 @@ def create_distributed_runtime(  # type: ignore[misc]  # these two are of Settin
 def _default_store(config: RuntimeConfig) -> str | None:
     """The file for the states of this user's agents; None, and a line in the log, if it can't serve all processes."""
     advice = (
-        "agents' states are kept in memory alone, and end with their last process: %s. Set ZMQAGENTS_STATE to %s, or to"
+        "agents' states are held only in memory, and end with their last process: %s. Set ZMQAGENTS_STATE to %s, or to"
         " 'memory' if that is what you want"
     )
     if not config.is_local:

@@ -192,7 +192,7 @@ class Sender:
 
         def expire() -> None:
             if is_sent:
-                refuse(CallTimeoutError(f"{call.key} did not answer before the call's deadline"))
+                refuse(CallTimeoutError(f"{call.key} did not respond before the call's deadline"))
             else:
                 text = f"the call to {call.key} had not left this process when its deadline passed"
                 refuse(CallTimeoutError(text, executed=False))

@@ -107,7 +107,7 @@ class StatsCollector:
             return taken.result(timeout_s)
         except futures.TimeoutError:  # before Python 3.11 it is a class of its own
             taken.cancel()
-            raise TimeoutError(f"the event loop did not answer within {timeout_s:g} s") from None
+            raise TimeoutError(f"the event loop did not respond within {timeout_s:g} s") from None
 
     def _waiting(self) -> list[Waiting]:
         reasons = {

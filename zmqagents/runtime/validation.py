@@ -90,7 +90,7 @@ def check_message(sender: object, token: object, message_id: object) -> None:
         raise wrong("cancellation_token", token, "CancellationToken(), or leave it out")
     if message_id is not None:
         if not isinstance(message_id, str):
-            raise wrong("message_id", message_id, "a text, or leave it out")
+            raise wrong("message_id", message_id, "a string, or leave it out")
         check_text("the message id", message_id)
 
 
@@ -106,7 +106,7 @@ def as_agent_id(given: AgentId | AgentType | str, key: str) -> AgentId:
     """The id from an id, or from a type and a key. Raises what ``as_agent_type`` does."""
     if isinstance(given, AgentId):
         return given
-    check("key", key, str, "a text, such as 'default'")
+    check("key", key, str, "a string, such as 'default'")
     return AgentId(as_agent_type(given), key)
 
 

@@ -292,7 +292,7 @@ class GroupCommit(Store, RecordStore):
             await self._close_store(_CLOSE_S)
             await self._work()
 
-        self._fail(batch, f"no answer within {self._timeout_s:g} s", committed=None if self._is_open else False)
+        self._fail(batch, f"no response within {self._timeout_s:g} s", committed=None if self._is_open else False)
         if self._worker is not None:
             self._abandon(self._worker)
         self._worker = create_task(start_again())

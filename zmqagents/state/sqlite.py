@@ -68,12 +68,12 @@ _SHARED = {"afs", "ceph", "cifs", "fuse.glusterfs", "fuse.sshfs", "lustre", "nfs
 
 # What to do, by a part of SQLite's message.
 _ADVICE = {
-    "is full": "make room on its disk",
+    "is full": "free up disk space",
     "readonly": "let this user write to the file and its folder",
     "unable to open": "let this user write to the file and its folder",
     "is locked": "another program keeps it locked; end that",
     "not a database": "name another file, or move this one away",
-    "malformed": "put a backup in its place, or what `sqlite3 FILE .recover` can read of it",
+    "malformed": "restore a backup, or what `sqlite3 FILE .recover` can read of it",
     "I/O error": "check the disk, and the log of the system",
 }
 

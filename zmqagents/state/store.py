@@ -1,7 +1,7 @@
-"""What a store of agents' states does, for those that are here and for one of your own.
+"""The interface of built-in and custom state stores.
 
-A row has a version, which rises when somebody claims the row. Only who knows the latest version can write: an agent
-that was activated elsewhere meanwhile can't overwrite what was kept there.
+Claiming a row raises its version, and only the latest version may write. A stale instance of an agent therefore can't
+overwrite the state of its successor.
 
 ``open_store`` puts a ``GroupCommit`` in front of every store. So a store has one call at a time to do, is closed and
 opened again after a failure, and needs neither locks nor a pool of connections.
@@ -17,17 +17,17 @@ from typing import NamedTuple, Protocol, runtime_checkable
 from zmqagents.errors import StoreError
 
 OUTCOMES_KEPT_S = 600
-"""For how long a store keeps an outcome at least. A call is tried again within seconds."""
+"""The minimum retention of an outcome. Calls are retried within seconds."""
 
 
 class Row(NamedTuple):
-    """What a store keeps under a key."""
+    """The stored value and version of a key."""
 
     key: str
     """``type/key`` of an agent. Keys that begin with ``@`` are the runtime's own."""
     version: int
     value: bytes | None
-    """None: the row was claimed, but nothing has been kept yet."""
+    """None if the row was claimed, but never written."""
 
 
 class Change(NamedTuple):
@@ -35,16 +35,16 @@ class Change(NamedTuple):
 
     key: str
     version: int
-    """That of the latest claim. The change is refused if the row has another one by now."""
+    """The version of the latest claim. The change is rejected if the row's version differs."""
     value: bytes | None
     """None leaves the value as it is. An empty one deletes the row, and leaves its outcomes."""
     outcomes: Mapping[str, bytes] = MappingProxyType({})
-    """Answers to keep with the change, by message id."""
+    """Responses to persist with the change, by message id."""
 
 
 @runtime_checkable
 class Store(Protocol):
-    """A place that keeps rows. All processes that use the same data see the same rows.
+    """Storage for versioned rows. All processes that use the same database see the same rows.
 
     A method that fails raises any exception, and then may have done its work or not, but never a part of it. The keys
     in one call differ from each other.
@@ -60,14 +60,14 @@ class Store(Protocol):
         """
 
     async def commit(self, changes: Sequence[Change]) -> list[bool]:
-        """Write the changes in one transaction, and return for each whether it was kept or refused.
+        """Write the changes in one transaction, and return for each whether it was accepted.
 
-        All that was kept is durable when this returns. A row that is missing refuses its change. If this raises, the
-        rows must be claimed again before the next commit: a server may get to this one later, and overwrite that.
+        Accepted changes are durable on return. A change to a missing row is rejected. If this raises, the rows must be
+        claimed again before the next commit, which a delayed write could otherwise overwrite.
         """
 
     async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
-        """The outcomes that were kept, by key and message id."""
+        """The persisted outcomes, by key and message id."""
 
     async def rows(self, prefix: str, after: str, limit: int) -> list[Row]:
         """The first ``limit`` rows whose keys begin with ``prefix`` and are greater than ``after``, sorted by key.
@@ -79,7 +79,7 @@ class Store(Protocol):
         """Delete rows and their outcomes."""
 
     async def close(self) -> None:
-        """Let go of all resources. May be called at any time, and more than once."""
+        """Release all resources. May be called at any time, and more than once."""
 
 
 def next_version(former: int = 0) -> int:

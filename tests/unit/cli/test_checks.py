@@ -63,7 +63,7 @@ class TestKey:
     def test_one_or_two_in_a_file_of_its_owner_are_fine(self, tmp_path: Path) -> None:
         is_status(key.check_cluster_key(self.key_file(tmp_path, make_key())), Status.OK, "one")
         two = self.key_file(tmp_path, make_key(), make_key())
-        is_status(key.check_cluster_key(two), Status.OK, "two, as while keys are changed")
+        is_status(key.check_cluster_key(two), Status.OK, "two, as during key rotation")
 
     def test_the_same_one_twice_is_told(self, tmp_path: Path) -> None:
         same = make_key()

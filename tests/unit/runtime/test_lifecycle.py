@@ -216,7 +216,7 @@ async def test_seed_that_does_not_answer_is_told_of_and_not_waited_for_for_ever(
     wired.hub.freeze(node_of(second).node_id)
     await within(third.start())
     wired.hub.thaw(node_of(second).node_id)
-    assert "a seed did not answer within 0.2 s; going on without what they know" in caplog.text
+    assert "a seed did not respond within 0.2 s; continuing without what they know" in caplog.text
     assert "node-1" in {peer.instance_id for peer in third.peers()}
 
 

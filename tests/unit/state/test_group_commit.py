@@ -104,7 +104,7 @@ async def test_process_that_stood_still_for_longer_than_the_timeout_gets_the_ans
 async def test_store_that_hangs_fails_its_callers_in_time(front: GroupCommit, store: MemoryStore) -> None:
     [row] = await front.claim(["cart/1"])
     store.data.delay_s = 60
-    with pytest.raises(StoreError, match=r"no answer within 0\.2 s"):
+    with pytest.raises(StoreError, match=r"no response within 0\.2 s"):
         await front.commit([change(row)])
     store.data.delay_s = 0
     assert len(await front.claim(["cart/1"])) == 1

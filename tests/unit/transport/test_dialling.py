@@ -160,7 +160,7 @@ async def test_peer_with_other_keys_is_dialled_a_few_times_then_told_of_and_left
     assert dialled.socket.calls == ["disconnect " + ENDPOINT, "connect " + ENDPOINT] * 4 + ["disconnect " + ENDPOINT]
     [said] = dialled.said
     assert said.startswith(f"{ENDPOINT} {text}")
-    assert said.endswith("It is dialled again in 10 s")
+    assert said.endswith("Retrying in 10 s")
     dialled.hear((CONNECTED, 8), (SUCCEEDED, 0))  # of the time before it was left alone
     assert not dialled.connection.up
 

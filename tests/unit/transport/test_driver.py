@@ -322,7 +322,7 @@ async def test_waiting_that_is_cancelled_leaves_nothing(pair: tuple[Station, Sta
 async def test_node_that_takes_no_more_is_named(pair: tuple[Station, Station]) -> None:
     one, two = pair
     error = one.driver.no_room(two.node.node_id, 0.01)
-    assert re.match(r"two \(\w{8}\) has taken no more messages for 0.01 s", str(error))
+    assert re.match(r"two \(\w{8}\) has accepted no messages for 0.01 s", str(error))
     assert (error.peer or "").startswith("two")
 
 

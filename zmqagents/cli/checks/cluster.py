@@ -71,7 +71,7 @@ def check_cluster(config: RuntimeConfig, look: Look) -> Finding:
     if not look.peers:
         return warn(
             CLUSTER,
-            f"nobody else is in cluster {config.cluster!r}{said}",
+            f"no other process is in cluster {config.cluster!r}{said}",
             "start a process with the same cluster name, or see the other findings for why it is not found",
         )
     beyond = [_label(peer) for peer in look.peers if peer.state in ("unreachable", "suspected")]
@@ -80,17 +80,17 @@ def check_cluster(config: RuntimeConfig, look: Look) -> Finding:
         return fail(
             CLUSTER,
             f"{count}, of which this host can't reach {_names(beyond)}{said}",
-            "let TCP between the hosts through, and check the addresses that `zmqagents peers` shows",
+            "allow TCP between the hosts, and check the addresses that `zmqagents peers` shows",
         )
     seen = f"{count}: {_names(_label(peer) for peer in look.peers)}{said}"
-    return warn(CLUSTER, seen, "see the log's lines") if other else ok(CLUSTER, seen)
+    return warn(CLUSTER, seen, "see the log") if other else ok(CLUSTER, seen)
 
 
 def check_strangers(look: Look) -> Finding:
     """Connections that were refused, by us or by the others."""
     lines = [line for line in look.log if line.startswith(TURNED_AWAY)]
     if not lines:
-        return ok(STRANGERS, "nobody was seen who has another key, or none")
+        return ok(STRANGERS, "no peer with a different or missing key was seen")
     return fail(
         STRANGERS,
         "; ".join(lines[:MAX_NAMES]),
@@ -116,7 +116,7 @@ def check_versions(look: Look) -> Finding:
     ]
     if apart:
         return fail(VERSION, f"{seen}. No common version with {_names(apart)}", "upgrade the older side")
-    return warn(VERSION, seen, "fine while processes are upgraded one after the other; else upgrade the rest")
+    return warn(VERSION, seen, "expected during a rolling upgrade; otherwise upgrade the rest")
 
 
 def check_sizes(config: RuntimeConfig, look: Look) -> Finding:
@@ -128,7 +128,7 @@ def check_sizes(config: RuntimeConfig, look: Look) -> Finding:
         return ok(SIZES, f"{here} and everywhere")
     if len(set(sizes.values())) == 1:
         return ok(SIZES, f"{here} (no setting of this command), and {next(iter(sizes.values())):,} at all others")
-    return warn(SIZES, f"{here}, and elsewhere: {_names(differing)}", "set max_message_bytes alike on all processes")
+    return warn(SIZES, f"{here}, and elsewhere: {_names(differing)}", "set the same max_message_bytes on all processes")
 
 
 def check_others_clocks(look: Look, now_ms: int | None = None) -> Finding:
@@ -140,7 +140,7 @@ def check_others_clocks(look: Look, now_ms: int | None = None) -> Finding:
         if peer.started_ms > now_ms + AHEAD_MS
     ]
     if not ahead:
-        return ok(CLOCKS, "nobody's clock is seen to be ahead of this host's")
+        return ok(CLOCKS, "no peer's clock appears to be ahead of this host's")
     return warn(CLOCKS, f"ahead of this host's: {_names(ahead)}", "synchronise the clocks of both hosts")
 
 

@@ -56,7 +56,7 @@ def check_clock(now_s: float | None = None) -> Finding:
     return warn(
         CLOCK,
         f"{_text(now_s)}, not synchronised",
-        "timedatectl set-ntp true; a clock that goes back can make a restarted process look older than its last life",
+        "timedatectl set-ntp true; a clock that goes back can make a restarted process look older than its predecessor",
     )
 
 

@@ -29,7 +29,7 @@ def check_cluster_key(target: Target) -> Finding:
     readers = readers_of(path) if path else ""
     if readers:
         return warn(CHECK, f"{path} can be read or changed by {readers}", f"chmod 600 {path}")
-    seen = "one" if len(keys) == 1 else "two, as while keys are changed"
+    seen = "one" if len(keys) == 1 else "two, as during key rotation"
     if len(set(keys.values())) < len(keys):
         return warn(CHECK, "two, which are the same", "give the old and the new key, or remove the second")
     if any(map(is_self_chosen, keys.values())):

@@ -47,7 +47,7 @@ async def check_seeds(config: RuntimeConfig, peers: Sequence[PeerInfo]) -> list[
 def _who(seed: _Tried, members: Mapping[str, str]) -> str:
     """The members at a seed; it may lead to one at an address that it doesn't advertise, so this may stay open."""
     if seed.reached and not members:
-        return "somebody listens there, who is not in this cluster"
+        return "the process that listens there is not in this cluster"
     return next((f"{members[one]} is there" for one in seed.reached if one in members), seed.outcome)
 
 
@@ -55,7 +55,7 @@ def _finding(check: str, seen: Sequence[str], good: Sequence[bool], other: str) 
     text = "; ".join(seen)
     if all(good):
         return ok(check, text)
-    advice = f"start what is to be there, or correct the address; see also {other}"
+    advice = f"start the seed process, or correct the address; see also {other}"
     return warn(check, text, advice) if any(good) else fail(check, text, advice)
 
 
@@ -77,7 +77,7 @@ async def _connect(address: str, port: int) -> str:
     except ConnectionRefusedError:
         return "nobody listens there (connection refused)"
     except asyncio.TimeoutError:
-        return f"no answer within {WAIT_S:g} s: the host is down, or a firewall drops the packets"
+        return f"no response within {WAIT_S:g} s: the host is down, or a firewall drops the packets"
     except OSError as error:
         return f"it can't be reached ({error.strerror or error})"
     said = b""

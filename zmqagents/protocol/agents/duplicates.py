@@ -5,8 +5,8 @@ have handled it, or have sent it on; and either of the two may come first. It is
 So what runs is remembered, and what is done for a while. Only events that were forwarded, or sent again after a loss,
 have copies: the others are not looked up, and may share their ids.
 
-Of what is done only a number is kept, in arrays. To keep an object for each event takes a sixth of its receiver's time,
-as all that is made then takes fresh memory, and the processor's caches hold nothing else.
+A finished event is remembered as a number in an array: retaining an object for each would defeat memory reuse and the
+CPU's caches.
 """
 
 from __future__ import annotations

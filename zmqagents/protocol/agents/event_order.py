@@ -145,7 +145,7 @@ class EventOrder:
 
     def _one_hop_more(self, event: Event, origin: Origin) -> Event | None:
         if event.hops >= MAX_EVENT_HOPS:
-            self.bury(event, origin, "it was sent on too often: the processes disagree about its home")
+            self.bury(event, origin, "it was forwarded too often: the processes disagree about its home")
             return None
         return replace(event, hops=event.hops + 1)
 

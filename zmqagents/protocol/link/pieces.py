@@ -67,7 +67,7 @@ class PieceLimits:
     """The sizes of SPEC.md section 5.1, which must be the same on all nodes of a cluster."""
 
     whole_bytes: int = 5 << 18
-    """The largest payload to send in one frame: in pieces, 1 MiB costs a third more CPU time."""
+    """The largest payload to send in one frame: fragmentation costs CPU time."""
     least_piece_bytes: int = 1 << 16
     """The smallest piece, except for the last: leaves room for other frames on a slow line."""
     most_piece_bytes: int = 1 << 18

@@ -152,7 +152,10 @@ class Relay:
         if self.draining:
             return
         self.draining = self._herald.silent = True
-        last_words: list[f.Frame] = [f.Roster(0, True, True, [], []), f.Bye(_BYE_LEAVES, "this forwarder is ending")]
+        last_words: list[f.Frame] = [
+            f.Roster(0, True, True, [], []),
+            f.Bye(_BYE_LEAVES, "this forwarder is shutting down"),
+        ]
         self._herald.say_to_all(last_words, now_s)
 
     def tick(self, now_s: float) -> None:
@@ -266,7 +269,7 @@ class Relay:
 
     def _attach(self, sender: NodeId, frame: f.Attach) -> None:
         if self.draining:
-            self._say(sender, [f.Bye(_BYE_LEAVES, "this forwarder is ending")])
+            self._say(sender, [f.Bye(_BYE_LEAVES, "this forwarder is shutting down")])
         elif frame.cluster != self.cluster:
             text = f"this forwarder is one of cluster {self.cluster!r}, not of {frame.cluster!r:.80}"
             self._refuse(sender, WireCode.WRONG_CLUSTER, text)
@@ -313,7 +316,7 @@ class Relay:
             beyond = self._listeners.add(sender, frame.nodes)
         if beyond:
             self.counters.dropped["listens"] += beyond
-            self._news.append(Stray(sender, f"it wants the gossip of {beyond:,} nodes more than there is room for"))
+            self._news.append(Stray(sender, f"it wants the gossip of {beyond:,} nodes beyond the capacity"))
 
     def _ping(self, sender: NodeId, frame: f.Ping) -> None:
         self._say(sender, [f.Pong(frame.token)])

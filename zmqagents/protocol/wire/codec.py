@@ -83,7 +83,7 @@ def _exactly(value: object) -> object:
         return bytes(memoryview(value))
     if isinstance(value, int):
         return int.__int__(value)
-    raise TypeError(f"{type(value).__name__} can't stand on the wire")
+    raise TypeError(f"{type(value).__name__} is not a wire type")
 
 
 _write = msgspec.msgpack.Encoder(enc_hook=_exactly).encode

@@ -135,7 +135,7 @@ class Record(Struct, frozen=True, array_like=True):
 
 def _encode_pages(value: object) -> list[bytes]:
     if not isinstance(value, Pages):
-        raise TypeError(f"{type(value).__name__} can't stand in a record")
+        raise TypeError(f"{type(value).__name__} is not allowed in a record")
     encoded = []
     for page in value.pages:
         if page.encoded is None:

@@ -1,1 +1,1 @@
-"""The agents of this process: made, called, moved, and where users want them to live."""
+"""The agents of this process: creation, dispatch, persistence, placement and migration."""

@@ -303,7 +303,7 @@ class Catalog:
             await agent.load_state(decode_state(self.arrived[key]))
         except BaseException as error:
             raise_if_interrupted(error)
-            logger.exception("the state of %s is lost: load_state() failed, and the agent begins anew", printable(key))
+            logger.exception("the state of %s is lost: load_state() failed, and the agent starts fresh", printable(key))
             loaded = False
         self.arrived.pop(key, None)  # not if the creation was cancelled: the state moves on, or is loaded later
         return loaded

@@ -167,7 +167,7 @@ class Handoff:
             logger.log(
                 logging.INFO if alone else logging.WARNING,
                 "the states of %s end with this process, as no other hosts their types; with the setting `state`"
-                " a store keeps them",
+                " a store persists them",
                 counted(len(lost) - late, "agent"),
             )
 
@@ -197,5 +197,5 @@ class Handoff:
                     await self._catalog.get(key)
                 except BaseException as error:  # the sender of its next message gets the exception, too
                     raise_if_interrupted(error)
-                    logger.exception("%s has come from another process and can't be made here", key)
+                    logger.exception("%s has come from another process and can't be created here", key)
             self._to_make.popleft()

@@ -57,7 +57,7 @@ def placement(policy: str | None = None, *, weight: int | None = None) -> Callab
 
 
 def idempotent(handler: HandlerT) -> HandlerT:
-    """Handler decorator: a call may run twice. If its process is lost, it is sent again; others raise ``PeerLost``.
+    """Handler decorator: a call may run twice, so it is retried if its process is lost.
 
     Use it above or below ``@message_handler``, ``@rpc`` or ``@event``. Raises TypeError for anything but a method.
     """

@@ -33,7 +33,7 @@ from zmqagents.runtime.messaging.rpc_client import Call
 
 
 class Reminder(NamedTuple):
-    """A message that an agent is going to get."""
+    """A scheduled message for an agent."""
 
     name: str
     due: datetime

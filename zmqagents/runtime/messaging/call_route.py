@@ -121,7 +121,7 @@ class Route:
         hosted = node.directory.process_count(agent_type) > 0
         nobody = f"no process of cluster {node.record.cluster!r} hosts agent type {agent_type!r}"
         if end is End.LATE:
-            why = "it was on the move, or a busy process may have it"
+            why = "it was migrating, or a busy process may have it"
             if not hosted:
                 why = f"{nobody}. {self._clues.explain()}"
             waited_s = self._route.deadline_s - self._began_s

@@ -359,7 +359,7 @@ class RpcClient:
 
     def _begin_in_parts(self, record: Record, call: Call, inbox: Inbox) -> Answer:
         if ANSWERS_IN_PARTS not in record.features:
-            text = "It can't answer in parts: update zmqagents there, or use send_message."
+            text = "It can't stream responses: update zmqagents there, or use send_message."
             raise undeliverable(text, call.key, _label(record))
         return Answer(inbox, self._driver, partial(self._read_reply, peer=record, asked=call.message))
 
@@ -399,7 +399,7 @@ class RpcClient:
         message = self._payloads.decode_response(reply.type_name, reply.content_type, reply.payload, asked)
         if type(message) is UnknownPayload and type(asked) is not UnknownPayload:
             raise SerializationError(
-                f"{_label(peer)} answered with a {reply.type_name!r} as {reply.content_type}, which this"
+                f"{_label(peer)} responded with a {reply.type_name!r} as {reply.content_type}, which this"
                 f" process can't read: {how_to_register(reply.type_name, reply.content_type)}"
             )
         return message
@@ -415,7 +415,7 @@ class RpcClient:
                 vars(error).setdefault("executed", None)
             return error
         if outcome is Fate.DEADLINE:
-            return CallTimeoutError(f"{key} on {label} did not answer before the call's deadline", peer=label)
+            return CallTimeoutError(f"{key} on {label} did not respond before the call's deadline", peer=label)
         if outcome is Fate.UNDELIVERABLE:
             return undeliverable("It went away.", key, label)
         return peer_lost(key, label)

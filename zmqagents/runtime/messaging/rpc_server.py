@@ -142,7 +142,7 @@ class RpcServer:
         for served in streams:
             self._stop(served)
         if len(tokens) > len(streams):
-            logger.info("%d calls lost their caller; their handlers go on", len(tokens) - len(streams))
+            logger.info("%d calls lost their caller; their handlers keep running", len(tokens) - len(streams))
 
     def on_events_abandoned(self, peer: NodeId, events: int) -> None:
         """See Application."""
@@ -184,7 +184,7 @@ class RpcServer:
         if forgetful and not self._told_of_lost_states:
             self._told_of_lost_states = True
             logger.warning(
-                "%s was lost, and with it what its agents of type %s knew: with the setting `state` a store keeps that",
+                "%s was lost, and with it the state of its agents of type %s: set `state` to persist it",
                 self._node.label(record.node_id),
                 ", ".join(forgetful[:3]),
             )
@@ -262,7 +262,7 @@ class RpcServer:
             check_size(payload, self._config.max_message_bytes, record)
         except BaseException as error:  # noqa: BLE001 - whatever is wrong with the answer, the call has to end
             raise_if_interrupted(error)
-            text = f"the handler of {request.agent} answered with what can't be sent: {error}"
+            text = f"the handler of {request.agent} returned a value that can't be sent: {error}"
             return f.Error(request.call_id, f.ErrorCode.UNSERIALIZABLE, "", wire_text(text), b"")
         return f.Reply(request.call_id, type_name, content_type, payload)
 

@@ -28,11 +28,11 @@ MOST_AHEAD = 32  # parts that a handler may be ahead of a reader in its own proc
 
 
 async def send_part(part: Any) -> None:
-    """Send a part of the answer, ahead of what the handler returns. Waits while the reader is slow.
+    """Stream a part of the response before the handler returns. Waits while the reader is slow.
 
-    For message handlers, which are stopped if their reader stops. A part can be whatever an answer can. If the caller
-    wants no parts (``send_message``, an event), it is dropped. Raises SerializationError, MessageTooLargeError or
-    BackpressureError, and RuntimeError outside of a running handler.
+    Call it from a message handler, which is cancelled if its reader stops. A part can be any value that a response can.
+    It is dropped if the caller is not streaming (``send_message``, an event). Raises SerializationError,
+    MessageTooLargeError or BackpressureError, and RuntimeError outside of a running handler.
     """
     handler = running_handler()
     if handler is None:
@@ -96,7 +96,7 @@ class Answer(asyncio.Future[Any]):
 
 
 class Stream:
-    """The parts of an answer, and then the answer.
+    """A streaming response: its parts, and then the handler's return value.
 
     ::
 
@@ -105,8 +105,8 @@ class Stream:
                 ...
             answer = await parts.answer()
 
-    A slow reader slows the handler, and leaving the block stops it. What the call ends with is raised where its parts
-    are read, or its answer. A call whose first part has come is never repeated, although its handler is idempotent.
+    A slow reader slows the handler, and leaving the block cancels it. If the call fails, iteration or ``answer()``
+    raises the error. Once a part has arrived the call is never retried, even if its handler is idempotent.
     """
 
     def __init__(self, call: Callable[[Inbox], Coroutine[Any, Any, Any]]) -> None:
@@ -163,7 +163,7 @@ class Stream:
 
     def _outcome(self) -> Any:
         if self._left and self._begun().cancelled():
-            raise RuntimeError("the stream was left before its answer had come: read it in the block")
+            raise RuntimeError("the stream was left before its response arrived: read it in the block")
         return result_or_exit(self._begun().result())
 
     def _begun(self) -> asyncio.Task[Any]:

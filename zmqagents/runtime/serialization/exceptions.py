@@ -261,7 +261,7 @@ def peer_lost(agent: str, peer: str) -> PeerLost:
     """The target's process went away."""
     return PeerLost(
         f"the process {peer} went away while it was handling a call to {agent}: whether the handler ran is unknown."
-        " Send again if that does no harm.",
+        " Retry only if it is idempotent.",
         peer=peer,
     )
 
@@ -273,7 +273,7 @@ def cancelled_itself(error: asyncio.CancelledError) -> RemoteCallError:
 
 def timed_out(agent: str, timeout_s: float) -> CallTimeoutError:
     """The call's deadline passed."""
-    return CallTimeoutError(f"{agent} did not answer within {timeout_s:g} s; its handler has been told to stop")
+    return CallTimeoutError(f"{agent} did not respond within {timeout_s:g} s; its handler is being cancelled")
 
 
 def from_wire(registry: ExceptionRegistry, frame: Error, agent: str, peer: str) -> BaseException:

@@ -1,10 +1,10 @@
-"""Long texts in JSON, which msgspec processes byte by byte: an echo of 1 MiB carries a third more without it.
+"""A fast path for long strings in JSON, which msgspec processes byte by byte.
 
 **Writing.** orjson writes a long text of the message itself, and msgspec all else. From ``LONG`` on, the text isn't
 written at once, but as it is sent (``long_text``).
 
-**Reading.** ``pydantic_core.from_json`` reads the JSON, and msgspec checks and builds the message. That takes a third
-of the time for ASCII, but more for other texts, so a sample of the payload decides. It is only used for classes whose
+**Reading.** ``pydantic_core.from_json`` reads the JSON, and msgspec checks and builds the message. That is faster
+for ASCII, but slower for other strings, so a sample of the payload decides. It is only used for classes whose
 annotations contain nothing that the two read differently, such as floats. What it refuses, msgspec reads, or raises the
 right error. One difference remains: of a key that is there twice, only the last value is checked.
 """

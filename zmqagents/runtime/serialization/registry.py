@@ -421,7 +421,7 @@ def _check(serializer: MessageSerializer[Any]) -> None:
         value = getattr(serializer, name, None)
         if not isinstance(value, str) or not value:
             raise SerializationError(
-                f"{describe(type(serializer))} has {name}={value!r:.80}: it has to be a text, {example}"
+                f"{describe(type(serializer))} has {name}={value!r:.80}: it must be a string, {example}"
             )
         check_text(f"{name} of {describe(type(serializer))}", value)
 

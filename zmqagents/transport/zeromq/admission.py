@@ -218,7 +218,7 @@ class Admission:
             return f"it has no cluster key, and this process has one; {_SAME}"
         if value == _MISMATCH:
             return f"it has a cluster key, and this process has none; {_SAME}"
-        return f"what it sent is not ZMTP as it should be (error {value:#x}): it is another program"
+        return f"what it sent is not valid ZMTP (error {value:#x}): it is another program"
 
     def _pass_reports_on(self) -> None:
         """Pass the due reports to the event loop, all in one call."""

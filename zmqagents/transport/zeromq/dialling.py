@@ -187,7 +187,7 @@ class Connection:
         self._timer = self._loop.call_later(wait_s, self._dial_again)
         if not quick:
             why, self._mismatch = self._mismatch or why, None  # a peer that hangs up first hides it, now and then
-            self._reports.turned_away(f"{self.endpoint} {why}. It is dialled again in {wait_s:g} s")
+            self._reports.turned_away(f"{self.endpoint} {why}. Retrying in {wait_s:g} s")
 
     def _dial_again(self) -> None:
         self._timer = None

@@ -300,7 +300,7 @@ def _bind(socket: zmq.Socket[bytes], endpoint: str) -> str:
 
 def _explain(error: zmq.ZMQError, endpoint: str) -> str:
     if error.errno == zmq.EADDRINUSE:
-        return f"--bind {endpoint}: the port is taken; take another one, or 0 for a free port"
+        return f"--bind {endpoint}: the port is taken; choose another one, or 0 for a free port"
     if error.errno in {zmq.EADDRNOTAVAIL, errno.ENODEV, zmq.EAFNOSUPPORT}:
         return f"--bind {endpoint}: not an address of this machine; write one of its own, or tcp://0.0.0.0:PORT for all"
     if error.errno == errno.EACCES:

@@ -190,7 +190,7 @@ def test_event_that_was_sent_on_too_often_is_dead_and_finished_for_its_sender(wi
     wiring.settle()
     [(message_id, reason)] = one.dead
     assert message_id == "e"
-    assert reason.startswith("it was sent on too often")
+    assert reason.startswith("it was forwarded too often")
     assert caller.node.unfinished_events == 0
     assert not two.handled
 

@@ -339,5 +339,5 @@ async def test_killed_process_without_a_store_is_said_to_take_its_states_along(
     lost, other = await wired.pair(Counter, instance_id="lost")
     with caplog.at_level(logging.WARNING, "zmqagents"):
         wired.kill(lost)
-        await eventually(lambda: "with it what its agents of type counter knew" in caplog.text)
+        await eventually(lambda: "with it the state of its agents of type counter" in caplog.text)
     assert not other.peers()

@@ -108,7 +108,7 @@ async def test_event_that_was_sent_on_too_often_is_a_dead_letter(
     letters: list[DeadLetter] = []
     host, other = await wired.pair(Noting, on_dead_letter=letters.append)
     ByHand(other, host, monkeypatch).feed(event(MAX_EVENT_HOPS, "noting/default"))
-    assert [letter.reason.partition(":")[0] for letter in letters] == ["it was sent on too often"]
+    assert [letter.reason.partition(":")[0] for letter in letters] == ["it was forwarded too often"]
     assert "noting/default" not in host._registry.catalog.instances
 
 

@@ -110,7 +110,7 @@ async def test_call_whose_deadline_passes_while_nobody_answers_ends_without_wait
 ) -> None:
     host, caller = await wired.pair(Echo)
     wired.hub.freeze(node_of(host).node_id)
-    with pytest.raises(CallTimeoutError, match=r"echo/default on node-1 \(\w{8}\) did not answer"):
+    with pytest.raises(CallTimeoutError, match=r"echo/default on node-1 \(\w{8}\) did not respond"):
         await within(caller.send_message(Text("hi"), agent("echo"), timeout_s=0.05))
     wired.hub.thaw(node_of(host).node_id)
 

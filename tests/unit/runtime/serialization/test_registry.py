@@ -375,6 +375,6 @@ class UnnamedSerializer(AnalyticsSerializer):
 
 @pytest.mark.parametrize("serializer", [AnalyticsSerializer(), UnnamedSerializer()])
 def test_serializer_without_a_type_name_is_refused_by_name(serializer: Any) -> None:
-    refusal = rf"{type(serializer).__name__} has type_name=None: it has to be a text, the name of the message class"
+    refusal = rf"{type(serializer).__name__} has type_name=None: it must be a string, the name of the message class"
     with pytest.raises(SerializationError, match=refusal):
         PayloadRegistry().add(serializer)

@@ -72,7 +72,7 @@ class ArrayShape(Shape):
         key, tables = split(table)
         kind = self.kind if key is None else KINDS.get(key)
         if kind is None:
-            raise UnfitError(f"a {key} can't stand here")
+            raise UnfitError(f"a {key} is not allowed here")
         if type(data) is not list or not self._has_length(data):
             raise UnfitError(f"expected {self} as a list, got {kind_of(data)}")
         if not tables:
@@ -131,7 +131,7 @@ class DictShape(Shape):
     def load(self, data: Any, table: TypeTable | None) -> Any:
         key, tables = split(table)
         if key not in {None, DICT_KEY}:
-            raise UnfitError(f"a {key} can't stand here")
+            raise UnfitError(f"a {key} is not allowed here")
         if type(data) is list:
             return self._kind(self._pairs.load(data, tables))
         if type(data) is not dict:

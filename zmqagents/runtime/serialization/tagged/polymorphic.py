@@ -71,7 +71,7 @@ class ClassShape(Shape):
                 if "[" in str(key)
                 else "import the module that defines it"
             )
-            raise UnfitError(f"{key!r} is no loaded kind of {describe(self.cls)}: {what}")
+            raise UnfitError(f"{key!r} is not a loaded subclass of {describe(self.cls)}: {what}")
         if not is_structured(cls):
             raise UnfitError(f"{describe(cls)} is neither a dataclass nor a pydantic model")
         return self._instance(cls).load(data, tables)
@@ -284,7 +284,7 @@ class AnyShape(Shape):
         if type(data) is list:
             return self._items.load(data, table)
         if type(data) not in _PLAIN:
-            raise UnfitError(f"{kind_of(data)} is no plain data")
+            raise UnfitError(f"{kind_of(data)} is not plain data")
         return data
 
 

@@ -222,7 +222,7 @@ class LeafShape(Shape):
     def load(self, data: Any, table: TypeTable | None) -> Any:
         key, _ = split(table)
         if key is not None and key != self.key:
-            raise UnfitError(f"a {key} can't stand here")
+            raise UnfitError(f"a {key} is not allowed here")
         return validated(self._adapter, data)
 
 
