@@ -61,7 +61,7 @@ def counted(number: int, noun: str) -> str:
 def check_text(what: str, text: str) -> str:
     """Returns ``text`` if it is valid on the wire. Raises SerializationError, naming ``what``, otherwise."""
     if not isinstance(text, str):
-        raise SerializationError(f"{what} has to be a text, and is {type(text).__name__}")
+        raise SerializationError(f"{what} must be a string, not {type(text).__name__}")
     if len(text) > MAX_TEXT_CHARS:
         raise SerializationError(f"{what} has {len(text):,} characters, over the limit of {MAX_TEXT_CHARS:,}")
     if not text.isascii():

@@ -328,7 +328,7 @@ class Driver:
             logger.error("%s could not be handled: there is no application yet", type(effect).__name__)
 
     def _log_silence(self, effect: e.HostsSilent) -> None:
-        who = ", ".join(map(self.node.label, effect.nodes)) or "a process that has not said what it hosts"
+        who = ", ".join(map(self.node.label, effect.nodes)) or "a process that has not reported its agent types"
         if effect.given_up:
             logger.error(
                 "No response for %.0f s from %s, which is connected: its agents of type %r are recreated elsewhere,"

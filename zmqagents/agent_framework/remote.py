@@ -190,7 +190,7 @@ class RemoteAgent(StreamedAgent):
     def _response(self, answer: Any, session: AgentSession | None, sent: Any, expected: Any) -> AgentResponse[Any]:
         if not isinstance(answer, FrameworkAnswer) or answer.response is None:
             raise TypeError(
-                f"{self.name!r} is no agent that zmqagents.agent_framework.host() hosts: it has answered {answer!r:.80}"
+                f"{self.name!r} is no agent that zmqagents.agent_framework.host() hosts: it returned {answer!r:.80}"
             )
         if session is not None and answer.session is not None:
             is_as_sent = is_same(sent, session.state)

@@ -169,7 +169,7 @@ async def _ask_agent(agent: ChatAgent, messages: Sequence[BaseChatMessage], toke
             else:
                 await send_part(ChatTurnPart(write(message)))
     if answer is None:
-        raise RuntimeError(f"{agent.name} has not answered: its on_messages_stream has to end with a Response")
+        raise RuntimeError(f"{agent.name} did not respond: its on_messages_stream has to end with a Response")
     inner = None if answer.inner_messages is None else list(map(write, answer.inner_messages))
     return ChatTurnAnswer(write(answer.chat_message), inner)
 

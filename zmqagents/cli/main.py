@@ -358,7 +358,7 @@ def gateway(
 def mcp(
     *,
     agent: Annotated[
-        list[str] | None, typer.Option("--agent", metavar="TYPE", help="Offer only these agents; may be repeated.")
+        list[str] | None, typer.Option("--agent", metavar="TYPE", help="Offer only these agents; repeatable.")
     ] = None,
     target: Target,
     timeout: CallTimeout = 600.0,

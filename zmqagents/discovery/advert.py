@@ -59,7 +59,7 @@ def write_txt(own: Advertisement) -> dict[str, bytes]:
     if not 1 <= len(cluster) <= MAX_CLUSTER_BYTES:
         raise ConfigError(f"the cluster name has {len(cluster)} bytes: write 1 to {MAX_CLUSTER_BYTES}")
     if not is_node_id(own.node_id):
-        raise ConfigError(f"{own.node_id!r} is no node id: it takes {NODE_ID_BYTES} bytes, the first not zero")
+        raise ConfigError(f"{own.node_id!r} is not a node id: it takes {NODE_ID_BYTES} bytes, the first not zero")
     txt = {
         "txtvers": TXT_VERSION,
         "cluster": cluster,

@@ -180,7 +180,7 @@ class Receiving:
             peer.accepted = type(path) is bytes
             self._greeter.greet(peer, path, now_s, forget=True)
             return None
-        raise RemoteProtocolError(WireCode.ILLEGAL_NOW, "a stranger starts with HELLO")
+        raise RemoteProtocolError(WireCode.ILLEGAL_NOW, "an unknown peer must start with HELLO")
 
     def _strayed(self, path: PathId, parts: Sequence[f.Part], error: RemoteProtocolError, now_s: float) -> None:
         self._state.counters.strays += 1

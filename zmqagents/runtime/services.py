@@ -131,7 +131,7 @@ class Services:
         try:
             self.refresh_record()
         except (ValueError, LocalProtocolError):  # a name that a record can't hold, or too many of them
-            logger.exception("the others don't learn what was registered here last: it can't be published")
+            logger.exception("the latest registrations can't be published to peers")
         self._conflicts.look()
         self.subscriptions.poll()
         self.turns.hosts_changed()

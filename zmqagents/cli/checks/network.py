@@ -18,7 +18,7 @@ from zmqagents.runtime.peer_info import PeerInfo
 
 INTERFACES, MULTICAST, PORTS = "interfaces", "multicast", "ports"
 
-_SEEDS = "name processes to ask instead: --seed tcp://host:port, seeds=[...] or ZMQAGENTS_SEEDS"
+_SEEDS = "use seeds instead: --seed tcp://host:port, seeds=[...] or ZMQAGENTS_SEEDS"
 
 
 def check_interfaces(config: RuntimeConfig, adapters: Sequence[Adapter], choice: Choice) -> Finding:

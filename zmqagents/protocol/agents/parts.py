@@ -47,7 +47,7 @@ class Parts:
         if parts is None:
             return
         if parts.came_bytes >= parts.granted_bytes:
-            text = f"a part of the answer to call {frame.call_id} beyond its credit of {parts.granted_bytes:,} bytes"
+            text = f"a response part of call {frame.call_id} beyond its credit of {parts.granted_bytes:,} bytes"
             raise RemoteProtocolError(WireCode.TOO_LARGE, text)
         parts.came_bytes += weight
 

@@ -244,7 +244,7 @@ def decode_gossip(parts: Sequence[f.Part]) -> Gossip:
     body = read(_gossip, parts[1])
     deaths = body.dead if isinstance(body, _Deaths) else []
     if not _are_nodes([body.source, *(node_id for node_id, _ in deaths)]):
-        raise RemoteProtocolError(WireCode.BAD_FIELD, "gossip of what is no node id")
+        raise RemoteProtocolError(WireCode.BAD_FIELD, "gossip with an invalid node id")
     if len(parts) != (2 if isinstance(body, Heartbeat) else 3):
         raise RemoteProtocolError(WireCode.MISSING_PAYLOAD, "a HEARTBEAT has no payload part, a DELTA has one")
     return body if isinstance(body, Heartbeat) else Delta(body.source, unpack_records(parts[2]), deaths)

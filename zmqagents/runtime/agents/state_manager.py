@@ -379,7 +379,7 @@ class StateManager:
                 raise SerializationError(f"it has {len(state):,} bytes, over max_message_bytes={self._max_bytes:,}")
         except BaseException as error:
             raise_if_interrupted(error)
-            logger.exception("the state of %s can't be kept", printable(activation.key))
+            logger.exception("the state of %s can't be persisted", printable(activation.key))
             activation.unstorable = isinstance(error, SerializationError)
             self._end(activation, f"save_state() failed: {abridged(repr(error), 1_000)}", request)
             return

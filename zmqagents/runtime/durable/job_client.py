@@ -84,7 +84,7 @@ class JobClient:
                 raise StateError(f"could not read job {request.id!r} of {request.agent!r}: {error}") from error
             raise StateError(
                 f"the store failed during a request for job {request.id!r} of {request.agent!r}, which may have taken"
-                f" effect; it is safe to repeat it with that job_id: {error}"
+                f" effect; it is safe to retry with that job_id: {error}"
             ) from error
 
     async def follow(self, request: JobRequest) -> JobReport:

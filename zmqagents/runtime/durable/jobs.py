@@ -42,9 +42,9 @@ class Retry:
     on: type[BaseException] | tuple[type[BaseException], ...] = Exception
     """The exceptions to retry, including their subclasses."""
     backoff_s: float = 1.0
-    """The first pause. Each further one is twice as long, and each gets up to a quarter of jitter."""
+    """The initial backoff. It doubles with each retry, with up to 25% jitter."""
     max_backoff_s: float = 300.0
-    """Pauses stop doubling here."""
+    """The backoff stops doubling at this value."""
 
     def __post_init__(self) -> None:
         policy_of(self)
