@@ -96,4 +96,4 @@ class Channel:
         """The error for a host that ``lacks_jobs``."""
         label = self.node.label(node_id)
         text = f"{label} hosts {agent!r} but can't run jobs: that takes zmqagents 0.2.0 or later, in Python"
-        return StateError(f"{text}. Upgrade it, or use send_message", peer=label)
+        return StateError(f"{text}. Host the agent in such a process, or use send_message", peer=label)
