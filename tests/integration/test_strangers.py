@@ -197,6 +197,25 @@ async def test_busy_process_outlives_a_flood_and_a_reset_from_whom_it_has_connec
     flooder.close()
 
 
+async def test_busy_process_outlives_a_reset_from_a_peer_it_has_unsubscribed_from(launch: Launch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(60)
+        process = await launch("unsubscriber", endpoint=f"tcp://127.0.0.1:{server.getsockname()[1]}")
+        connection, _ = await asyncio.to_thread(server.accept)
+    with connection:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        await within(asyncio.to_thread(accepted, connection))
+        await process.report("blocked")
+        with contextlib.suppress(ConnectionError):
+            for _ in range(3):
+                connection.sendall(framed(GOSSIP_PREFIX))
+                await asyncio.sleep(0.05)
+    await asyncio.sleep(1.0)  # more than the interval of ZMTP PINGs, after which libzmq would abort the process
+    assert "Assertion failed" not in process.stderr
+    await process.tell("continue")
+    assert await process.exit_code() == 0
+
+
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
     made = Node(ZeroMqTransport, "node", FAST)

@@ -1,7 +1,8 @@
 """The transport over ZeroMQ: the only package that imports zmq.
 
 **What it does.** It implements ``transport/base.py``. All socket options are set explicitly (``options.py``), and
-nothing blocks the event loop. It has two threads of its own: one admits connections, the other terminates the context.
+nothing blocks the event loop, except for a brief wait when unsubscribing (``gossip.py``). It has two threads of its
+own: one admits connections, the other terminates the context.
 
 **How.** It uses plain pyzmq sockets, driven by their file descriptors (``reading.py``). Any call on a socket may
 consume the signal of its descriptor. So a wake-up reads until nothing is left, and after every other call, ``EVENTS``

@@ -223,10 +223,12 @@ class Connection:
             self._verdict = None
 
 
-def disconnect(socket: zmq.Socket[bytes], endpoint: Endpoint) -> None:
-    """Disconnect, if connected."""
+def disconnect(socket: zmq.Socket[bytes], endpoint: Endpoint) -> bool:
+    """Disconnect; False if not connected."""
     try:
         socket.disconnect(str(endpoint))
     except zmq.ZMQError as error:
         if error.errno != errno.ENOENT:
             raise
+        return False
+    return True

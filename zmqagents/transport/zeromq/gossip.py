@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from time import monotonic
 
 import zmq
 
@@ -11,8 +12,11 @@ from zmqagents.endpoints import Endpoint, parse_numeric
 from zmqagents.transport.base import TransportEvents, TransportOptions
 from zmqagents.transport.zeromq.curve import KeyPair
 from zmqagents.transport.zeromq.dialling import Connection, Reports, disconnect
-from zmqagents.transport.zeromq.options import close_monitor, make_monitor
+from zmqagents.transport.zeromq.options import close_monitor, get_int, make_monitor
 from zmqagents.transport.zeromq.reading import MonitorReader, Reader
+
+_DISCONNECT_MS = 100  # the longest wait for libzmq's I/O thread, which responds as soon as it is scheduled
+_QUIET_MS = 1  # the first command may concern another connection, so wait this long for more
 
 
 class Subscriber:
@@ -71,7 +75,8 @@ class Subscriber:
         connection = self._connections.pop(str(target), None)
         if connection is not None:
             connection.close()
-            disconnect(self._socket, target)
+            if disconnect(self._socket, target):
+                self._finish_disconnect(target)
             self._reader.touch()
 
     def close(self) -> None:
@@ -82,6 +87,22 @@ class Subscriber:
         self._reader.close()
         close_monitor(self._socket, self._monitor)
         self._socket.close()
+
+    def _finish_disconnect(self, endpoint: Endpoint) -> None:
+        """Process the I/O thread's response to a disconnect now, before a handler can block the event loop.
+
+        Until then the connection stays open but unread, and a reset would abort the process (``options.py``). libzmq
+        does not report completion, so this is best effort.
+        """
+        commands = zmq.Poller()
+        commands.register(get_int(self._socket, zmq.FD), zmq.POLLIN)
+        wait_ms = _DISCONNECT_MS
+        deadline_s = monotonic() + wait_ms / 1_000
+        while commands.poll(wait_ms):
+            disconnect(self._socket, endpoint)  # only processes commands; EVENTS would also start to read a message
+            if monotonic() > deadline_s:
+                break
+            wait_ms = _QUIET_MS
 
     def _on_event(self, event: int, value: int, endpoint: str) -> None:
         connection = self._connections.get(endpoint) or self._connections.get(_canonical(endpoint))
