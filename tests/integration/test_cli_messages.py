@@ -207,6 +207,30 @@ async def test_publish_to_a_topic_without_subscribers_fails(cluster: Cluster) ->
     assert "subscribes to topic type 'numbers'" in done.document["error"]["text"]
 
 
+async def test_durable_publish_is_stored_for_a_subscriber_that_is_down(cluster, tmp_path):
+    state = f"sqlite://{tmp_path}/events.db"
+    other = await cluster.host(Echo, state=state)
+    host = await cluster.host(Counter, state=state)
+    await host.add_subscription(TypeSubscription("numbers", "counter"))
+    sent = ['{"value": 5}', "--message-type", "Number", "--durable", "--wait", "0", *at(other)]
+    unheard = await run("publish", "letters", *sent)
+    assert (unheard.status, "subscribes to topic type 'letters'" in unheard.stderr) == (1, True)
+    await host.stop()
+    done = await run("publish", "numbers", *sent)
+    assert (done.status, done.stdout) == (0, "stored for subscribers that are down\n"), done.stderr
+    successor = await cluster.host(Counter, state=state)
+    await eventually(lambda: getattr(instance_of(successor, "counter/default"), "total", 0) == 5)
+
+
+async def test_durable_event_whose_handler_raises_is_a_dead_letter_after_one_attempt(cluster, tmp_path):
+    state = f"sqlite://{tmp_path}/events.db"
+    host = await cluster.host(Trouble, state=state)
+    await host.add_subscription(TypeSubscription("texts", "trouble"))
+    await run("publish", "texts", '{"content": "value"}', "--message-type", "Text", "--durable", *at(host))
+    [letter] = (await run("dead-letters", "list", "--state", state, "--json")).document["dead_letters"]
+    assert (letter["attempts"], letter["crashes"]) == (1, 0)
+
+
 async def test_publish_waits_for_a_subscriber_that_comes(cluster: Cluster) -> None:
     host = await cluster.host(Counter)
     async with command("publish", "late", '{"value": 1}', "--message-type", "Number", *at(host)) as process:

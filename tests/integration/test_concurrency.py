@@ -298,3 +298,9 @@ async def test_settings_override_the_class_which_overrides_its_base(cluster):
 async def test_invalid_limit_is_named(cluster, limits):
     with pytest.raises(ConfigError, match=r"concurrency\['a'\]"):
         cluster.make(concurrency={"a": limits})
+
+
+@pytest.mark.parametrize("argument", [RoutedAgent, 1])
+def test_decorator_without_parentheses_or_names_shows_its_usage(argument):
+    with pytest.raises(TypeError, match=r"write @concurrency\(per_agent=1\)"):
+        concurrency(argument)

@@ -108,7 +108,7 @@ class PoisonRun(PipelineRun):
     async def settle(self):
         for _ in range(120):
             await asyncio.sleep(1)
-            has_one_letter = [one.dead for one in self.events()] == [True] * self.has_store
+            has_one_letter = [(one.dead, one.attempts) for one in self.events()] == [(True, 3)] * self.has_store
             if has_one_letter and len(+self.handled) == JOBS - 1 and (self.has_store or self.caller.dead_letters_count):
                 return
         self.violations.append(f"{len(+self.handled)} were handled; left: {self.events()}")

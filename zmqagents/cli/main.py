@@ -254,17 +254,27 @@ def publish(
     target: Target,
     timeout: HandledTimeout = 30.0,
     wait: SubscriberWait = 5.0,
+    durable: Annotated[
+        bool, typer.Option("--durable", help="Store the event first, also for subscribers that are down.")
+    ] = False,
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
     """Publish a JSON event, and list its recipients.
 
-    Returns once their handlers have ended. Fails if nobody subscribes to the topic.
+    Returns once their handlers have ended. Fails if the topic has no subscribers.
     """
     from zmqagents.cli.publish import publish_event
 
     work = publish_event(
-        target, topic, message, message_type=message_type, timeout_s=timeout, wait_s=wait, as_json=as_json
+        target,
+        topic,
+        message,
+        message_type=message_type,
+        timeout_s=timeout,
+        wait_s=wait,
+        durable=durable,
+        as_json=as_json,
     )
     run(work, as_json=as_json, verbose=verbose)
 

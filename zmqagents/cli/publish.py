@@ -28,11 +28,12 @@ def publish_event(
     message_type: str,
     timeout_s: float,
     wait_s: float,
+    durable: bool,
     as_json: bool,
 ) -> Coroutine[Any, Any, None]:
     """What publishes, waits until the event was handled, and prints the agents that it went to.
 
-    It raises CommandError if the event reached no agent. Raises typer.BadParameter for an invalid argument.
+    It raises CommandError if the topic has no subscribers. Raises typer.BadParameter for an invalid argument.
     """
     topic_id = read_id(parse_topic, topic, "TOPIC")
     sent = read_message(message, message_type)
@@ -41,17 +42,28 @@ def publish_event(
     async def work() -> None:
         async with ZmqAgentRuntime(**target.guest_settings(), on_dead_letter=dead.append) as runtime:
             agents = [str(agent) for agent in await _subscribers(runtime, topic_id, wait_s)]
+            no_subscribers = CommandError(
+                f"no agent in cluster {runtime.config.cluster!r} subscribes to topic type {topic_id.type!r}; nothing"
+                " was published"
+            )
+            if not agents and not durable:
+                raise no_subscribers
             unread = unreading_hosts(runtime.peers(), {agent.partition("/")[0] for agent in agents}, message_type)
             if unread:
                 print_note(unread)
-            await runtime.publish_message(sent, topic_id)
+            await runtime.publish_message(sent, topic_id, durable=durable)
             handled = await _handled(runtime, timeout_s)
+        if any(not one.recipient for one in dead):
+            raise no_subscribers
         if dead:
             raise CommandError("\n".join(f"the event did not reach {one.recipient}: {one.reason}" for one in dead))
         if not handled:
             print_note(f"its handlers have not all ended within {timeout_s:g} s; they keep running")
         if as_json:
+            handled = handled and bool(agents)
             print_json({"topic": str(topic_id), "agents": agents, "handled": handled, "hint": unread or None})
+        elif not agents:
+            typer.echo("stored for subscribers that are down")
         else:
             typer.echo(f"published to {printable(', '.join(agents))}")
 
@@ -59,15 +71,12 @@ def publish_event(
 
 
 async def _subscribers(runtime: ZmqAgentRuntime, topic_id: Any, wait_s: float) -> list[Any]:
-    """The agents that the event will go to. Raises CommandError if there are none within ``wait_s``."""
+    """The agents that the event will go to now. Waits up to ``wait_s`` for the first."""
     loop = asyncio.get_running_loop()
     until_s = loop.time() + wait_s
     while not (agents := await runtime.recipients(topic_id)):
         if loop.time() >= until_s:
-            raise CommandError(
-                f"nobody in cluster {runtime.config.cluster!r} subscribes to topic type {topic_id.type!r}; nothing was"
-                " published"
-            )
+            break
         await asyncio.sleep(POLL_S)
     return agents
 

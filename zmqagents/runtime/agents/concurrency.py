@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from autogen_core import Agent, MessageContext
 
@@ -21,7 +21,7 @@ _INTERLEAVE = "__zmqagents_interleave__"
 
 
 def concurrency(
-    *,
+    *unnamed: NoReturn,
     per_agent: int | None = None,
     per_process: int | None = None,
     per_cluster: int | None = None,
@@ -30,8 +30,10 @@ def concurrency(
     """Class decorator: limit how many handlers run at once; see ``Concurrency``.
 
     What is left out is inherited from the base class. Raises ConfigError for an invalid limit, and TypeError if it
-    does not decorate a class.
+    gets a positional argument or does not decorate a class.
     """
+    if unnamed:
+        raise TypeError("@concurrency needs parentheses and named limits: write @concurrency(per_agent=1)")
     limits = Concurrency(per_agent=per_agent, per_process=per_process, per_cluster=per_cluster, max_queued=max_queued)
 
     def decorate(cls: AgentClassT) -> AgentClassT:

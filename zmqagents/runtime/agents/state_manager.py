@@ -453,7 +453,9 @@ class StateManager:
 
     def _replaced(self, activation: Activation, request: _Request | None) -> None:
         activation.replaced = True
-        self._end(activation, "another process has taken the agent over", request)
+        # The store reports only that the version differs, not why.
+        reason = "its stored state was forgotten or imported meanwhile, or another process has taken the agent over"
+        self._end(activation, reason, request)
 
     def _end(self, activation: Activation, reason: str, request: _Request | None = None) -> None:
         """The instance must not be used any more; whoever waits for its state is told that it was not kept."""

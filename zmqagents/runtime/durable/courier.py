@@ -103,7 +103,8 @@ class Courier:
 
     async def bury(self, message: DurableMessage, reason: str) -> Swap:
         """Make a stored event, which has its body, a dead letter. Raises StoreError."""
-        swap = await self._store.swap(message, replace(message, runner=b"").dead_lettered(reason, now_ms()))
+        released = replace(message, runner=b"", attempts=max(message.starts, message.crashes))
+        swap = await self._store.swap(message, released.dead_lettered(reason, now_ms()))
         if swap.applied:
             try:
                 self._dead_letters.add_event(event_of(message), reason)

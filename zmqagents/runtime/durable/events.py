@@ -17,6 +17,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from zmqagents.errors import MessageTooLargeError, StateError, StoreError
+from zmqagents.protocol.agents.event_order import POISON
 from zmqagents.protocol.members.membership import Change, MemberChange
 from zmqagents.protocol.wire.frames import Event, Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
@@ -217,6 +218,8 @@ class DurableEvents:
         message = self._records.message_of(
             replace(event, token=revived(event.token or new_token())), key, event.message_id
         )
+        earlier = event.crashes or 0  # the frame is that of the last attempt
+        message = replace(message, attempts=earlier + 1, crashes=earlier + (reason == POISON))
         request, tries = StoreRequest(put=message.dead_lettered(reason, now_ms())), 0
         while True:
             try:

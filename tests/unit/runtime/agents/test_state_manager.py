@@ -203,6 +203,14 @@ class TestFencing:
         assert await within(host.send_message(Number(1), COUNTER)) == Number(2)
         assert instance_of(host, "counter/default") is not old
 
+    async def test_commit_after_forget_names_that_cause(self, wired, store):
+        host = await wired.host(Counter, state=store)
+        await within(host.send_message(Number(5), COUNTER))
+        await store.forget(["counter/default"])
+        with pytest.raises(StateError, match="its stored state was forgotten"):
+            await within(host.send_message(Number(1), COUNTER))
+        assert await within(host.send_message(Number(1), COUNTER)) == Number(1)
+
     async def test_process_that_was_frozen_answers_from_the_store(
         self, wired: WiredCluster, store: FaultyStore, monkeypatch: pytest.MonkeyPatch
     ) -> None:
