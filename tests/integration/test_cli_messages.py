@@ -219,7 +219,8 @@ async def test_durable_publish_is_stored_for_a_subscriber_that_is_down(cluster, 
     done = await run("publish", "numbers", *sent)
     assert (done.status, done.stdout) == (0, "stored for subscribers that are down\n"), done.stderr
     successor = await cluster.host(Counter, state=state)
-    await eventually(lambda: getattr(instance_of(successor, "counter/default"), "total", 0) == 5)
+    await successor.get("counter", lazy=False)
+    await eventually(lambda: instance_of(successor, "counter/default").total == 5)
 
 
 async def test_durable_event_whose_handler_raises_is_a_dead_letter_after_one_attempt(cluster, tmp_path):

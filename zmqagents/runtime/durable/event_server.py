@@ -25,7 +25,7 @@ class EventServer:
         channel.serve(Operation.ABSENT_SUBSCRIBERS, str, self._absent)
 
     async def _absent(self, topic_type: str) -> list[str]:
-        return self._subscribers.stored(topic_type)
+        return self._subscribers.stored_for_peer(topic_type)
 
     async def _perform(self, request: StoreRequest) -> bool:
         if request.is_parked is not None:

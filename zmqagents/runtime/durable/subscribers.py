@@ -57,6 +57,16 @@ class Subscribers:
         """The types without a host whose events on this topic wait in the store."""
         return [name for name in self._absent(topic_type) if self.known[name].is_stored]
 
+    def stored_for_peer(self, topic_type: str) -> list[str]:
+        """As ``stored``, plus the types whose subscriptions linger here: a peer that joined later never saw those."""
+        directory = self._node.directory
+        lingering = [
+            name
+            for name in directory.agent_types(topic_type)
+            if not directory.process_count(name) and name in self.known and self.known[name].is_stored
+        ]
+        return [*self.stored(topic_type), *lingering]
+
     def warn(self, topic_type: str) -> None:
         """Log, once for each absence, that a type misses events."""
         for name in self._absent(topic_type):
