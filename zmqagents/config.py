@@ -202,7 +202,7 @@ class RuntimeConfig:
     heartbeat_s: float = 1.0
     """The interval of gossip heartbeats. Lost gossip is repaired within about two of them."""
     zmtp_heartbeat_s: float = 0.75
-    """The interval of ZMTP PINGs. If one is not answered before the next is due, the connection counts as lost."""
+    """The interval of ZMTP PINGs. If one gets no response before the next is due, the connection counts as lost."""
 
     def __post_init__(self) -> None:
         for name, value in _normalized(self).items():

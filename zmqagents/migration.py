@@ -57,7 +57,7 @@ class WorkflowParticipant(StreamedAgent):
         self._seat = Seat(agent, is_shared=True)
 
     async def _updates(self, asked: Asked, said: list[AgentResponse[Any]]) -> AsyncIterator[AgentResponseUpdate]:
-        """What the model streams, or else the answer. An agent of AgentChat has no use for the other arguments."""
+        """What the model streams, or else the response. An AgentChat agent ignores the other arguments."""
         if "options" in asked.arguments:
             raise TypeError(f"{self.name!r} is an agent of AgentChat, which takes no options")
         heard: list[BaseChatMessage] = [

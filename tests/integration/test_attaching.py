@@ -197,7 +197,7 @@ async def test_one_missing_forwarder_of_two_holds_up_no_start(
     await host(cluster, gone, forwarder, classes=(Echo,), join_timeout_s=NEVER_S)
     caller = await host(cluster, gone, forwarder, join_timeout_s=NEVER_S)
     assert await within(caller.send_message(Text("hello"), agent("echo"))) == Text("hello")
-    assert re.search(rf"No forwarder answers at {gone.endpoint} yet", caplog.text)
+    assert re.search(rf"No forwarder responds at {gone.endpoint} yet", caplog.text)
 
 
 @pytest.mark.usefixtures("nat")

@@ -75,17 +75,17 @@ async def test_who_waits_long_for_a_host_is_told_so_once(
 
 async def test_seed_that_refuses_is_named(cluster: Cluster) -> None:
     caller = await cluster.host(seeds=[NOBODY], discovery_timeout_s=0.1)
-    silent = f"nobody answers at the seed {NOBODY}"
+    silent = f"no response from the seed {NOBODY}"
     assert silent in await cause(caller, silent)
 
 
 async def test_seed_that_is_another_program_is_told_as_one(cluster: Cluster) -> None:
     async with other_program() as endpoint:
         caller = await cluster.host(seeds=[endpoint], discovery_timeout_s=0.1)
-        text = await cause(caller, "takes connections")
+        text = await cause(caller, "accepts connections")
         await within(caller.stop())
-    assert f"{endpoint} takes connections, but does not answer as a zmqagents process would" in text
-    assert "nobody answers" not in text
+    assert f"{endpoint} accepts connections, but does not respond like a zmqagents process" in text
+    assert "no response from" not in text
 
 
 async def test_seed_of_another_cluster_is_named(cluster: Cluster) -> None:
@@ -116,7 +116,7 @@ async def test_what_a_peer_has_written_does_not_steer_the_terminal(cluster: Clus
 
 async def test_wait_for_agents_that_is_in_vain_says_why(cluster: Cluster) -> None:
     runtime = await cluster.host(seeds=[NOBODY])
-    with pytest.raises(TimeoutError, match=re.escape(f"nobody answers at the seed {NOBODY}")):
+    with pytest.raises(TimeoutError, match=re.escape(f"no response from the seed {NOBODY}")):
         await within(runtime.wait_for_agents("echo", 1, 0.1))
 
 

@@ -124,11 +124,11 @@ async def test_doctor_tries_seeds_and_forwarders(cluster: Cluster) -> None:
     assert done.status == 1
     findings = findings_of(done)
     assert findings["seeds"]["status"] == findings["forwarders"]["status"] == "fail"
-    assert f"{nobody}: nobody listens there (connection refused)" in findings["seeds"]["seen"]
+    assert f"{nobody}: nothing is listening there (connection refused)" in findings["seeds"]["seen"]
     assert f"{other}: the process that listens there is not in this cluster" in findings["seeds"]["seen"]
     assert f"{web}: another program listens there" in findings["seeds"]["seen"]
     assert "tcp://no-host.invalid:1: the name does not resolve" in findings["seeds"]["seen"]
-    assert f"{forwarder}: nobody listens there" in findings["forwarders"]["seen"]
+    assert f"{forwarder}: nothing is listening there" in findings["forwarders"]["seen"]
 
 
 async def test_doctor_hears_its_own_multicast_on_loopback() -> None:

@@ -278,7 +278,7 @@ async def test_events_that_nobody_is_subscribed_to_are_dead_letters_and_logged_o
         ("", "weather/k"),
     ]
     assert publisher.dead_letters_count == 3
-    logged = [record for record in caplog.records if "reached nobody" in record.getMessage()]
+    logged = [record for record in caplog.records if "has no subscribers" in record.getMessage()]
     assert [record.levelname for record in logged] == ["INFO", "INFO"]
 
 

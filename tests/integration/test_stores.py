@@ -324,7 +324,7 @@ async def test_file_that_another_program_keeps_locked_is_an_error(
     await keep(store)
     other = sqlite3.connect(tmp_path / "shop.db", isolation_level=None)
     other.execute("BEGIN IMMEDIATE")
-    with pytest.raises(StoreError, match="database is locked; another program keeps it locked; end that"):
+    with pytest.raises(StoreError, match="database is locked; another program holds its lock; stop that program"):
         await store.claim(["cart/1"])
     other.close()
     await keep(store)

@@ -62,7 +62,7 @@ class RemoteAgent(StreamedAgent):
     """An agent that another process hosts under this name, for everything that takes an agent of the framework.
 
     ``await RemoteAgent(...)`` fetches the description, which some workflows use to choose the next speaker; it fails as
-    a call does if nobody hosts the name. With ``conversation``, the hosts persist the history under that name, and the
+    a call does if the name has no host. With ``conversation``, the hosts persist the history under that name, and the
     ``session`` of ``run`` is not used.
 
     ``run`` takes the framework's ``options``, except ``tools``. It raises what a call raises, and the framework's own

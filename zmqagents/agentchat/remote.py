@@ -35,7 +35,7 @@ class RemoteAgent(BaseChatAgent):
     """An agent or team that another process hosts under this name. It joins any team, or responds to ``run``.
 
     ``await RemoteAgent(...)`` fetches the description, which some teams use to choose the next speaker; it fails as a
-    call does if nobody hosts the name. ``conversation`` names one to continue; by default each object starts its own.
+    call does if the name has no host. ``conversation`` names one to continue; by default each object starts its own.
 
     A hosted team responds with its last message. Declare an agent's custom message types to the team that it joins, as
     ``custom_message_types``.

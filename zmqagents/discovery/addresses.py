@@ -104,7 +104,9 @@ async def resolved(advertise: Sequence[str]) -> tuple[str, ...]:
         if address is None:
             found += [_format(one, port) for one in await _look_up(name)]
         elif address.is_unspecified or address.is_multicast:
-            raise ConfigError(f"advertise={text!r}: nobody can dial that: write an address or name of this host")
+            raise ConfigError(
+                f"advertise={text!r}: peers cannot connect to that: write an address or name of this host"
+            )
         else:
             found.append(text)
     return tuple(found)

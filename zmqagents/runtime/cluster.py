@@ -155,7 +155,7 @@ class Cluster:
         absent = node.missing_forwarders() if self._forwarders_named else self._config.forwarders()
         if absent:
             logger.warning(
-                "No forwarder answers at %s yet; retrying in the background. Processes that can be reached only there"
+                "No forwarder responds at %s yet; retrying in the background. Processes that can be reached only there"
                 " are not known until then",
                 ", ".join(absent),
             )
@@ -197,8 +197,8 @@ class Cluster:
         node = self.driver.node
         clues = self.driver.strays.refusals(self.driver.now_s)
         told = " ".join(clues)
-        silent = {"no forwarder answers at": node.missing_forwarders()}
-        silent["nobody answers at the seed"] = node.unanswered_seeds()
+        silent = {"no forwarder responds at": node.missing_forwarders()}
+        silent["no response from the seed"] = node.unanswered_seeds()
         clues += [f"{what} {endpoint}" for what, at in silent.items() for endpoint in at if endpoint not in told]
         clues += [*self._forwarders.clues(), *self._seeds.clues(), *self._presence.mdns.clues()]
         if not clues:
@@ -271,7 +271,7 @@ def _warn_of_local_users() -> None:
     """Log once per process. It is a warning only if other people use this machine."""
     logger.log(
         logging.WARNING if _has_other_people() else logging.INFO,
-        "no cluster key: every user of this machine can call the agents of this process, and answer in their place."
+        "no cluster key: every user of this machine can call the agents of this process, and impersonate them."
         " `zmqagents keygen` makes a key",
     )
 

@@ -17,7 +17,7 @@ class HostedAgents:
     policy: str
     weight: int
     store: str = ""
-    """The identity of the store that keeps its agents' states; "memory" if none does, empty if they have none."""
+    """The identity of the store that persists its agents' states; "memory" if none does, empty if they have none."""
 
 
 @dataclass(frozen=True, slots=True)

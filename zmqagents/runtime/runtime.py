@@ -211,7 +211,7 @@ class ZmqAgentRuntime(AgentRuntime):
         ``timeout_s`` sets a deadline; where it can't be passed, use ``call_timeout``. Raises what the handler
         raised (RemoteCallError if that class is unknown here), UndeliverableException if no process hosts the
         type, PeerLost if the process went away, CallTimeoutError, SerializationError, MessageTooLargeError or
-        BackpressureError. An ``UnknownPayload`` is sent as it is, and may be answered with one.
+        BackpressureError. An ``UnknownPayload`` is sent as it is, and its response may be one too.
         """
         return await self._sender.call(message, recipient, sender, cancellation_token, message_id, timeout_s)
 
@@ -294,7 +294,7 @@ class ZmqAgentRuntime(AgentRuntime):
         """Host an agent type in this process. Other processes may host it, too, and share its agents.
 
         Raises ValueError if the type is invalid or already hosted here, SerializationError if
-        ``expected_class`` handles a message that nobody can serialize, ConfigError if the class doesn't support
+        ``expected_class`` handles a message that has no serializer, ConfigError if the class doesn't support
         its placement policy.
         """
         agent_type = validation.as_agent_type(type)

@@ -71,7 +71,7 @@ _ADVICE = {
     "is full": "free up disk space",
     "readonly": "let this user write to the file and its folder",
     "unable to open": "let this user write to the file and its folder",
-    "is locked": "another program keeps it locked; end that",
+    "is locked": "another program holds its lock; stop that program",
     "not a database": "name another file, or move this one away",
     "malformed": "restore a backup, or what `sqlite3 FILE .recover` can read of it",
     "I/O error": "check the disk, and the log of the system",

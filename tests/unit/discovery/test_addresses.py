@@ -120,8 +120,8 @@ async def test_names_are_looked_up_before_they_are_told() -> None:
     ("text", "reason"),
     [
         ("no.such.name.invalid", "the name can't be looked up"),
-        ("0.0.0.0", "nobody can dial that"),
-        ("::", "nobody can dial that"),
+        ("0.0.0.0", "peers cannot connect to that"),
+        ("::", "peers cannot connect to that"),
         ("10.0.0.5:0", "write addresses or names that others can dial"),
         ("10.0.0.5:", "write addresses or names that others can dial"),
         ("http://10.0.0.5", "write addresses or names that others can dial"),

@@ -64,7 +64,7 @@ async def _try(endpoint: str) -> _Tried:
     try:
         addresses = await asyncio.wait_for(resolve(host, port), WAIT_S)
     except (OSError, UnicodeError, asyncio.TimeoutError) as error:
-        return _Tried(endpoint, [], f"the name does not resolve ({str(error) or 'no answer'})")
+        return _Tried(endpoint, [], f"the name does not resolve ({str(error) or 'no response'})")
     outcomes = await asyncio.gather(*(_connect(address, port) for address in addresses[:MAX_ADDRESSES]))
     reached = [str(Endpoint(address, port)) for address, why in zip(addresses, outcomes, strict=False) if not why]
     return _Tried(endpoint, reached, "somebody listens there" if reached else outcomes[-1])
@@ -75,7 +75,7 @@ async def _connect(address: str, port: int) -> str:
     try:
         reader, writer = await asyncio.wait_for(asyncio.open_connection(address, port), WAIT_S)
     except ConnectionRefusedError:
-        return "nobody listens there (connection refused)"
+        return "nothing is listening there (connection refused)"
     except asyncio.TimeoutError:
         return f"no response within {WAIT_S:g} s: the host is down, or a firewall drops the packets"
     except OSError as error:

@@ -27,7 +27,7 @@ class DeadLetter:
     """An event that did not reach an agent."""
 
     recipient: str
-    """``type/key`` of the agent; empty if nobody but the sender was subscribed to the topic."""
+    """``type/key`` of the agent; empty if no agent but the sender was subscribed to the topic."""
     topic: str
     """``type/source``."""
     message_id: str
@@ -82,7 +82,7 @@ class DeadLetters:
         """Nobody but the sender is subscribed to the topic. That is common, and no error."""
         reason, type_name = "nobody is subscribed to its topic", type(message).__name__
         if self._is_news(topic.type, reason):
-            logger.info("an event %s on %s reached nobody: %s", type_name, topic, reason)
+            logger.info("an event %s on %s has no subscribers", type_name, topic)
         self._count(DeadLetter("", str(topic), message_id, type_name, reason, *self._encoded(message)))
 
     def _encoded(self, message: Any) -> tuple[str, bytes | None]:

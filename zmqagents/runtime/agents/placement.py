@@ -153,7 +153,7 @@ def conflict_text(conflict: PolicyConflict, label_of: Callable[[NodeId], str]) -
     agent_type, one, one_says, other, other_says, stores = conflict
     if stores:
         return (
-            f"the states of agents of type {agent_type!r:.100} are kept {_place_of(one_says)} by {label_of(one)} and"
+            f"the states of agents of type {agent_type!r:.100} are stored {_place_of(one_says)} by {label_of(one)} and"
             f" {_place_of(other_says)} by {label_of(other)}: nothing is sent to them until all processes that host the"
             " type have the same setting `state` (ZMQAGENTS_STATE). An SQLite file serves the processes of one machine"
         )

@@ -51,7 +51,7 @@ _KEYED_PERHAPS = (
     f"ended the handshake: it has a cluster key and this process has none, or it is another program; {_SAME}"
 )
 _SILENT = (
-    "takes connections, but does not answer as a zmqagents process would: another program listens there, or the process"
+    "accepts connections, but does not respond like a zmqagents process: another program listens there, or the process"
     " is stopped"
 )
 

@@ -225,7 +225,7 @@ class TestFencing:
         one = await wired.host(Counter, state=FaultyStore(), instance_id="one")
         two = await wired.host(Counter, instance_id="two")
         await eventually(lambda: len(one.peers()) == len(two.peers()) == 1)
-        with pytest.raises(PolicyConflictError, match=r"are kept .* the same setting `state`") as refused:
+        with pytest.raises(PolicyConflictError, match=r"are stored .* the same setting `state`") as refused:
             await within(one.send_message(Number(1), COUNTER))
         assert re.search(r"in store '\w+' by one", str(refused.value))
         assert "in memory by two" in str(refused.value)
