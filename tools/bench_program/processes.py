@@ -22,6 +22,7 @@ from .wire import MAX_LINE_BYTES, BenchError, Json, line, parse
 ROOT = Path(__file__).resolve().parents[2]
 
 # Leaving a cluster takes milliseconds; AutoGen's gRPC host gives its connections a few seconds.
+EXIT_S = 0.5  # for each further process that leaves at the same time: they share the cores
 LEAVE_TIMEOUT_S = 8.0
 
 # Imports of forty processes that start together on two cores take half a minute.
@@ -81,11 +82,11 @@ class Worker:
         said = "".join(f"\n    {text}" for text in self._stderr)
         return f"; its last output:{said}" if said else ""
 
-    async def end(self) -> None:
+    async def end(self, extra_s: float = 0.0) -> None:
         """Ask it to leave, kill it if it doesn't, and return when nothing of its session is left. Idempotent."""
         if self._process.stdin is not None:
             self._process.stdin.close()
-        await asyncio.wait({self._reader}, timeout=LEAVE_TIMEOUT_S)
+        await asyncio.wait({self._reader}, timeout=LEAVE_TIMEOUT_S + extra_s)
         self.kill()
         await self._reader
 
@@ -153,7 +154,7 @@ class Workers:
 
     async def end(self, workers: Sequence[Worker]) -> None:
         """End these, at once."""
-        await asyncio.gather(*(worker.end() for worker in workers))
+        await asyncio.gather(*(worker.end(EXIT_S * (len(workers) - 1)) for worker in workers))
         self.left_badly += [f"{worker.name} left with status {worker.status}" for worker in workers if worker.status]
         self._workers = [worker for worker in self._workers if worker not in workers]
 

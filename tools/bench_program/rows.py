@@ -200,7 +200,7 @@ _ALL = (
         LESS,
         ("zmqagents-causal", "zmqagents-acausal"),
         measures.cpu_of_calls,
-        goals=(Goal("zmqagents-causal", "zmqagents-acausal", aim=1.1),),
+        goals=(Goal("zmqagents-causal", "zmqagents-acausal", must=1.1),),
     ),
     Row(
         "causal-events",
@@ -209,7 +209,7 @@ _ALL = (
         LESS,
         ("zmqagents-causal", "zmqagents-acausal"),
         measures.cpu_of_events,
-        goals=(Goal("zmqagents-causal", "zmqagents-acausal", aim=1.1),),
+        goals=(Goal("zmqagents-causal", "zmqagents-acausal", must=1.1),),
     ),
     Row(
         "stop-when-idle",
@@ -218,7 +218,7 @@ _ALL = (
         LESS,
         ("zmqagents-causal",),
         measures.idle_latency,
-        goals=(Goal("zmqagents-causal", "", aim=100),),
+        goals=(Goal("zmqagents-causal", "", must=100),),
     ),
     Row(
         "local",
@@ -397,7 +397,7 @@ _ALL = (
         LESS,
         ("zmqagents-job", "zmqagents-kept"),
         measures.one_by_one,
-        goals=(Goal("zmqagents-job", "zmqagents-kept", aim=3),),
+        goals=(Goal("zmqagents-job", "zmqagents-kept", must=5, aim=3),),
     ),
     Row(
         "due",
@@ -406,7 +406,7 @@ _ALL = (
         LESS,
         ("zmqagents-due", "zmqagents-due-each"),
         how_alone=job_measures.due_at_once,
-        goals=(Goal("zmqagents-due", "", aim=50), Goal("zmqagents-due-each", "", aim=50)),
+        goals=(Goal("zmqagents-due", "", must=250, aim=50), Goal("zmqagents-due-each", "", must=250, aim=50)),
         most_rounds=1,
     ),
     Row(
