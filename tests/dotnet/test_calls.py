@@ -9,12 +9,13 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, message_handler
 
 from tests.dotnet.programs import MARKS, RUNTIMES, StartActor
+from tests.effort import soak
 from tests.integration.agents import Echo, Patient, agent
 from tests.integration.clusters import Cluster, endpoint_of, instance_of, within
 from tests.integration.messages import Number, Text
 from zmqagents.errors import CallTimeoutError, PeerLost, RemoteCallError, SerializationError
 
-pytestmark = [*MARKS, pytest.mark.parametrize("runtime", RUNTIMES)]
+pytestmark = [*MARKS, pytest.mark.parametrize("runtime", [RUNTIMES[0], *soak(*RUNTIMES[1:])])]
 
 MIB = 1 << 20
 

@@ -8,11 +8,12 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, TopicId, event, type_subscription
 
 from tests.dotnet.programs import MARKS, RUNTIMES, StartActor
+from tests.effort import soak
 from tests.integration.clusters import Cluster, endpoint_of, eventually, instance_of, within
 from tests.integration.lines import new_line
 from tests.integration.messages import Number
 
-pytestmark = [*MARKS, pytest.mark.parametrize("runtime", RUNTIMES)]
+pytestmark = [*MARKS, pytest.mark.parametrize("runtime", [RUNTIMES[0], *soak(*RUNTIMES[1:])])]
 
 COUNT = 300
 

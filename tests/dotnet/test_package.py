@@ -17,7 +17,7 @@ from tests.timeouts import DEADLINE_S
 from tools.lib import dotnet
 from zmqagents import __version__
 
-pytestmark = [*MARKS, pytest.mark.slow]
+pytestmark = [*MARKS, pytest.mark.soak]
 
 NO_FEEDS = "<configuration><packageSources><clear /></packageSources></configuration>"
 

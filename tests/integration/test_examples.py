@@ -205,7 +205,7 @@ def test_notebook_goes_on_in_a_new_process_after_the_old_one_was_killed(stage: S
 
 def test_guide_gives_the_command_of_each_program_and_no_other() -> None:
     programs = {
-        f"examples.{path.parent.name}.{path.stem}"
+        f"examples.{path.parent.name}.{path.stem}".removesuffix(".__main__")
         for path in EXAMPLES.glob("*/*.py")
         if "__main__" in path.read_text(encoding="utf-8")
     }

@@ -16,7 +16,7 @@ from tests.timeouts import DEADLINE_S
 from zmqagents._version import __version__
 from zmqagents.keys import make_key
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(BUILD_S + 60)]
+pytestmark = [pytest.mark.integration, pytest.mark.soak, pytest.mark.timeout(BUILD_S + 60)]
 
 KEY = make_key()
 NOTHING = {"PATH": ""}

@@ -120,7 +120,7 @@ async def site(tmp_path: Path) -> AsyncIterator[NetworkSite]:
             yield made
 
 
-@pytest.mark.parametrize("story", [meet_at_forwarders, *soak(meet_without_forwarders)])
+@pytest.mark.parametrize("story", soak(meet_at_forwarders, meet_without_forwarders))
 async def test_manifests_work_as_they_are(site: NetworkSite, story: Callable[[Site], Awaitable[None]]) -> None:
     await story(site)
 

@@ -94,6 +94,7 @@ def test_crowd_that_dies_at_once_is_known_to_be_dead_by_all_others(world: World)
     assert world.run_until(world.converged, "the crash") < 5.0
 
 
+@pytest.mark.soak
 def test_two_large_clusters_become_one_when_discovery_shows_one_of_them_to_one_of_the_others(world: World) -> None:
     for side in "lr":
         world.run(start_all(world, [f"{side}{number}" for number in range(70)]) - world.now_s)
