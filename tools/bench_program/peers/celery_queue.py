@@ -7,8 +7,8 @@ from collections import deque
 from contextlib import ExitStack
 from typing import Any
 
-from celery import Celery  # type: ignore[import-untyped]
-from celery.contrib.testing.worker import start_worker  # type: ignore[import-untyped]
+from celery import Celery
+from celery.contrib.testing.worker import start_worker
 
 from tools.bench_program.load import CALL_TIMEOUT_S, payload
 from tools.bench_program.wire import Json

@@ -53,7 +53,8 @@ class DbosCaller(Caller):
         """See Caller."""
         handle: WorkflowHandleAsync[str]
         handle = await self._client.enqueue_async({"queue_name": "jobs", "workflow_name": "echo"}, prepared)
-        return await handle.get_result(polling_interval_sec=POLL_S)
+        result: str = await handle.get_result(polling_interval_sec=POLL_S)
+        return result
 
 
 ADAPTER = Adapter(DbosCaller, DbosServer, Database)
