@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.integration.clusters import eventually, within
+from tests.integration.clusters import eventually, joined_peers, within
 from tests.integration.messages import Text
 from zmqagents import StateError
 from zmqagents.state import open_store
@@ -64,6 +64,6 @@ async def test_reminders_follow_an_upgrade_and_a_rollback(cluster, launch, earli
     await start_old()
     await within(stored_as(url, len(AGENTS), 1))
     await new.stop()
-    await eventually(lambda: len(caller.peers()) == 1)
+    await eventually(lambda: joined_peers(caller) == 1)
     await caller.forget(AGENTS[0])
     assert [len(await caller.reminders(agent)) for agent in AGENTS] == [0] + [1] * (len(AGENTS) - 1)

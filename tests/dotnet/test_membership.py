@@ -10,7 +10,16 @@ from autogen_core import MessageContext, RoutedAgent, TopicId, TypeSubscription,
 
 from tests.dotnet.programs import MARKS, StartActor
 from tests.integration.agents import Counter, Echo, agent
-from tests.integration.clusters import Cluster, endpoint_of, eventually, instance_of, new_name, node_of, within
+from tests.integration.clusters import (
+    Cluster,
+    endpoint_of,
+    eventually,
+    instance_of,
+    joined_peers,
+    new_name,
+    node_of,
+    within,
+)
 from tests.integration.forwarders import Lab, new_lab
 from tests.integration.messages import Number, Text
 from zmqagents import ZmqAgentRuntime
@@ -50,7 +59,7 @@ async def test_messages_sent_to_it_by_mistake_find_their_agent_elsewhere(
     await python.add_subscription(TypeSubscription("news", "sharp"))
     await start_actor(cluster=cluster.name, seeds=endpoint_of(python), type="sharp")
     node = node_of(python)
-    await eventually(lambda: len(python.peers()) == 1)
+    await eventually(lambda: joined_peers(python) == 1)
     [other] = [record.node_id for record in node.membership.live() if record.node_id != node.record.node_id]
     node.agents.claims.claimed(other, Claim(0, True, ["sharp/called", "sharp/told"]), 0.0)  # as before it yielded them
 
@@ -143,7 +152,7 @@ async def test_process_that_leaves_is_gone_at_once_after_its_handlers_have_ended
 ) -> None:
     python = await cluster.host()
     actor = await start_actor(cluster=cluster.name, seeds=endpoint_of(python), type="sharp")
-    await eventually(lambda: len(python.peers()) == 1)
+    await eventually(lambda: joined_peers(python) == 1)
     call = asyncio.create_task(python.send_message(Text("pause"), agent("sharp")))
     await actor.report("pauses")
 

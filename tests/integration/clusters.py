@@ -16,6 +16,7 @@ from autogen_core import RoutedAgent
 from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.node import Node
+from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.cluster import _warn_of_local_users
 
 _warn_of_local_users()  # said once for each process: so it stands in no test's log, whoever else uses this machine
@@ -47,6 +48,12 @@ def node_of(runtime: ZmqAgentRuntime) -> Node:
     running = runtime._lifecycle.running
     assert running is not None, "not started"
     return running.node
+
+
+def joined_peers(runtime: ZmqAgentRuntime) -> int:
+    """How many peers the runtime knows to have joined. ``peers()`` lists them earlier, before they get any agents."""
+    node = node_of(runtime)
+    return sum(record.phase is not Phase.JOINING for record in node.membership.live() if record.node_id != node.node_id)
 
 
 def endpoint_of(runtime: ZmqAgentRuntime) -> str:
@@ -117,7 +124,7 @@ class Cluster:
         """A host of the classes, and a node that hosts nothing; each knows the other."""
         host = await self.host(*classes, **settings)
         caller = await self.host(**settings)
-        await eventually(lambda: len(host.peers()) == 1)
+        await eventually(lambda: joined_peers(host) == 1)
         return host, caller
 
     async def close(self) -> None:

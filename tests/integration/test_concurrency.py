@@ -16,7 +16,7 @@ from autogen_core import (
     rpc,
 )
 
-from tests.integration.clusters import eventually, within
+from tests.integration.clusters import eventually, joined_peers, within
 from zmqagents import (
     BackpressureError,
     CallTimeoutError,
@@ -85,7 +85,7 @@ class Scene:
         await host.start()
         self.hosts.append(host)
         self.caller = self.caller or host
-        await eventually(lambda: all(len(one.peers()) == len(self.cluster.endpoints()) - 1 for one in self.hosts))
+        await eventually(lambda: all(joined_peers(one) == len(self.cluster.endpoints()) - 1 for one in self.hosts))
         return host
 
     def call(self, to, name, *path, fan=1, **options):

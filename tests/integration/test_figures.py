@@ -14,7 +14,7 @@ from autogen_core import AgentId, DefaultTopicId, MessageContext, RoutedAgent, T
 from autogen_core.exceptions import UndeliverableException
 
 from tests.integration.agents import Echo, Patient, agent
-from tests.integration.clusters import Cluster, eventually, within
+from tests.integration.clusters import Cluster, eventually, joined_peers, within
 from tests.integration.messages import Text
 from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
@@ -112,7 +112,7 @@ async def test_events_are_told_by_who_publishes_and_who_handles_them(cluster: Cl
 async def test_runs_of_one_chain_of_calls_have_the_same_mark(cluster: Cluster) -> None:
     host = await cluster.host(Echo)
     relay = await cluster.host(Relay)
-    await eventually(lambda: len(host.peers()) == 1)
+    await eventually(lambda: joined_peers(host) == 1)
     await host.figures(runs_behind=0)
     await relay.figures(runs_behind=0)
     await within(host.send_message(Text("hi"), agent("relay")))

@@ -24,7 +24,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 import zmqagents.gateway.worker as gateway_worker
 from tests.integration.agents import Counter, Echo, Patient, agent
-from tests.integration.clusters import DEADLINE_S, Cluster, eventually, instance_of, node_of, within
+from tests.integration.clusters import DEADLINE_S, Cluster, eventually, instance_of, joined_peers, node_of, within
 from tests.integration.gateways import GatewayOfTest
 from tests.integration.messages import Number, Text
 from tests.integration.processes import Launch
@@ -301,7 +301,7 @@ async def test_events_that_come_too_late_are_counted_in_the_log(
     patient = await within(_instance(busy, "patient"))
     await within(patient.begun.wait())
     stopping = asyncio.ensure_future(gateway.stop())
-    await eventually(lambda: len(process.peers()) == 2)  # the gateway, and the worker that is busy
+    await eventually(lambda: joined_peers(process) == 2)  # the gateway, and the worker that is busy
     for _ in range(5):
         await publisher.publish_message(Text("late"), NEWS)
     with pytest.raises(Exception, match="the gateway was stopped"):

@@ -15,7 +15,7 @@ import pytest
 from autogen_core.exceptions import UndeliverableException
 
 from tests.integration.agents import Echo, agent
-from tests.integration.clusters import Cluster, endpoint_of, eventually, node_of, within
+from tests.integration.clusters import Cluster, endpoint_of, eventually, joined_peers, node_of, within
 from tests.integration.messages import Text
 from zmqagents import ConfigError, ZmqAgentRuntime
 from zmqagents.discovery.advert import write_txt
@@ -123,7 +123,7 @@ async def test_key_is_changed_in_a_cluster_that_works_without_a_failed_call(clus
                 callers[0] = new
             before = answered
             # What the old caller has called is answered before it stops.
-            await eventually(lambda: len(new.peers()) == 3 and answered > before)  # noqa: B023 - over before the next
+            await eventually(lambda: joined_peers(new) == 3 and answered > before)  # noqa: B023 - over before the next
             await within(old.stop())
             await eventually(lambda: answered > before + 10 or calling.done())  # noqa: B023
             assert not calling.done(), calling.exception()

@@ -9,7 +9,7 @@ import signal
 import pytest
 
 from tests.integration.agents import Echo, agent
-from tests.integration.clusters import Cluster, eventually, node_of, within
+from tests.integration.clusters import Cluster, eventually, joined_peers, node_of, within
 from tests.integration.messages import Text
 from tests.integration.processes import Launch
 
@@ -20,7 +20,7 @@ async def test_runtimes_of_one_process_live_side_by_side(cluster: Cluster, caplo
     host = await cluster.host(Echo, instance_id="")
     await asyncio.sleep(0.002)  # a later start is told by its milliseconds
     caller = await cluster.host(instance_id="")
-    await eventually(lambda: len(host.peers()) == len(caller.peers()) == 1)
+    await eventually(lambda: joined_peers(host) == joined_peers(caller) == 1)
     assert await within(caller.send_message(Text("hi"), agent("echo"))) == Text("hi")
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
@@ -31,7 +31,7 @@ async def test_process_that_starts_again_under_its_name_takes_the_place_of_its_f
     watcher = await cluster.host(discovery="mdns")
     old = await launch("member", cluster=cluster.name, instance_id="shop")
     await old.report("started")
-    await eventually(lambda: len(watcher.peers()) == 1)
+    await eventually(lambda: joined_peers(watcher) == 1)
     old.signal(signal.SIGSTOP)  # dead, for all that others can see in the next seconds
     new = await cluster.host(discovery="mdns", instance_id="shop", join_timeout_s=0.1)
     await eventually(lambda: "takes the place of" in caplog.text)

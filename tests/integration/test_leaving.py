@@ -13,7 +13,7 @@ from autogen_core import MessageContext, RoutedAgent, TopicId, TypeSubscription,
 
 from tests.integration.actors import start
 from tests.integration.agents import Counter, agent
-from tests.integration.clusters import Cluster, eventually, node_of, within
+from tests.integration.clusters import Cluster, eventually, joined_peers, node_of, within
 from tests.integration.load import Load
 from tests.integration.messages import Number, Text
 from tests.integration.processes import Launch, Program
@@ -181,7 +181,7 @@ async def test_event_that_was_sent_on_runs_once_though_its_handler_outlasts_who_
     await eventually(lambda: "event" in begun)
     assert not leaving.done()
     await within(asyncio.gather(call, leaving))
-    await eventually(lambda: len(publisher.peers()) == 1)
+    await eventually(lambda: joined_peers(publisher) == 1)
     await within(publisher.publish_message(Text("next"), TopicId("news", "a")))  # behind what is sent again
     await eventually(lambda: "next" in begun)
 

@@ -9,7 +9,7 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, message_handler
 
 from tests.integration.agents import agent
-from tests.integration.clusters import Cluster, eventually, within
+from tests.integration.clusters import Cluster, eventually, joined_peers, within
 from tests.integration.messages import Text
 from zmqagents import ZmqAgentRuntime
 from zmqagents.testing import _TakenPort
@@ -83,7 +83,7 @@ async def test_runtimes_of_one_notebook_that_host_different_types_or_have_names_
 ) -> None:
     hosts = [await cell(cluster, name, instance_id=name) for name in ("red", "blue")]
     caller = await cluster.host(instance_id="")
-    await eventually(lambda: all(len(runtime.peers()) == 2 for runtime in (*hosts, caller)))
+    await eventually(lambda: all(joined_peers(runtime) == 2 for runtime in (*hosts, caller)))
     assert "was not stopped" not in caplog.text
 
 
@@ -91,5 +91,5 @@ async def test_program_may_have_several_runtimes_that_host_one_type(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     runtimes = [await cell(cluster, "it", instance_id=name) for name in ("", "", "red", "blue")]
-    await eventually(lambda: all(len(runtime.peers()) == 3 for runtime in runtimes))
+    await eventually(lambda: all(joined_peers(runtime) == 3 for runtime in runtimes))
     assert caplog.messages == []

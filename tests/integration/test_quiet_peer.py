@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.integration.agents import Echo, agent
-from tests.integration.clusters import Cluster, endpoint_of, eventually, within
+from tests.integration.clusters import Cluster, endpoint_of, eventually, joined_peers, within
 from tests.integration.messages import Text
 from tests.integration.processes import Launch
 from tests.timeouts import DEADLINE_S
@@ -40,4 +40,4 @@ async def test_call_to_a_killed_member_that_nobody_can_dial_ends_and_it_is_no_me
     stranger.kill()
     outcomes = await within(asyncio.gather(*calls, return_exceptions=True))
     assert [type(outcome) for outcome in outcomes] == [PeerLost, PeerLost]
-    await eventually(lambda: len(first.peers()) == len(second.peers()) == 1)
+    await eventually(lambda: joined_peers(first) == joined_peers(second) == 1)

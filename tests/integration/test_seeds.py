@@ -9,7 +9,7 @@ import pytest
 from autogen_core.exceptions import UndeliverableException
 
 from tests.integration.agents import Echo, agent
-from tests.integration.clusters import Cluster, endpoint_of, eventually, new_cluster, within
+from tests.integration.clusters import Cluster, endpoint_of, eventually, joined_peers, new_cluster, within
 from tests.integration.messages import Text
 from tests.timeouts import NEVER_S
 
@@ -38,7 +38,7 @@ async def test_chain_of_seeds_becomes_a_full_mesh(cluster: Cluster) -> None:
     b = await cluster.host(seeds=[endpoint_of(a)])
     c = await cluster.host(seeds=[endpoint_of(b)])
     await Echo.register(a, "echo", Echo)
-    await eventually(lambda: [len(runtime.peers()) for runtime in (a, b, c)] == [2, 2, 2])
+    await eventually(lambda: [joined_peers(runtime) for runtime in (a, b, c)] == [2, 2, 2])
     await within(b.stop())
     assert await within(c.send_message(Text("hi"), agent("echo"))) == Text("hi")
 

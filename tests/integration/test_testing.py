@@ -11,7 +11,7 @@ import pytest
 from autogen_core import AgentId
 
 from tests.integration.agents import Echo, agent
-from tests.integration.clusters import eventually, within
+from tests.integration.clusters import eventually, joined_peers, within
 from tests.integration.messages import Text
 from tests.integration.processes import ROOT
 from tests.timeouts import DEADLINE_S
@@ -57,7 +57,7 @@ async def test_clusters_never_meet_whatever_the_environment_says(monkeypatch: py
         runtimes = one.runtime(), one.runtime(), other.runtime()
         for runtime in runtimes:
             await within(runtime.start())
-        await eventually(lambda: len(runtimes[0].peers()) == len(runtimes[1].peers()) == 1)
+        await eventually(lambda: joined_peers(runtimes[0]) == joined_peers(runtimes[1]) == 1)
         assert runtimes[2].peers() == []
 
 

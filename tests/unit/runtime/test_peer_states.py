@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from tests.integration.clusters import eventually, node_of
+from tests.integration.clusters import eventually, joined_peers, node_of
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import ZmqAgentRuntime
 
@@ -20,7 +20,7 @@ async def test_peer_is_up_unreachable_while_only_another_has_a_connection_with_i
     wired: WiredCluster,
 ) -> None:
     a, b, c = [await wired.host(instance_id=name) for name in "abc"]
-    await eventually(lambda: states(a) == {"b": "up", "c": "up"} and len(b.peers()) == len(c.peers()) == 2)
+    await eventually(lambda: states(a) == {"b": "up", "c": "up"} and joined_peers(b) == joined_peers(c) == 2)
     wired.hub.cut(node_of(a).node_id, node_of(b).node_id)
     await eventually(lambda: states(a)["b"] == states(b)["a"] == "unreachable")
     assert states(a)["c"] == states(b)["c"] == states(c)["a"] == states(c)["b"] == "up"
@@ -33,7 +33,7 @@ async def test_process_started_again_with_an_instance_id_that_lives_is_warned_of
 ) -> None:
     watcher = await wired.host(instance_id="watcher")
     first = await wired.host(instance_id="twin")
-    await eventually(lambda: len(watcher.peers()) == 1 and time.time() * 1_000 > node_of(first).record.started_ms + 1)
+    await eventually(lambda: joined_peers(watcher) == 1 and time.time() * 1_000 > node_of(first).record.started_ms + 1)
     with caplog.at_level(logging.WARNING, "zmqagents"):
         second = await wired.host(instance_id="twin")
         await eventually(lambda: [peer.instance_id for peer in watcher.peers()] == ["twin", "twin"])

@@ -17,7 +17,7 @@ from autogen_core import (
 )
 
 from tests.integration.agents import agent
-from tests.integration.clusters import eventually, within
+from tests.integration.clusters import eventually, joined_peers, within
 from tests.integration.messages import Number, Text
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents.protocol.agents.call_chains import Chains
@@ -112,7 +112,7 @@ class Relay(RoutedAgent):
 
 async def test_chain_goes_along_through_agents_of_several_processes(wired: WiredCluster) -> None:
     _, caller = await wired.host(Relay), await wired.host(Relay)
-    await eventually(lambda: len(caller.peers()) == 1)
+    await eventually(lambda: joined_peers(caller) == 1)
     Relay.chains.clear()
 
     await within(caller.send_message(Number(20), agent("relay", "20")))

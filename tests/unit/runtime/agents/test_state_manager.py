@@ -13,7 +13,7 @@ import pytest
 from autogen_core import AgentId, DefaultTopicId, MessageContext, default_subscription, message_handler
 
 from tests.integration.agents import Counter, agent
-from tests.integration.clusters import eventually, instance_of, node_of, within
+from tests.integration.clusters import eventually, instance_of, joined_peers, node_of, within
 from tests.integration.messages import Number
 from tests.unit.runtime.agents.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
@@ -74,12 +74,12 @@ class TestDurability:
     async def test_killed_host_forgets_no_answered_call(self, wired: WiredCluster, store: FaultyStore) -> None:
         first = await wired.host(Counter, state=store)
         second, caller = await wired.host(Counter, state=store), await wired.host()
-        await eventually(lambda: len(caller.peers()) == len(first.peers()) == len(second.peers()) == 2)
+        await eventually(lambda: joined_peers(caller) == joined_peers(first) == joined_peers(second) == 2)
         agents = [agent("counter", str(number)) for number in range(10)]
         for one in agents:
             assert await within(caller.send_message(Number(3), one)) == Number(3)
         wired.kill(first)
-        await eventually(lambda: len(caller.peers()) == 1)  # a call that is on its way to it now may end with PeerLost
+        await eventually(lambda: joined_peers(caller) == 1)  # a call that is on its way to it now may end with PeerLost
         for one in agents:
             assert await within(caller.send_message(Number(1), one)) == Number(4)
 
@@ -224,7 +224,7 @@ class TestFencing:
     async def test_hosts_with_different_stores_are_named_and_get_no_calls(self, wired: WiredCluster) -> None:
         one = await wired.host(Counter, state=FaultyStore(), instance_id="one")
         two = await wired.host(Counter, instance_id="two")
-        await eventually(lambda: len(one.peers()) == len(two.peers()) == 1)
+        await eventually(lambda: joined_peers(one) == joined_peers(two) == 1)
         with pytest.raises(PolicyConflictError, match=r"are stored .* the same setting `state`") as refused:
             await within(one.send_message(Number(1), COUNTER))
         assert re.search(r"in store '\w+' by one", str(refused.value))
@@ -240,7 +240,7 @@ class TestMoves:
         for one in agents:
             await within(leaving.send_message(Number(1), one))
         staying = await wired.host(Counter, state=store)
-        await eventually(lambda: len(leaving.peers()) == 1)
+        await eventually(lambda: joined_peers(leaving) == 1)
         instance_of(leaving, "counter/3").total = 100  # changed by no handler
         await within(leaving.stop())
         totals = [(await within(staying.send_message(Number(0), one))).value for one in agents]
@@ -250,7 +250,7 @@ class TestMoves:
         leaving = await wired.host(Counter, state=store)
         await within(leaving.send_message(Number(1), COUNTER))
         staying = await wired.host(Counter, state=store)
-        await eventually(lambda: len(leaving.peers()) == 1)
+        await eventually(lambda: joined_peers(leaving) == 1)
         instance_of(leaving, "counter/default").total = 5
         store.data.is_away = True
         await within(leaving.stop())

@@ -10,7 +10,7 @@ from autogen_core import MessageContext, message_handler
 from msgspec.structs import replace
 
 from tests.integration.agents import Counter, agent
-from tests.integration.clusters import eventually, within
+from tests.integration.clusters import eventually, joined_peers, within
 from tests.integration.messages import Number, Text
 from tests.unit.runtime.agents.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
@@ -119,7 +119,7 @@ async def test_reminder_survives_everybody_and_comes_once_however_late(wired: Wi
 
 async def test_next_home_sends_the_reminders_of_a_killed_one(wired: WiredCluster, store: FaultyStore) -> None:
     first, second = await wired.host(Diary, state=store), await wired.host(Diary, state=store)
-    await eventually(lambda: len(first.peers()) == len(second.peers()) == 1)
+    await eventually(lambda: joined_peers(first) == joined_peers(second) == 1)
     agents = [agent("diary", str(number)) for number in range(8)]
     for number, one in enumerate(agents):
         await within(second.remind(one, Number(number), in_s=0.6))
