@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -20,7 +21,7 @@ from tests.requirements import all_required, require, require_root, require_tool
 from tests.timeouts import DEADLINE_S
 
 ROOT = Path(__file__).resolve().parents[2]
-SCRIPTS = ["tools/test", "tools/demo", "tools/lib/own_python", ".ci/run"]
+SCRIPTS = ["tools/test", "tools/demo", "tools/chaos", "tools/lib/own_python", ".ci/run"]
 LIBRARIES = [f"tools/lib/{name}.sh" for name in ("run", "system", "venv")]
 SETTINGS = {"PYTHON", "CI", "ZMQAGENTS_REQUIRE_ALL"}
 
@@ -70,6 +71,19 @@ def test_scripts_pass_shellcheck() -> None:
     checked = run([require_tool("shellcheck"), "--external-sources", "--check-sourced", *SCRIPTS], ROOT)
 
     assert checked.stdout == ""
+
+
+@pytest.mark.parametrize("script", SCRIPTS + LIBRARIES)
+def test_scripts_avoid_features_that_the_bash_of_macos_lacks(script):
+    """ShellCheck can't target bash 3.2."""
+    features = {
+        "negative index": r"\w\[-\d",
+        "case conversion or quoting": r"\$\{\w+(,|\^|@\w)",
+        "builtin": r"\b(mapfile|readarray|coproc|wait -n|(declare|local) -[Agnlu])\b",
+        "operator": r"&>>|\|&|;&|\[\[ -v |exec \{",
+        "variable": r"BASHPID|EPOCH(SECONDS|REALTIME)",
+    }
+    assert [name for name, pattern in features.items() if re.search(pattern, (ROOT / script).read_text())] == []
 
 
 @pytest.mark.parametrize("script", ["tools/test", "tools/demo"])
