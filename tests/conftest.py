@@ -94,3 +94,11 @@ def postgresql_server() -> Iterator[PostgresqlServer]:
 
     with running(PostgresqlServer()) as server:
         yield server
+
+
+@pytest.fixture(params=["sqlite", "redis", "postgresql"])
+def engine_url(request, tmp_path):
+    """The URL of an empty store, on each engine."""
+    if request.param == "sqlite":
+        return f"sqlite://{tmp_path}/state.db"
+    return request.getfixturevalue(f"{request.param}_server").fresh_url()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TypeVar
@@ -16,6 +15,7 @@ from autogen_ext.runtimes.grpc.protos import agent_worker_pb2 as pb2
 from google.protobuf.message import Message
 from google.protobuf.wrappers_pb2 import StringValue
 
+from tests.certificates import self_signed
 from tests.integration.agents import Counter, Echo, agent
 from tests.integration.clusters import Cluster, eventually, instance_of, node_of, within
 from tests.integration.gateways import GatewayOfTest, make_worker, reconnect, stop_worker
@@ -293,11 +293,7 @@ async def test_gateway_with_a_token_takes_those_alone_who_send_it(cluster: Clust
 async def test_client_connects_by_tls_where_the_gateway_has_a_certificate(
     cluster: Cluster, gateway: GatewayOfTest, tmp_path: Path
 ) -> None:
-    cert, key = tmp_path / "cert.pem", tmp_path / "key.pem"
-    name = "-subj /CN=127.0.0.1 -addext subjectAltName=IP:127.0.0.1"
-    command = f"openssl req -x509 -newkey rsa:2048 -nodes -days 2 {name} -keyout {key} -out {cert}"
-    made = await asyncio.create_subprocess_exec(*command.split(), stderr=subprocess.DEVNULL)
-    assert await within(made.wait()) == 0
+    cert, key = self_signed(tmp_path)
     await gateway.start(cert=str(cert), tls_key=str(key))
     async with opened(Client(gateway.address, certificate=cert.read_bytes())) as client:
         await client.ask("RegisterAgent", pb2.RegisterAgentTypeRequest(type="mine"))

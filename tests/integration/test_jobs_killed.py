@@ -11,13 +11,11 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, *soak(signal.SIGTERM)])
-@pytest.mark.parametrize("engine", ["sqlite", "redis", "postgresql"])
-async def test_jobs_outlive_their_worker_and_have_one_effect(cluster, launch, request, engine, number):
-    url = f"sqlite://{request.getfixturevalue('tmp_path')}/jobs.db"
-    if engine != "sqlite":
-        url = request.getfixturevalue(f"{engine}_server").fresh_url()
+async def test_jobs_outlive_their_worker_and_have_one_effect(cluster, launch, engine_url, number):
     caller = await cluster.host()
-    worker = await launch("job_worker", cluster=cluster.name, seeds=cluster.endpoints(), state=url, drain_timeout_s=0.1)
+    worker = await launch(
+        "job_worker", cluster=cluster.name, seeds=cluster.endpoints(), state=engine_url, drain_timeout_s=0.1
+    )
     await worker.report("started")
     jobs = [await caller.submit(Work(name, gate="elsewhere", parts=1), SERIAL) for name in "ab"]
     parts = jobs[0].parts()
@@ -25,7 +23,7 @@ async def test_jobs_outlive_their_worker_and_have_one_effect(cluster, launch, re
     worker.signal(number)
     await worker.exit_code()
     gates["elsewhere"].set()
-    await cluster.host(Serial, state=url)
+    await cluster.host(Serial, state=engine_url)
     assert [part.restarted async for part in parts] == [True]
     assert [await job.result() for job in jobs] == ["A", "B"]
     assert [(await job.status()).attempts for job in jobs] == [2 if number == signal.SIGKILL else 1, 1]

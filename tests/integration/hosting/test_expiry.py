@@ -41,6 +41,11 @@ class Expiring(Notes):
 
 
 @pytest.fixture
+def store(engine_url):
+    return engine_url
+
+
+@pytest.fixture
 def pass_days(monkeypatch):
     """Advances the wall clock."""
     monkeypatch.setattr("zmqagents.runtime.durable.expiry.MAX_PAUSE_S", 0.02)
