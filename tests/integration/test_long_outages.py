@@ -49,7 +49,10 @@ async def test_events_and_jobs_wait_for_a_store_that_is_down_for_a_minute(cluste
         await publish(caller, 1, 61)
     await publish(caller, 61, 62)
     await within(results)
-    assert sorted(await within(numbers_of(caller, "jobs", 100))) == list(range(100))
+    numbers = await within(numbers_of(caller, "jobs", 100))
+    assert sorted(numbers) == list(range(100))
+    first_attempts = [number for number in numbers if (await jobs[number].status()).attempts == 1]
+    assert first_attempts == sorted(first_attempts)
     for key in KEYS:
         assert await within(numbers_of(caller, key, 62 * PER_S)) == list(range(62 * PER_S))
 

@@ -32,7 +32,7 @@ from zmqagents.runtime.durable.channel import UNREACHABLE, Channel
 from zmqagents.runtime.durable.codec import Codec
 from zmqagents.runtime.durable.message import Body, DurableMessage, Kind, decode_body, encode
 from zmqagents.runtime.durable.parts import PartBuffers
-from zmqagents.runtime.durable.storage import Storage, now_ms, replacement
+from zmqagents.runtime.durable.storage import Storage, Swap, now_ms, replacement
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.serialization.exceptions import ancestry_of
 
@@ -135,11 +135,23 @@ class Attempt:
             if self._interruption is not None or isinstance(error, PassedOnError) or self._is_due_to_stop(error):
                 return self._message
             return await self._write(self._failed(queued, body, error))
-        applied, latest = await self._storage.swap(self._message, queued.started(self._host.channel.node.node_id))
+        applied, latest = await self._count_start(queued)
         if not applied or latest is None:
             return latest
         self._message, self.has_started = latest, True
         return await self._commit(await self._outcome(decoded, body, context))
+
+    async def _count_start(self, queued: DurableMessage) -> Swap:
+        """An attempt that has its agent's turn waits out an outage of the store, so that the next can't overtake it."""
+        while True:
+            try:
+                return await self._storage.swap(self._message, queued.started(self._host.channel.node.node_id))
+            except StoreError:
+                if not self._is_exclusive:
+                    raise
+                await asyncio.sleep(STORE_RETRY_S)
+                if self._interruption is not None:
+                    raise
 
     async def _interruptibly(self, step: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         if self._interruption is not None:

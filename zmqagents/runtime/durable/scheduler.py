@@ -25,6 +25,7 @@ from zmqagents.runtime.durable.courier import Courier
 from zmqagents.runtime.durable.due_queue import DueQueue
 from zmqagents.runtime.durable.executor import Executor, RunRequest, RunResponse
 from zmqagents.runtime.durable.message import DurableMessage, Kind
+from zmqagents.runtime.durable.redelivery import RedeliveryOrder
 from zmqagents.runtime.durable.storage import Storage, now_ms
 
 logger = logging.getLogger("zmqagents")
@@ -47,6 +48,7 @@ class Scheduler:
         self._store_identity = store_identity
         self._queues: dict[tuple[str, str], DueQueue] = {}
         self._watchers: dict[str, set[asyncio.Future[DurableMessage | None]]] = {}
+        self._order = RedeliveryOrder()
         self._warned_ms = 0
         self.closed = False
         self.fallbacks: dict[Kind, Relay] = {}
@@ -129,6 +131,16 @@ class Scheduler:
             logger.warning("jobs and reminders are delayed: %s", error)
 
     async def _deliver(self, storage: Storage, key: str, message: DurableMessage | None) -> DurableMessage | None:
+        try:
+            message = await self._run_while_due(storage, key, message)
+        finally:
+            self._order.remove(key)
+        if storage.name in self.on_delivered:
+            self.on_delivered[storage.name](key, message)
+        self._notify(key, message)
+        return message
+
+    async def _run_while_due(self, storage: Storage, key: str, message: DurableMessage | None) -> DurableMessage | None:
         pause_s = FIRST_PAUSE_S
         while not self.closed:
             try:
@@ -143,12 +155,10 @@ class Scheduler:
                 message = None
             except ZmqAgentsError as error:
                 self.warn(error)
+                self._order.remove(key)  # it may be the only one that fails
                 message = None
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
-        if storage.name in self.on_delivered:
-            self.on_delivered[storage.name](key, message)
-        self._notify(key, message)
         return message
 
     def _is_due(self, message: DurableMessage) -> bool:
@@ -158,12 +168,24 @@ class Scheduler:
         """Have the agent's process make an attempt, or wait for the one that is under way."""
         if message.kind is Kind.EVENT and self._courier is not None:
             return await self._courier.deliver(message)
+        await self._order.wait(message)
+        try:
+            return await self._dispatch(storage, message)
+        except UNREACHABLE:
+            self._order.add(message)
+            raise
+
+    async def _dispatch(self, storage: Storage, message: DurableMessage) -> DurableMessage | None:
+        """A message that would overtake another is returned unchanged: waiting here could block its agent's move."""
         channel, client, agent = self._channel, self._channel.client, message.agent
         request = RunRequest(self._store_identity, storage.name, message.header())
         if message.state == "running" and channel.is_member(message.runner):
+            self._order.remove(message.key)
             return (await channel.ask(message.runner, f.Operation.RUN_MESSAGE, request, RunResponse)).latest
         route = None if self._node.agents.enter_active(agent) else client.route_to(agent, None)
         while route is not None and (host := await client.next_host(route)) is not None:
+            if not self._order.admit(message):
+                return message
             if channel.lacks_jobs(host.node_id):
                 if message.kind not in self.fallbacks:
                     raise channel.unsupported(host.node_id, agent)
@@ -174,6 +196,6 @@ class Scheduler:
             if not route.goes_on(host.node_id, outcome):
                 raise client.failure(outcome, agent, host)
         try:
-            return await self._executor.run(storage, message)
+            return await self._executor.run(storage, message) if self._order.admit(message) else message
         finally:
             client.left(agent)
