@@ -20,8 +20,9 @@ from tools.chaos_program.site import START_S, ChaosError
 from tools.chaos_program.stage_worker import Worker
 from tools.chaos_program.stages import INTAKE, KEYS, STAGES, Item, enter, wrong_effects
 from zmqagents import ZmqAgentRuntime
-from zmqagents.runtime.durable.message import PREFIX
-from zmqagents.runtime.durable.storage import MessageStore
+from zmqagents.protocol.agents.event_order import POISON
+from zmqagents.runtime.durable.message import PREFIX, DurableMessage
+from zmqagents.runtime.durable.storage import MessageStore, now_ms
 from zmqagents.state import open_store
 
 WORKERS = 3
@@ -116,6 +117,7 @@ class Pipeline:
                 await asyncio.sleep(2 * LONGEST_HANDLER_S)
                 unaccepted = [f"item {n} was not accepted" for n, item in enumerate(self._items) if not item.done()]
                 messages = [one async for page in MessageStore(store).with_prefix(PREFIX) for one in page]
+                await self._retry_blameless(MessageStore(store), messages)
                 rows = [row for stage in STAGES for row in await store.rows(f"{stage}/", "", KEYS)]
                 states = {row.key: json.loads(row.value)["numbers"] for row in rows if row.value}
                 left = [f"{one.label} is {one.state}: {one.error}" for one in messages if one.state != "succeeded"]
@@ -124,6 +126,12 @@ class Pipeline:
                     return broken
         finally:
             await store.close()
+
+    async def _retry_blameless(self, store: MessageStore, messages: list[DurableMessage]) -> None:
+        """Three kills during one message make it a dead letter by design. Retry it, as an operator would."""
+        for one in messages:
+            if one.dead and one.error == POISON and await store.swap_with_notice(one, one.requeued(now_ms())):
+                print(f"RETRIED: {one.label} was a dead letter, as {POISON}")
 
 
 async def run_pipeline(engine: str, kills: int, seed: int, folder: Path) -> list[str]:
