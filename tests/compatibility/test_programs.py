@@ -33,6 +33,7 @@ def test_names_arguments_settings_variables_flags_and_routes_remain(earlier):
 
 @pytest.mark.parametrize("selection", ["subscriber", pytest.param("not subscriber", marks=pytest.mark.soak)])
 def test_examples_of_the_release_pass_its_tests_unedited(tmp_path, selection):
-    checkout(LATEST, tmp_path, ["examples", "tests", "pyproject.toml"])  # all but the package
+    checkout(LATEST, tmp_path, ["examples", "tests", "pyproject.toml"])
+    (tmp_path / "zmqagents").symlink_to(ROOT / "zmqagents")  # an editable install is shadowed by their state folder
     tests = ["tests/integration/test_examples.py", "examples/testing"]
     assert " passed" in run_python(tmp_path, "-m", "pytest", "-q", "-k", selection, *tests, timeout_s=4 * DEADLINE_S)

@@ -51,7 +51,8 @@ class CascadingProcess(Process):
 
     def start_cascade(self):
         self.awaited = self._publish(None, f.Cause(origin_of(self.node_id), ()), [])
-        self.do(partial(self._await_idle, self.node.idle_wait()))
+        # As in the runtime, the wait begins only after the events for its own agents have been delivered.
+        self.do(lambda: self.after(0.0, partial(self._await_idle, self.node.idle_wait())))
 
     def _await_idle(self, wait):
         if not self.is_active:
