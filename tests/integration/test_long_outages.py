@@ -7,6 +7,7 @@ import pytest
 from autogen_core import AgentId, TopicId
 
 from tests.integration.clusters import within
+from tests.integration.ledgers import numbers_of, start_worker
 
 pytestmark = [pytest.mark.integration, pytest.mark.soak]
 
@@ -14,25 +15,11 @@ KEYS = "abcd"
 PER_S = 5
 
 
-async def start_worker(cluster, launch, url):
-    worker = await launch("ledger_worker", cluster=cluster.name, seeds=cluster.endpoints(), state=url)
-    await worker.report("started")
-    return worker
-
-
 async def publish(runtime, first_s, last_s, **options):
     for number in range(first_s * PER_S, last_s * PER_S):
         await asyncio.sleep(1 / PER_S)
         for key in KEYS:
             await runtime.publish_message(number, TopicId("numbers", key), **options)
-
-
-async def numbers_of(runtime, key, count):
-    while True:
-        numbers = (await runtime.agent_save_state(AgentId("ledger", key)))["numbers"]
-        if len(numbers) >= count:
-            return numbers
-        await asyncio.sleep(0.1)
 
 
 @pytest.mark.parametrize("engine", ["redis", "postgresql"])

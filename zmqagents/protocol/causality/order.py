@@ -23,7 +23,6 @@ from itertools import chain, islice
 from typing import TypeAlias
 
 from zmqagents.protocol.causality.ancestry import fingerprint
-from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
@@ -148,13 +147,7 @@ class CausalOrder:
     def _missing(self, key: AgentKey, after: tuple[f.Stamp, ...]) -> list[f.Stamp]:
         own, marks = fingerprint(key), self._marks
         missing = [one for one in after if own in one.audience and marks.get(_stream(key, one), 0) < one.number]
-        return [] if missing and self._is_keyless(key) else missing
-
-    def _is_keyless(self, key: AgentKey) -> bool:
-        """Whether each message may go to another instance, so that there is no order to keep."""
-        directory = self._state.directory
-        policy = directory.policy(agent_type_of(key))
-        return isinstance(policy, Policy) and not policy.keyed and directory.pinned_at(key) is None
+        return [] if missing and self._state.directory.is_keyless(key) else missing
 
     def _advance(self, stream: _Stream, number: int) -> None:
         if self._marks.get(stream, 0) < number:

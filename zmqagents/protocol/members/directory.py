@@ -169,6 +169,11 @@ class Directory:
         """The active nodes that host the type, each with its policy and weight."""
         return self._hosts.get(agent_type, {})
 
+    def is_keyless(self, agent: AgentKey) -> bool:
+        """Whether each message for the agent may go to another instance, so that there is no order to keep."""
+        policy = self.policy(agent_type_of(agent))
+        return isinstance(policy, Policy) and not policy.keyed and self.pinned_at(agent) is None
+
     def process_count(self, agent_type: str) -> int:
         """Number of active nodes that host the type or pin an agent of it."""
         return len(self._hosts.get(agent_type, {}).keys() | self._pinned_types.get(agent_type, {}).keys())

@@ -77,6 +77,7 @@ class JobServer:
         channel.serve(Operation.JOB_STATUS, JobRequest, self._status)
         channel.serve(Operation.CANCEL_JOB, JobRequest, self._cancel)
         channel.serve(Operation.RETRY_JOB, JobRequest, self._retry)
+        channel.serve(Operation.MESSAGE_STORED, str, self._stored_elsewhere)
 
     @property
     def _records(self) -> MessageStore:
@@ -111,7 +112,11 @@ class JobServer:
             raise StateError(f"{job.label} was not stored: its record is damaged, or was being deleted")
         if not is_new and not self._codec.are_equal(decode_body(stored.body or b"").message, payload):
             raise JobConflictError(f"{job.label} exists with another message: use another job_id")
-        self._scheduler.written(records, stored)
+        await self._scheduler.announce(records, stored)
+
+    async def _stored_elsewhere(self, key: str) -> None:
+        if (message := await self._records.get(key)) is not None:
+            self._scheduler.written(self._records, message)
 
     async def _get(self, request: JobRequest) -> DurableMessage:
         job = await self._records.get(request.key)
@@ -145,7 +150,7 @@ class JobServer:
             await self._interrupt(job)
             applied, latest = await self._records.swap(job, job.cancelled(now_ms()))
             if applied and latest is not None:
-                self._scheduler.written(self._records, latest)
+                await self._scheduler.announce(self._records, latest)
         return job.state == "cancelled"
 
     async def _interrupt(self, job: DurableMessage) -> None:
@@ -159,7 +164,7 @@ class JobServer:
             return False
         applied, latest = await self._records.swap(job, job.requeued(now_ms()))
         if latest is not None:
-            self._scheduler.written(self._records, latest)
+            await self._scheduler.announce(self._records, latest)
         return applied
 
     async def forget(self, agent: AgentKey, spared: str) -> None:

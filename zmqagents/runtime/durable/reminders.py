@@ -143,7 +143,7 @@ class ReminderService:
             await self._records.delete([reminder.key])
         elif storage is not rows and agent_type not in self._migrated:
             await rows.delete([reminder.key])
-        self._scheduler.written(storage, await storage.put(reminder))
+        await self._scheduler.announce(storage, await storage.put(reminder))
 
     async def _delete(self, argument: Any) -> bool:
         agent, name = argument

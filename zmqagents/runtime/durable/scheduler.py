@@ -10,27 +10,28 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 
 import msgspec
 
 from zmqagents.errors import ZmqAgentsError
 from zmqagents.protocol.wire import frames as f
-from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.agents.tasks import Tasks
 from zmqagents.runtime.durable.attempt import Relay
 from zmqagents.runtime.durable.channel import UNREACHABLE, Channel
 from zmqagents.runtime.durable.courier import Courier
+from zmqagents.runtime.durable.dispatch_order import DispatchOrder
 from zmqagents.runtime.durable.due_queue import DueQueue
 from zmqagents.runtime.durable.executor import Executor, RunRequest, RunResponse
 from zmqagents.runtime.durable.message import DurableMessage, Kind
-from zmqagents.runtime.durable.redelivery import RedeliveryOrder
-from zmqagents.runtime.durable.storage import Storage, now_ms
+from zmqagents.runtime.durable.storage import MessageStore, Storage, now_ms
 
 logger = logging.getLogger("zmqagents")
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.05, 2.0  # while a message makes no progress
+NOTICE_S = 1.0  # a busy home delays a submitter no longer
 WARN_EVERY_MS = 60_000
 
 
@@ -48,7 +49,7 @@ class Scheduler:
         self._store_identity = store_identity
         self._queues: dict[tuple[str, str], DueQueue] = {}
         self._watchers: dict[str, set[asyncio.Future[DurableMessage | None]]] = {}
-        self._order = RedeliveryOrder()
+        self._order = DispatchOrder(self._node.node_id, self._node.directory.is_keyless)
         self._warned_ms = 0
         self.closed = False
         self.fallbacks: dict[Kind, Relay] = {}
@@ -85,6 +86,17 @@ class Scheduler:
         self.queue(storage, agent_type_of(message.agent)).changed(key, message)
         if not message.is_pending:
             self._notify(key, message)
+
+    async def announce(self, storage: Storage, message: DurableMessage) -> None:
+        """As ``written``, for a request that may have reached a former home. The present one is notified."""
+        self.written(storage, message)
+        home = self._node.directory.home(message.agent)
+        if home is None or home == self._node.node_id or self._channel.lacks_jobs(home):
+            return
+        if storage.name == MessageStore.name:
+            with suppress(asyncio.TimeoutError, ZmqAgentsError, *UNREACHABLE):  # its next sweep finds the message
+                notice = self._channel.ask(home, f.Operation.MESSAGE_STORED, message.key, type(None))
+                await asyncio.wait_for(notice, NOTICE_S)
 
     def invalidate(self, storage: Storage, message: DurableMessage) -> None:
         """The store no longer holds this version of a message."""
@@ -170,21 +182,29 @@ class Scheduler:
             return await self._courier.deliver(message)
         await self._order.wait(message)
         try:
-            return await self._dispatch(storage, message)
+            latest = await self._dispatch(storage, message)
         except UNREACHABLE:
-            self._order.add(message)
+            self._order.hold(message)
             raise
+        if latest is not None and self._is_due(latest):
+            self._order.hold(latest)
+        return latest
 
     async def _dispatch(self, storage: Storage, message: DurableMessage) -> DurableMessage | None:
         """A message that would overtake another is returned unchanged: waiting here could block its agent's move."""
         channel, client, agent = self._channel, self._channel.client, message.agent
         request = RunRequest(self._store_identity, storage.name, message.header())
         if message.state == "running" and channel.is_member(message.runner):
-            self._order.remove(message.key)
+            self._order.hold(message)
+            if not self._may_go(message, message.runner):
+                return message
             return (await channel.ask(message.runner, f.Operation.RUN_MESSAGE, request, RunResponse)).latest
         route = None if self._node.agents.enter_active(agent) else client.route_to(agent, None)
-        while route is not None and (host := await client.next_host(route)) is not None:
-            if not self._order.admit(message):
+        while route is not None:
+            self._order.hold(message)
+            if (host := await client.next_host(route)) is None:
+                break
+            if not self._may_go(message, host.node_id):
                 return message
             if channel.lacks_jobs(host.node_id):
                 if message.kind not in self.fallbacks:
@@ -196,6 +216,11 @@ class Scheduler:
             if not route.goes_on(host.node_id, outcome):
                 raise client.failure(outcome, agent, host)
         try:
-            return await self._executor.run(storage, message) if self._order.admit(message) else message
+            is_next = self._may_go(message, self._node.node_id)
+            return await self._executor.run(storage, message) if is_next else message
         finally:
             client.left(agent)
+
+    def _may_go(self, message: DurableMessage, host: NodeId) -> bool:
+        """The home may have changed during a wait, and only the present one knows the order."""
+        return self.is_home(message.agent) and self._order.admit(message, host)

@@ -1,0 +1,84 @@
+"""Keeps an agent's durable messages in order while its host changes.
+
+Messages that were sent to a stopping or lost host come back one by one, and may have to be read from the store again,
+whereas a new one could go to the next host at once. So a message goes only to the host that has all earlier ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from operator import attrgetter
+
+from zmqagents.protocol.wire.ids import AgentKey, NodeId
+from zmqagents.runtime.durable.message import DurableMessage
+
+RETURN_S = 2.0  # for a previous host to return a message; after a partition, its own instance may be running it
+
+
+@dataclass(slots=True)
+class _Entry:
+    agent: AgentKey
+    rank: tuple[int, int]
+    host: NodeId | None = None
+    """None until it is dispatched."""
+    dispatched: asyncio.Event = field(default_factory=asyncio.Event)
+    overdue_s: float = math.inf
+    """When later messages stop waiting for its host to return it."""
+
+
+class DispatchOrder:
+    """The messages that are on their way to an agent, or at another process. Keyless agents have no order."""
+
+    def __init__(self, own: NodeId, is_keyless: Callable[[AgentKey], bool]) -> None:
+        self._own = own
+        self._is_keyless = is_keyless
+        self._entries: dict[str, _Entry] = {}
+        self._by_agent: dict[AgentKey, dict[str, _Entry]] = {}
+
+    def hold(self, message: DurableMessage) -> None:
+        """Hold the agent's later messages until this one is admitted or removed."""
+        key, agent = message.key, message.agent
+        self.remove(key)
+        if not self._is_keyless(agent):
+            entry = self._entries[key] = _Entry(agent, (message.due_ms, message.created_us))
+            self._by_agent.setdefault(agent, {})[key] = entry
+
+    def remove(self, key: str) -> None:
+        """The message no longer holds any others."""
+        if (entry := self._entries.pop(key, None)) is not None:
+            entry.dispatched.set()
+            del self._by_agent[entry.agent][key]
+            if not self._by_agent[entry.agent]:
+                del self._by_agent[entry.agent]
+
+    async def wait(self, message: DurableMessage) -> None:
+        """Wait until the agent's earlier messages are dispatched."""
+        if message.agent in self._by_agent:
+            self.hold(message)
+            entry = self._entries.get(message.key)
+            while entry is not None and (held := [one for one in self._earlier(entry) if one.host is None]):
+                await max(held, key=attrgetter("rank")).dispatched.wait()
+
+    def admit(self, message: DurableMessage, host: NodeId) -> bool:
+        """Whether the message may go to this host now. If so, it counts as dispatched."""
+        entry = self._entries.get(message.key) if self._entries else None
+        if entry is None:
+            return True
+        now_s = asyncio.get_running_loop().time()
+        elsewhere = [one for one in self._earlier(entry) if one.host != host and now_s < one.overdue_s]
+        for one in elsewhere:
+            if one.host is not None:
+                one.overdue_s = min(one.overdue_s, now_s + RETURN_S)
+        if elsewhere:
+            return False
+        entry.host = host
+        entry.dispatched.set()
+        if host == self._own:
+            self.remove(message.key)
+        return True
+
+    def _earlier(self, entry: _Entry) -> list[_Entry]:
+        return [one for one in self._by_agent.get(entry.agent, {}).values() if one.rank < entry.rank]
