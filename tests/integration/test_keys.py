@@ -45,10 +45,15 @@ def lines(caplog: pytest.LogCaptureFixture) -> Iterator[list[str]]:
     logging.getLogger("zmqagents").removeHandler(keeper)
 
 
+def of_keyed_peers(lines):
+    """A parallel test's process, which has no key, may still be redialling a port that has been reassigned to us."""
+    return [line for line in lines if "it has no cluster key" not in line]
+
+
 async def test_processes_with_one_key_call_each_other(cluster: Cluster, lines: list[str]) -> None:
     _, caller = await cluster.pair(Echo, cluster_key=KEY)
     assert await within(caller.send_message(Text("hi"), agent("echo"))) == Text("hi")
-    assert lines == []
+    assert of_keyed_peers(lines) == []
 
 
 @pytest.mark.parametrize(
@@ -72,11 +77,11 @@ async def test_process_with_another_key_or_none_is_kept_out_with_a_line_on_each_
     stranger = await cluster.host(cluster_key=here, discovery_timeout_s=0.2, join_timeout_s=1.0)
     with pytest.raises(UndeliverableException):
         await within(stranger.send_message(Text("hi"), agent("echo")))
-    await eventually(lambda: len(lines) >= 2)
-    by_host = [line for line in lines if "a connection from it was refused: " in line]
+    refusal = f"a connection from it was refused: {said_there}"
+    await eventually(lambda: all(text in "".join(lines) for text in (refusal, endpoint_of(host))))
+    by_host = [line for line in lines if refusal in line]
     by_stranger = [line for line in lines if endpoint_of(host) in line]
     assert len(by_host) == len(by_stranger) == 1
-    assert said_there in by_host[0]
     assert said_here in by_stranger[0]
     assert all(line.startswith("no connection with 127.0.0.1: ") or "before it could be seen" in line for line in lines)
     assert host.peers() == stranger.peers() == []
@@ -130,7 +135,7 @@ async def test_key_is_changed_in_a_cluster_that_works_without_a_failed_call(clus
     calling.cancel()
     assert {each.config.cluster_key for each in members} == {OTHER_KEY}
     assert answered > 90
-    assert lines == []
+    assert of_keyed_peers(lines) == []
 
 
 async def test_key_shows_nowhere_when_a_start_fails(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
