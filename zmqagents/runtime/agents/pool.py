@@ -27,7 +27,7 @@ from itertools import count
 from time import monotonic
 from typing import TypeAlias
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from zmqagents.config import Concurrency
 from zmqagents.protocol.wire.ids import AgentKey, ChainId
@@ -78,18 +78,15 @@ _Line: TypeAlias = "OrderedDict[Turn, None]"
 """A queue from which any entry can be removed in constant time."""
 
 
-class _Agent:
+class _Agent(Struct):
     """The messages of one agent; it exists only while there are some."""
 
-    __slots__ = ("holders", "line", "parked", "per_agent", "turns")
-
-    def __init__(self, per_agent: int | None) -> None:
-        self.per_agent = per_agent
-        self.turns = 0
-        self.holders: list[Turn] = []
-        self.line: _Line = OrderedDict()
-        self.parked: dict[Turn, None] = {}
-        """Those to pass on. They wait until no other message keeps the agent here, or they would only come back."""
+    per_agent: int | None
+    turns: int = 0
+    holders: list[Turn] = []
+    line: _Line = field(default_factory=OrderedDict)
+    parked: dict[Turn, None] = {}
+    """Those to pass on. They wait until no other message keeps the agent here, or they would only come back."""
 
 
 class Pool:
@@ -112,6 +109,8 @@ class Pool:
         self._borrowing: _Line = OrderedDict()
         self._line: _Line = OrderedDict()
         self._waits = Tally()
+        self._immediate = 0
+        """How many have started without waiting, and are not yet in ``_waits``."""
         self.refused = 0
         self.share = ClusterShare()
         """Used only with ``per_cluster``. ``resize`` must follow each change."""
@@ -137,6 +136,12 @@ class Pool:
         agent.turns += 1
         if interleaves:
             turn.started = True
+            return
+        if agent.turns == 1 and not passes_on and not turn.lineage and len(self._holders) < self._slots:
+            if agent.per_agent is not None:  # the usual case: an idle agent, and a free slot
+                agent.holders.append(turn)
+                turn.exclusive = agent.per_agent == 1
+            self._give_slot(turn)
             return
         if not passes_on:
             self._request_turn(agent, turn)
@@ -228,8 +233,7 @@ class Pool:
         self._holders.add(turn)
         self._active.add(turn)
         if turn.granted is None:
-            if not turn.started:
-                self._waits.add(0.0)
+            self._immediate += not turn.started
         else:
             if not turn.started:
                 del self.queued[turn]
@@ -292,6 +296,8 @@ class Pool:
 
     def stats(self) -> Queue:
         """The state of the queue now."""
+        self._waits.add_instant(self._immediate)
+        self._immediate = 0
         oldest = next(iter(self.queued), None)
         return Queue(
             to=self.agent_type,

@@ -55,6 +55,18 @@ class Tasks:
         task.add_done_callback(self.end, context=self._callback_context)
         return task
 
+    def spawn_then(self, work: Coroutine[Any, Any, Any], then: Callable[[], None]) -> asyncio.Task[Any]:
+        """As ``spawn``, and call ``then`` when it is done. A second callback would cost a step of the event loop."""
+
+        def done(task: asyncio.Task[Any]) -> None:
+            self.end(task)
+            then()
+
+        task = create_task(work, self._loop)
+        self._running[task] = None
+        task.add_done_callback(done, context=self._callback_context)
+        return task
+
     def spawn_handler(self, work: Coroutine[Any, Any, None]) -> None:
         """As ``spawn`` in ``context``, for an incoming message. ``work`` must call ``end`` last.
 

@@ -254,8 +254,7 @@ class RpcClient:
             cancellation_token=call.token or CancellationToken(),
             message_id=call.message_id,
         )
-        task = self._tasks.spawn(self._handle_here(call, context))
-        task.add_done_callback(lambda _: self.left(call.key))
+        task = self._tasks.spawn_then(self._handle_here(call, context), partial(self.left, call.key))
         if call.token is None and call.deadline_s is None and TELLS_WHO_CANCELS:
             try:
                 answer = await task

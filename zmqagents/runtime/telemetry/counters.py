@@ -48,6 +48,12 @@ class Tally:
         self.count += 1
         self.histogram_us[BINS_US[bisect_right(BIN_ENDS_S, taken_s)]] += 1
 
+    def add_instant(self, count: int) -> None:
+        """So many have ended that took no time."""
+        if count:
+            self.count += count
+            self.histogram_us[BINS_US[0]] += count
+
     @property
     def buckets(self) -> list[int]:
         """The counts by ``BOUNDS_S``, without trailing zeros."""
