@@ -68,6 +68,7 @@ async def stored_are(read, prefix, keys):
 
 async def test_only_unused_agents_expire(cluster, store, pass_days):
     runtime, _ = [await cluster.host(Expiring, state=store) for _ in range(2)]
+    await runtime.wait_for_agents("expiring", 2)
     for key in ("idle", "large", "read", "reminded"):
         await note(runtime, key, "a" * (1 << 20 if key == "large" else 1))
     await runtime.remind(AgentId("expiring", "reminded"), "b", in_s=100 * DAY_S)
@@ -76,7 +77,6 @@ async def test_only_unused_agents_expire(cluster, store, pass_days):
     pass_days(3)
     stored = runtime._registry.store
     await within(stored_are(stored.rows, "expiring/", {"read", "reminded"}))
-    await within(stored_are(stored.list_records, "@expire/expiring/", {"read", "reminded"}))
     assert [await note(runtime, key, "c") for key in ("idle", "read", "reminded")] == ["c", "ac", "ac"]
 
 
@@ -87,6 +87,7 @@ async def test_agent_with_a_long_handler_does_not_expire(cluster, store, pass_da
     await note(runtime, "idle", "a")
     pass_days(12)
     await within(stored_are(runtime._registry.store.rows, "expiring/", {"busy"}))
+    await within(stored_are(runtime._registry.store.list_records, "@expire/expiring/", {"busy"}))
     runtime._registry.catalog.instances["expiring/busy"].released.set()
     assert await running == "await"
 

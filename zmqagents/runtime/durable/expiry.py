@@ -115,7 +115,10 @@ class Expiry:
                 deleted.set()
 
     async def _adopt_rows(self, store: GroupCommit, agent_type: str, expire_ms: int) -> None:
-        """Now and then, one host starts the clock for rows that were imported, or written without ``expire_s``."""
+        """Now and then, one host starts the clock for rows that were imported, or written without ``expire_s``.
+
+        If another host deletes a row meanwhile, that leaves a usage record alone, which expires like any other.
+        """
         name, prefix, after = _SCANS + agent_type, f"{agent_type}/", ""
         if not self._scheduler.is_home(prefix):
             return
