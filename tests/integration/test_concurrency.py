@@ -246,6 +246,14 @@ async def test_one_of_two_chains_that_wait_for_each_other_fails_naming_the_holde
         raise error
 
 
+async def test_calls_that_did_not_wait_are_counted_once(scene):
+    host = await scene.host("a", per_agent=1)
+    await scene.finish(*(scene.call(f"a/{key}", "x") for key in range(3)))
+    for _ in range(2):
+        [queue] = (await host.stats()).queues
+        assert (queue.count, queue.total_s, queue.buckets) == (3, 0, [3])
+
+
 async def test_cluster_limit_is_divided_among_the_hosts(scene):
     hosts = [await scene.host("a", per_cluster=5) for _ in range(2)]
     calls = [scene.call(f"a/{key}", "x") for key in range(60)]

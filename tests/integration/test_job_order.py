@@ -3,6 +3,7 @@
 import asyncio
 import signal
 from contextlib import aclosing
+from unittest.mock import AsyncMock
 
 import pytest
 from autogen_core import AgentId
@@ -82,3 +83,15 @@ async def test_what_a_former_home_stores_runs_without_a_sweep(cluster, tmp_path,
     assert await within((await caller.submit(Work("job"), SERIAL)).result()) == "JOB"
     await caller.remind(SERIAL, Work("misdirected reminder"))
     await eventually(lambda: "misdirected reminder" in started)
+
+
+async def test_job_that_waits_for_the_store_does_not_delay_a_stop(cluster, tmp_path, monkeypatch):
+    url, swap = f"sqlite://{tmp_path}/jobs.db", AsyncMock(side_effect=StoreError("it is down"))
+    with monkeypatch.context() as patch:
+        patch.setattr(MessageStore, "swap", swap)
+        old = await cluster.host(Serial, state=url, drain_timeout_s=NEVER_S)
+        await old.submit(Work("a"), SERIAL, job_id="a")
+        await eventually(lambda: swap.called)
+        await within(old.stop())
+    new = await cluster.host(Serial, state=url)
+    assert await within(new.job(SERIAL, "a").result()) == "A"

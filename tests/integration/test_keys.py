@@ -8,6 +8,7 @@ import os
 import pickle
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -26,10 +27,17 @@ from zmqagents.runtime.cluster import _has_other_people, _warn_of_local_users
 pytestmark = pytest.mark.integration
 
 KEY, OTHER_KEY = make_key(), make_key()
+ADDRESS = "127.0.0.77" if sys.platform == "linux" else "127.0.0.1"
 
 
 @pytest.fixture
-def lines(caplog: pytest.LogCaptureFixture) -> Iterator[list[str]]:
+def own_address(cluster):
+    """On 127.0.0.1, a parallel test's process may still be redialling a port that has been reassigned to us."""
+    cluster.make = partial(cluster.make, listen=ADDRESS)
+
+
+@pytest.fixture
+def lines(caplog: pytest.LogCaptureFixture, own_address) -> Iterator[list[str]]:
     """The log's lines about connections that were not made, once the test asks for them."""
     caplog.set_level(logging.DEBUG)
     found: list[str] = []
@@ -45,15 +53,10 @@ def lines(caplog: pytest.LogCaptureFixture) -> Iterator[list[str]]:
     logging.getLogger("zmqagents").removeHandler(keeper)
 
 
-def of_keyed_peers(lines):
-    """A parallel test's process, which has no key, may still be redialling a port that has been reassigned to us."""
-    return [line for line in lines if "it has no cluster key" not in line]
-
-
 async def test_processes_with_one_key_call_each_other(cluster: Cluster, lines: list[str]) -> None:
     _, caller = await cluster.pair(Echo, cluster_key=KEY)
     assert await within(caller.send_message(Text("hi"), agent("echo"))) == Text("hi")
-    assert of_keyed_peers(lines) == []
+    assert lines == []
 
 
 @pytest.mark.parametrize(
@@ -77,13 +80,15 @@ async def test_process_with_another_key_or_none_is_kept_out_with_a_line_on_each_
     stranger = await cluster.host(cluster_key=here, discovery_timeout_s=0.2, join_timeout_s=1.0)
     with pytest.raises(UndeliverableException):
         await within(stranger.send_message(Text("hi"), agent("echo")))
-    refusal = f"a connection from it was refused: {said_there}"
-    await eventually(lambda: all(text in "".join(lines) for text in (refusal, endpoint_of(host))))
-    by_host = [line for line in lines if refusal in line]
+    await eventually(lambda: len(lines) >= 2)
+    by_host = [line for line in lines if "a connection from it was refused: " in line]
     by_stranger = [line for line in lines if endpoint_of(host) in line]
     assert len(by_host) == len(by_stranger) == 1
+    assert said_there in by_host[0]
     assert said_here in by_stranger[0]
-    assert all(line.startswith("no connection with 127.0.0.1: ") or "before it could be seen" in line for line in lines)
+    for line in lines:
+        peer = ADDRESS if line in by_stranger else "127.0.0.1"
+        assert line.startswith(f"no connection with {peer}: ") or "before it could be seen" in line
     assert host.peers() == stranger.peers() == []
     assert [record.node_id for record in node_of(host).membership.live()] == [node_of(host).node_id]
 
@@ -135,7 +140,7 @@ async def test_key_is_changed_in_a_cluster_that_works_without_a_failed_call(clus
     calling.cancel()
     assert {each.config.cluster_key for each in members} == {OTHER_KEY}
     assert answered > 90
-    assert of_keyed_peers(lines) == []
+    assert lines == []
 
 
 async def test_key_shows_nowhere_when_a_start_fails(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:

@@ -17,11 +17,9 @@ pytestmark = pytest.mark.integration
 STATE = random.Random(1).randbytes(300_000)
 
 
-@pytest.fixture(params=["sqlite", "redis", "postgresql"])
-def url(request, tmp_path):
-    if request.param == "sqlite":
-        return f"sqlite://{tmp_path}/shop.db"
-    return request.getfixturevalue(f"{request.param}_server").fresh_url()
+@pytest.fixture
+def url(engine_url):
+    return engine_url
 
 
 async def chunks(store):

@@ -29,6 +29,7 @@ WORKERS = 3
 ITEMS_PER_S = 8
 LONGEST_HANDLER_S = 1.0
 REST_S = 120.0
+ITEMS_PER_RETRY = 50  # more dead letters than that suggest that crashes are blamed on bystanders
 ROUND = ("kill", "kill", "kill", "kill", "kill all", "term", "term", "store")
 """Each round has these faults, in random order."""
 
@@ -44,6 +45,7 @@ class Pipeline:
         self._random = random.Random(seed)
         self._durations = random.Random(f"items {seed}")
         self._started = 0
+        self._retried = 0
         self._workers: list[Worker] = []
         self._items: list[asyncio.Task[None]] = []
         self._faults: Counter[str] = Counter()
@@ -117,7 +119,7 @@ class Pipeline:
                 await asyncio.sleep(2 * LONGEST_HANDLER_S)
                 unaccepted = [f"item {n} was not accepted" for n, item in enumerate(self._items) if not item.done()]
                 messages = [one async for page in MessageStore(store).with_prefix(PREFIX) for one in page]
-                await self._retry_blameless(MessageStore(store), messages)
+                await self._retry_dead_letters(MessageStore(store), messages)
                 rows = [row for stage in STAGES for row in await store.rows(f"{stage}/", "", KEYS)]
                 states = {row.key: json.loads(row.value)["numbers"] for row in rows if row.value}
                 left = [f"{one.label} is {one.state}: {one.error}" for one in messages if one.state != "succeeded"]
@@ -127,10 +129,13 @@ class Pipeline:
         finally:
             await store.close()
 
-    async def _retry_blameless(self, store: MessageStore, messages: list[DurableMessage]) -> None:
+    async def _retry_dead_letters(self, store: MessageStore, messages: list[DurableMessage]) -> None:
         """Three kills during one message make it a dead letter by design. Retry it, as an operator would."""
         for one in messages:
+            if self._retried * ITEMS_PER_RETRY >= len(self._items):
+                return
             if one.dead and one.error == POISON and await store.swap_with_notice(one, one.requeued(now_ms())):
+                self._retried += 1
                 print(f"RETRIED: {one.label} was a dead letter, as {POISON}")
 
 

@@ -77,6 +77,7 @@ async def test_only_unused_agents_expire(cluster, store, pass_days):
     pass_days(3)
     stored = runtime._registry.store
     await within(stored_are(stored.rows, "expiring/", {"read", "reminded"}))
+    await within(stored_are(stored.list_records, "@expire/expiring/", {"read", "reminded"}))
     assert [await note(runtime, key, "c") for key in ("idle", "read", "reminded")] == ["c", "ac", "ac"]
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from tests.integration.ledgers import Ledger
 from tests.integration.programs.reporting import SETTINGS, Commands, report
 from tests.unit.runtime.durable.workers import Serial
 from zmqagents import ZmqAgentRuntime
@@ -11,6 +12,7 @@ async def main():
     Commands()  # the process ends with the test
     runtime = ZmqAgentRuntime(**SETTINGS)
     await Serial.register(runtime, "serial", Serial)
+    await Ledger.register(runtime, "ledger", Ledger)
     await runtime.start()
     report("started")
     await runtime.wait_until_stopped()

@@ -115,10 +115,7 @@ class Expiry:
                 deleted.set()
 
     async def _adopt_rows(self, store: GroupCommit, agent_type: str, expire_ms: int) -> None:
-        """Now and then, one host starts the clock for rows that were imported, or written without ``expire_s``.
-
-        If another host deletes a row meanwhile, that leaves a usage record alone, which expires like any other.
-        """
+        """Now and then, one host starts the clock for rows that were imported, or written without ``expire_s``."""
         name, prefix, after = _SCANS + agent_type, f"{agent_type}/", ""
         if not self._scheduler.is_home(prefix):
             return
@@ -126,7 +123,12 @@ class Expiry:
         if scan is not None and scan.due_ms > now_ms() - max(expire_ms, MIN_RESCAN_MS):
             return
         while rows := await store.rows(prefix, after, PAGE):
-            records = [usage_record(row.key, now_ms()) for row in rows]
-            await store.transact([Transaction([Write(record.key, ABSENT, record)]) for record in records])
+            await store.transact([_adoption(row.key, row.version) for row in rows])
             after = rows[-1].key
         await store.transact([Transaction([Write(name, None, StoredRecord(name, 1, _SCANS, now_ms(), b""))])])
+
+
+def _adoption(key: AgentKey, version: int) -> Transaction:
+    """Adds a missing usage record, unless another host has deleted or loaded the row since it was read."""
+    record = usage_record(key, now_ms())
+    return Transaction([Write(record.key, ABSENT, record)], [Change(key, version, None)])

@@ -31,7 +31,7 @@ from zmqagents.runtime.durable.storage import MessageStore, Storage, now_ms
 logger = logging.getLogger("zmqagents")
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.05, 2.0  # while a message makes no progress
-NOTICE_S = 1.0  # a busy home delays a submitter no longer
+NOTICE_S = 1.0  # the longest that a submitter waits for a busy home to be notified
 WARN_EVERY_MS = 60_000
 
 

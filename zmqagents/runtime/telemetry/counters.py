@@ -49,7 +49,7 @@ class Tally:
         self.histogram_us[BINS_US[bisect_right(BIN_ENDS_S, taken_s)]] += 1
 
     def add_instant(self, count: int) -> None:
-        """So many have ended that took no time."""
+        """Record ``count`` durations of zero."""
         if count:
             self.count += count
             self.histogram_us[BINS_US[0]] += count
