@@ -1,18 +1,27 @@
-"""Blocking calls that not every event loop can replace by polling."""
+"""Runs blocking calls in threads of their own.
+
+The event loop's default executor belongs to the application. AutoGen runs synchronous tools there, so all of its
+threads may be busy for minutes, and nothing in this package may wait for it. That rules out ``asyncio.to_thread``,
+``loop.getaddrinfo``, and passing a host name to ``open_connection`` or ``start_server``.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Callable
 from concurrent.futures import Future
+from functools import partial
 from threading import Thread
-from typing import TypeVar
+from typing import Any, TypeVar
 
 T = TypeVar("T")
 
+AddressInfo = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
+
 
 async def in_daemon_thread(call: Callable[[], T], name: str) -> T:
-    """As ``asyncio.to_thread``, but a call that never returns doesn't keep the process from exiting."""
+    """As ``asyncio.to_thread``, but in a new thread, which doesn't keep the process from exiting."""
     outcome: Future[T] = Future()
     outcome.set_running_or_notify_cancel()
 
@@ -24,3 +33,9 @@ async def in_daemon_thread(call: Callable[[], T], name: str) -> T:
 
     Thread(target=run, name=name, daemon=True).start()
     return await asyncio.wrap_future(outcome)
+
+
+async def resolve_tcp(host: str | None, port: int | None, *, flags: int = 0) -> list[AddressInfo]:
+    """As ``loop.getaddrinfo`` for TCP, without the default executor. Raises OSError or UnicodeError."""
+    lookup = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM, flags=flags)
+    return list(await in_daemon_thread(lookup, "zmqagents-resolver"))
