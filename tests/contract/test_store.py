@@ -18,7 +18,7 @@ from zmqagents.state import Change, Row, Store, open_store
 Connect: TypeAlias = Callable[[], Store]
 """Another connection to the same data, as another process has it."""
 
-GUIDE = Path(__file__).parents[2] / "docs/custom-store.md"
+GUIDE = Path(__file__).parents[2] / "docs/state-stores.md"
 ENGINES = [
     "memory",
     "guide",

@@ -8,7 +8,7 @@ from zmqagents import __version__
 
 project = "zmqagents"
 release = __version__
-extensions = ["myst_parser", "sphinx.ext.autodoc"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]  # napoleon: Args, Returns and Raises
 
 myst_heading_anchors = 4  # the anchors that GitHub generates
 highlight_language = "text"
