@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import re
+import time
 import uuid
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import psycopg
 import pytest
 import redis
 
+from tests.contract.transports import eventually
 from tests.databases import RedisServer, running
 from tests.integration.stored import hosting, live_row, opened, values
 from tests.replication import PgBouncer, TcpRedis, sql
@@ -169,3 +171,31 @@ async def test_plans_made_for_small_tables_do_not_scan_them_when_they_have_grown
         sql(url, f"INSERT INTO zmqagents_agents SELECT key, 1 {keys}")
         sql(url, f"INSERT INTO zmqagents_records SELECT key, '', key, 1, 'q', 5, '', '' {keys}")
         assert await pages_read() < 70
+
+
+@pytest.mark.parametrize("skew_s", [-90_000, 90_000])
+async def test_skewed_host_follows_store_clock_and_purges_no_outcome(engine_url, skew_s, monkeypatch):
+    async def commit(store, key):
+        [row] = await store.claim([key])
+        assert await store.commit([Change(key, row.version, b"state", {"id": b"response"})]) == [True]
+        return row.version
+
+    async with opened(engine_url) as store:
+        earliest_us = await commit(store, "a/1")
+        real_ns = time.time_ns
+        monkeypatch.setattr(time, "time_ns", lambda: real_ns() + skew_s * 10**9)
+        monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
+        async with opened(engine_url) as skewed:
+            times_us = [await commit(skewed, "a/2"), skewed.now_us(), store.now_us()]
+        await commit(store, "a/3")
+        assert await store.outcomes([("a/1", "id"), ("a/2", "id")]) == [b"response"] * 2
+    assert times_us == pytest.approx([earliest_us] * 3, abs=3_600 * 10**6)
+
+
+async def test_started_store_measures_clock_again_after_pause(engine_url, monkeypatch):
+    monkeypatch.setattr("zmqagents.state.group_commit.WATCH_S", 0.01)
+    async with opened(engine_url) as store:
+        await store.start("shop")
+        before_us, clock = store.now_us(), store.engine.clock
+        clock.uptime_us = lambda uptime_us=clock.uptime_us: uptime_us() - 3_600 * 10**6
+        await eventually(lambda: store.now_us() >= before_us, "a measurement")

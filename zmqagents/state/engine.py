@@ -6,13 +6,13 @@ that number, which changes only when older releases must be locked out.
 
 from __future__ import annotations
 
-import time
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from itertools import compress
 
 from zmqagents.errors import StoreError
 from zmqagents.state.chunks import LARGE_BYTES, Chunk, digest_of, digests_in, manifest_of, split
+from zmqagents.state.clock import StoreClock
 from zmqagents.state.records import RecordStore, StoredRecord, Transaction, Write
 from zmqagents.state.store import Change, Row, Store
 
@@ -39,6 +39,7 @@ class Engine(Store, RecordStore):
     """The base of the built-in stores. Subclasses read and write rows and records as they are stored."""
 
     def __init__(self) -> None:
+        self.clock = StoreClock()
         self._chunks: dict[str, list[Chunk]] = {}
         """Of the chunked rows that this process has claimed."""
         self._held: dict[str, Callable[[str], bool]] = {}
@@ -58,7 +59,7 @@ class Engine(Store, RecordStore):
 
     async def register(self, cluster: str) -> list[str]:
         """Prove that the store is writable, and return the other clusters that use it."""
-        now_ms, own = int(time.time() * 1_000), _CLUSTERS + cluster
+        now_ms, own = self.clock.now_us() // 1_000, _CLUSTERS + cluster
         await self.transact([Transaction([Write(own, None, StoredRecord(own, 1, _QUEUE, now_ms, b""))])])
         return [
             record.key.removeprefix(_CLUSTERS)
@@ -155,6 +156,10 @@ class Engine(Store, RecordStore):
                 break
             row = row._replace(value=latest)
         return row, []
+
+    @abstractmethod
+    async def measure_clock(self) -> None:
+        """Update ``clock``, as ``open`` does."""
 
     @abstractmethod
     async def _claim(self, keys: Sequence[str]) -> list[Row]: ...

@@ -15,6 +15,7 @@ from zmqagents._logging import get_logger
 from zmqagents._tasks import create_task, raise_if_interrupted
 from zmqagents.errors import ConfigError, StoreError
 from zmqagents.state.batching import MAX_BATCH, MAX_BATCH_BYTES, Batches, Method, Request
+from zmqagents.state.clock import host_now_us
 from zmqagents.state.engine import Engine, LockedError, RejectedError, size_of
 from zmqagents.state.records import QueueSize, RecordStore, StoredRecord, Transaction
 from zmqagents.state.server import ServerEngine
@@ -46,6 +47,7 @@ class GroupCommit(Store, RecordStore):
         """The store, if it is a built-in one."""
         self.has_records = isinstance(store, RecordStore)
         """Whether the methods of ``RecordStore`` work."""
+        self._now_us = host_now_us if self.engine is None else self.engine.clock.now_us
         self._name = name
         self._timeout_s = timeout_s
         self._is_open = False
@@ -57,6 +59,17 @@ class GroupCommit(Store, RecordStore):
         """Ends the call that is under way."""
         self._abandoned: set[asyncio.Task[None]] = set()
 
+    def now_us(self) -> int:
+        """The store's time, in microseconds since 1970. Needs no request, and so works during an outage.
+
+        For a custom store, and until a built-in one is first opened, it is this host's time.
+        """
+        return self._now_us()
+
+    def now_ms(self) -> int:
+        """As ``now_us``, in milliseconds."""
+        return self._now_us() // 1_000
+
     async def open(self) -> str:
         """As in ``Store``. Every other method does it by itself."""
 
@@ -66,7 +79,7 @@ class GroupCommit(Store, RecordStore):
         return await self._alone(identity)
 
     async def start(self, cluster: str) -> str:
-        """As ``open``, for a runtime: refuses a read-only store, and watches for failovers until ``close``."""
+        """As ``open``, for a runtime: refuses a read-only store, and follows its clock and its failovers."""
         identity = await self.open()
         if self.engine is not None and (others := await self._alone(self.engine.register, cluster)):
             logger.warning(
@@ -76,7 +89,7 @@ class GroupCommit(Store, RecordStore):
                 cluster,
                 ", ".join(map(repr, others[:5])),
             )
-        if isinstance(self.engine, ServerEngine) and (self._watcher is None or self._watcher.done()):
+        if self.engine is not None and (self._watcher is None or self._watcher.done()):
             self._watcher = create_task(self._watch(self.engine))
         return identity
 
@@ -157,7 +170,8 @@ class GroupCommit(Store, RecordStore):
         watcher, self._watcher = self._watcher, None
         if watcher is not None:
             self._abandon(watcher)
-            await self._verify()
+            if isinstance(self.engine, ServerEngine):
+                await self._verify()
         if answers := [request.answer for request in self._batches if not request.answer.done()]:
             await asyncio.wait(answers)
         while self._worker is not None and not self._worker.done():
@@ -174,11 +188,14 @@ class GroupCommit(Store, RecordStore):
         await self._store.forget(keys)
         return keys
 
-    async def _watch(self, engine: ServerEngine) -> None:
+    async def _watch(self, engine: Engine) -> None:
         while True:
             await asyncio.sleep(WATCH_S)
-            if engine.has_recent_writes:
+            if isinstance(engine, ServerEngine) and engine.has_recent_writes:
                 await self._verify()
+            if engine.clock.is_stale:
+                with suppress(StoreError):
+                    await self._alone(engine.measure_clock)
 
     async def _verify(self) -> None:
         with suppress(StoreError):  # the calls that need the store report it

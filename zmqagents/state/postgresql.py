@@ -28,6 +28,7 @@ from zmqagents.state.postgresql_schema import (
     ADDITIONS,
     HEAD_BYTES,
     LAYOUTS,
+    NOW_US,
     QUEUED_HEAD,
     SESSION_BUSY,
     TABLES,
@@ -128,6 +129,15 @@ class PostgresqlStore(ServerEngine):
             )
         await self._read(_PURGE_SESSIONS)
         return await super().register(cluster)
+
+    async def measure_clock(self) -> None:
+        """As in ``Engine``."""
+        await self._retrying(self._read_clock)
+
+    async def _read_clock(self) -> None:
+        sent_us = self.clock.uptime_us()
+        [(now_us,)] = await self._run(f"SELECT {NOW_US}")
+        self.clock.observe(now_us, sent_us)
 
     # -- rows --------------------------------------------------------------------------------------------------
 
@@ -261,6 +271,7 @@ class PostgresqlStore(ServerEngine):
             if statements := await self._missing():
                 await self._migrate(statements)
             [(identity,)] = await self._run("SELECT identity FROM zmqagents_data")
+            await self._read_clock()
         except psycopg.Error as error:
             raise _explained(error) from None
         return str(identity)

@@ -14,6 +14,7 @@ HEAD_BYTES = 1_000  # of a record's key are indexed, with a digest of the rest: 
 QUEUED_HEAD = f"substr(key, 1, {HEAD_BYTES})"  # not the column, or a lookup by key might scan the index of the queues
 WRITES_LOST = "ZA001"
 SESSION_BUSY = "ZA002"
+NOW_US = "(extract(epoch FROM clock_timestamp()) * 1000000)::bigint"
 TABLES = ("zmqagents_agents", "zmqagents_outcomes", "zmqagents_records", "zmqagents_sessions")
 
 LAYOUTS = (
@@ -38,7 +39,6 @@ def record_id(key: str) -> str:
 _FUNCTION = """LANGUAGE plpgsql SET lock_timeout = '3ms' SET plan_cache_mode = force_generic_plan SET jit = off
 SET enable_seqscan = off"""
 _TICKET = "session bigint, request bigint, confirmed bigint"
-_NOW = "(extract(epoch FROM clock_timestamp()) * 1000000)::bigint"  # the versions are those of ``next_version``
 _KEPT_UNTIL = f"now() + interval '{OUTCOMES_KEPT_S} s'"
 
 # zmqagents_begin is the table in server.py: it returns the earlier result if the request is a retry.
@@ -84,7 +84,7 @@ RETURNS TABLE (row_key bytea, row_version bigint, row_value bytea) {_FUNCTION} A
 BEGIN
     PERFORM zmqagents_begin(session, request, confirmed);
     RETURN QUERY INSERT INTO zmqagents_agents AS agent (key, version)
-        SELECT key, {_NOW} FROM unnest(keys) AS key ORDER BY key
+        SELECT key, {NOW_US} FROM unnest(keys) AS key ORDER BY key
         ON CONFLICT (key) DO UPDATE SET version = greatest(agent.version + 1, excluded.version)
         RETURNING key, version, value;
     PERFORM zmqagents_end(session, request, '');
@@ -100,7 +100,7 @@ BEGIN
             DELETE FROM zmqagents_outcomes WHERE key = keys[i];
             DELETE FROM zmqagents_records WHERE head >= chunks[i] AND head < chunks[i] || decode('ff', 'hex');
             CONTINUE WHEN length(keys[i]) > 2600;
-            INSERT INTO zmqagents_outcomes VALUES (keys[i], '{FORGOTTEN}', int8send({_NOW}), {_KEPT_UNTIL});
+            INSERT INTO zmqagents_outcomes VALUES (keys[i], '{FORGOTTEN}', int8send({NOW_US}), {_KEPT_UNTIL});
         END LOOP;
     END IF;
     PERFORM zmqagents_end(session, request, '');

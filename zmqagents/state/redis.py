@@ -11,7 +11,6 @@ import hashlib
 import re
 import secrets
 import sys
-import time
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from functools import cache
@@ -53,7 +52,6 @@ class RedisStore(ServerEngine):
         super().__init__(name)
         self._topology = Topology(url)
         self._connection: Any = None
-        self._clock_offset_s = 0.0
         self._warned = False
 
     async def open(self) -> str:
@@ -69,6 +67,10 @@ class RedisStore(ServerEngine):
         """As in ``Engine``."""
         await self._run(scripts.PROBE, [], [f"{TAG}:probe"])
         return await super().register(cluster)
+
+    async def measure_clock(self) -> None:
+        """As in ``Engine``. Every response has the time."""
+        await self.get_records([])
 
     # -- rows --------------------------------------------------------------------------------------------------
 
@@ -112,7 +114,7 @@ class RedisStore(ServerEngine):
         return [Row(key, int(version), value or None) for key, (version, value) in zip(keys, rows, strict=True)]
 
     def _period(self) -> int:
-        return int(time.time() + self._clock_offset_s) // OUTCOMES_KEPT_S
+        return self.clock.now_us() // 1_000_000 // OUTCOMES_KEPT_S
 
     def _outcomes_keys(self, key: str) -> list[str]:
         """With the next period's: another process may see the server's clock a little ahead."""
@@ -152,12 +154,13 @@ class RedisStore(ServerEngine):
         session = (str(ticket.session), ticket.number, ticket.confirmed) if ticket else False
         expires = str((self._period() + 2) * OUTCOMES_KEPT_S)
         argument = msgpack.packb((self._identity, items, session, expires), use_bin_type=False)  # Lua's has no binary
+        sent_us = self.clock.uptime_us()
         try:
             response = await self._evaluate(script, [*SHARED_KEYS, *declared], argument)
         except _FAILURES as error:
             raise _explained(error) from None
-        now_s, lost_after, result = msgpack.unpackb(response, raw=True)
-        self._clock_offset_s = int(now_s) - time.time()
+        now_us, lost_after, result = msgpack.unpackb(response, raw=True)
+        self.clock.observe(int(now_us), sent_us)
         if lost_after is not False:
             raise WritesLostError(lost_after, [key.decode() for key in result])
         if ticket and ticket.number and self._topology.replicas:
@@ -237,8 +240,9 @@ class RedisStore(ServerEngine):
         if nodes := await self._optional("CLUSTER", "NODES"):
             self._topology.learn(nodes.decode())
         while True:
-            (stored, identity), now_s = await self._evaluate(scripts.LAYOUT, [TAG])
-            self._clock_offset_s = int(now_s) - time.time()
+            sent_us = self.clock.uptime_us()
+            (stored, identity), (seconds, microseconds) = await self._evaluate(scripts.LAYOUT, [TAG])
+            self.clock.observe(int(seconds) * 1_000_000 + int(microseconds), sent_us)
             layout = int(stored or 0)
             check_layout(layout, len(LAYOUTS))
             if layout == len(LAYOUTS):

@@ -11,7 +11,7 @@ TAG = "{zmqagents}"
 _SHARED = ("agents", "sessions", "sessions:used", "records", "records:heads", "records:bodies", "records:queues")
 SHARED_KEYS = (TAG, *(f"{TAG}:{name}" for name in _SHARED))
 
-LAYOUT = "return {redis.call('HMGET', KEYS[1], 'layout', 'identity'), redis.call('TIME')[1]}"
+LAYOUT = "return {redis.call('HMGET', KEYS[1], 'layout', 'identity'), redis.call('TIME')}"
 
 MIGRATE = """
 if (redis.call('HGET', KEYS[1], 'layout') or '0') == ARGV[1] then
@@ -28,7 +28,9 @@ local time = redis.call('TIME')
 local now = time[1] * 1000000 + time[2]
 local taken, found = {len(SHARED_KEYS)}, {{}}
 local function next_key() taken = taken + 1 return KEYS[taken] end
-local function reply(result, lost_after) return cmsgpack.pack({{time[1], lost_after or false, result}}) end
+local function reply(result, lost_after)
+    return cmsgpack.pack({{string.format('%.0f', now), lost_after or false, result}})
+end
 """
 
 # The table in server.py. A session is "NUMBER RESULT". The head of a record is "VERSION QUEUE\0DUE HEADER", and its

@@ -11,7 +11,6 @@ from __future__ import annotations
 import os
 import sqlite3
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -23,7 +22,7 @@ from zmqagents._platform.locks import FileLock
 from zmqagents.errors import StoreError
 from zmqagents.state.engine import Engine, RejectedError, chunk_prefix, key_range
 from zmqagents.state.records import ABSENT, QueueSize, StoredRecord, Transaction, Write
-from zmqagents.state.store import OUTCOMES_KEPT_S, Change, Row, check_layout, next_version
+from zmqagents.state.store import OUTCOMES_KEPT_S, Change, Row, check_layout
 from zmqagents.state.worker import Worker
 
 T = TypeVar("T")
@@ -51,6 +50,7 @@ _ADDITIONS = (
     BEGIN DELETE FROM bodies WHERE id = old.id; END""",
 )
 
+_NOW_MS = "SELECT CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)"
 _IN_RANGE = "key >= CAST(? AS TEXT) AND key < CAST(? AS TEXT)"
 _ROW = "key, CAST(version AS INTEGER), CAST(value AS BLOB)"  # a manual edit may have left other types
 _RECORD = "key, version, queue, due_ms, CAST(header AS BLOB)"
@@ -95,7 +95,15 @@ class SqliteStore(Engine):
         """As in ``Store``."""
         self._file = _File(self._path)
         self._thread = Worker(f"zmqagents {self._path.name}")
-        return await self._thread.do(self._file.open)
+        identity = await self._thread.do(self._file.open)
+        await self.measure_clock()
+        return identity
+
+    async def measure_clock(self) -> None:
+        """As in ``Engine``."""
+        sent_us = self.clock.uptime_us()
+        [(now_ms,)] = await self._select(_NOW_MS, ())
+        self.clock.observe(now_ms * 1_000, sent_us, resolution_us=1_000)
 
     async def _claim(self, keys: Sequence[str]) -> list[Row]:
         def claim(db: sqlite3.Connection) -> list[Row]:
@@ -103,7 +111,7 @@ class SqliteStore(Engine):
             for key in keys:
                 found = db.execute(f"SELECT {_ROW} FROM agents WHERE key = ?", (key,)).fetchone()
                 _, version, value = found or (key, 0, None)
-                rows.append(Row(key, next_version(version), value))
+                rows.append(Row(key, max(version + 1, self.clock.now_us()), value))
             put = "INSERT INTO agents VALUES (?, ?, NULL) ON CONFLICT (key) DO UPDATE SET version = excluded.version"
             db.executemany(put, [row[:2] for row in rows])
             return rows
@@ -112,7 +120,8 @@ class SqliteStore(Engine):
         return await self._do(partial(self._file.write, claim, durable=False))
 
     async def _transact(self, transactions: Sequence[Transaction]) -> list[bool]:
-        return await self._do(partial(self._file.write, partial(_apply, transactions), durable=self._durable))
+        apply = partial(_apply, transactions, self.clock.now_us() // 1_000_000)
+        return await self._do(partial(self._file.write, apply, durable=self._durable))
 
     async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
         """As in ``Store``."""
@@ -177,7 +186,7 @@ class SqliteStore(Engine):
         return await self._thread.do(job)
 
 
-def _apply(transactions: Sequence[Transaction], db: sqlite3.Connection) -> list[bool]:
+def _apply(transactions: Sequence[Transaction], now_s: int, db: sqlite3.Connection) -> list[bool]:
     rows = _versions(db, "agents", [change.key for one in transactions for change in one.changes])
     records = _versions(db, "records", [write.key for one in transactions for write in one.writes])
     applied = [True] * len(transactions)
@@ -190,7 +199,7 @@ def _apply(transactions: Sequence[Transaction], db: sqlite3.Connection) -> list[
     values = [(change.key, change.version, change.value) for change in changes if change.value]
     _for_all(db, "INSERT INTO agents VALUES {} ON CONFLICT (key) DO UPDATE SET value = excluded.value", values)
     _for_all(db, "DELETE FROM agents WHERE key IN ({})", [(change.key,) for change in changes if change.value == b""])
-    _keep_outcomes(db, changes)
+    _write_outcomes(db, changes, now_s)
     if writes := [write for one in compress(transactions, applied) for write in one.writes]:
         _write_records(db, writes)
     return applied
@@ -226,8 +235,7 @@ def _for_all(db: sqlite3.Connection, statement: str, rows: Sequence[Sequence[obj
     return found
 
 
-def _keep_outcomes(db: sqlite3.Connection, changes: Iterable[Change]) -> None:
-    now_s = int(time.time())
+def _write_outcomes(db: sqlite3.Connection, changes: Iterable[Change], now_s: int) -> None:
     outcomes = [
         (change.key, message_id, outcome, now_s + OUTCOMES_KEPT_S)
         for change in changes

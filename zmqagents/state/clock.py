@@ -1,0 +1,52 @@
+"""The store's clock, which due times, retention and expiry follow in all processes.
+
+A process holds it as an offset to its own uptime. Reading it therefore needs no request, and neither an outage nor a
+step of the host's clock disturbs it. The store read its clock between a request and the response, so each measurement
+gives bounds for the offset. The offset changes only as far as those bounds demand: a slow response does no harm.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from zmqagents._platform.uptime import uptime_us
+
+MAX_AGE_US = 30_000_000  # of a measurement; clocks drift apart by a few milliseconds in that time
+_STEP_US = 1_000_000  # a larger change is a step of a clock, not drift
+
+
+def host_now_us() -> int:
+    """This host's clock, in microseconds since 1970."""
+    return time.time_ns() // 1_000
+
+
+class StoreClock:
+    """An estimate of a store's clock. It starts from the host's."""
+
+    def __init__(self, uptime_us: Callable[[], int] = uptime_us, host_now_us: Callable[[], int] = host_now_us) -> None:
+        self.uptime_us = uptime_us
+        self._host_now_us = host_now_us
+        self._offset_us = self._host_offset_us = host_now_us() - uptime_us()
+        self._floor_us = 0
+        self._measured_us = uptime_us() - MAX_AGE_US
+
+    def now_us(self) -> int:
+        """Microseconds since 1970. It goes back only if the store's clock is set back by more than a second."""
+        return max(self.uptime_us() + self._offset_us, self._floor_us)
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether to measure again. After a virtual machine was paused, the only sign is a step of the host's clock."""
+        uptime_us = self.uptime_us()
+        has_stepped = abs(self._host_now_us() - uptime_us - self._host_offset_us) > _STEP_US
+        return has_stepped or uptime_us - self._measured_us >= MAX_AGE_US
+
+    def observe(self, store_us: int, sent_us: int, resolution_us: int = 1) -> None:
+        """A response has just arrived with the time ``store_us``, for a request sent at the uptime ``sent_us``."""
+        received_us = self._measured_us = self.uptime_us()
+        self._host_offset_us = self._host_now_us() - received_us
+        offset_us = min(max(self._offset_us, store_us - received_us), store_us + resolution_us - sent_us)
+        if offset_us < self._offset_us:
+            self._floor_us = self.now_us() if self._offset_us - offset_us <= _STEP_US else 0
+        self._offset_us = offset_us
