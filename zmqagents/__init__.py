@@ -34,14 +34,14 @@ if TYPE_CHECKING:
         StateError,
         ZmqAgentsError,
     )
-    from zmqagents.runtime.agents.concurrency import concurrency, interleave
-    from zmqagents.runtime.agents.context import call_timeout
-    from zmqagents.runtime.agents.dead_letters import DeadLetter
-    from zmqagents.runtime.agents.persistence import persistent
-    from zmqagents.runtime.agents.placement import idempotent, placement
-    from zmqagents.runtime.durable.jobs import Job, JobPart, JobStatus, Retry
-    from zmqagents.runtime.durable.reminders import Reminder
-    from zmqagents.runtime.messaging.streaming import Stream, send_part
+    from zmqagents.runtime.activations.persistence import persistent
+    from zmqagents.runtime.activations.placement import idempotent, placement
+    from zmqagents.runtime.calls.streaming import Stream, send_part
+    from zmqagents.runtime.context import call_timeout
+    from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus, Retry
+    from zmqagents.runtime.durable.reminders.service import Reminder
+    from zmqagents.runtime.events.dead_letters import DeadLetter
+    from zmqagents.runtime.limits.concurrency import concurrency, interleave
     from zmqagents.runtime.peer_info import PeerInfo
     from zmqagents.runtime.runtime import ZmqAgentRuntime, create_distributed_runtime
     from zmqagents.runtime.serialization import CborSerializer, JsonSerializer, MsgpackSerializer
@@ -51,15 +51,15 @@ if TYPE_CHECKING:
 _MODULES = (
     "errors",
     "config",
-    "runtime.agents.context",
+    "runtime.context",
     "runtime.serialization",
-    "runtime.messaging.streaming",
-    "runtime.agents.dead_letters",
-    "runtime.agents.persistence",
-    "runtime.agents.placement",
-    "runtime.agents.concurrency",
-    "runtime.durable.jobs",
-    "runtime.durable.reminders",
+    "runtime.calls.streaming",
+    "runtime.events.dead_letters",
+    "runtime.activations.persistence",
+    "runtime.activations.placement",
+    "runtime.limits.concurrency",
+    "runtime.durable.jobs.handle",
+    "runtime.durable.reminders.service",
     "runtime.telemetry.stats",
     "runtime.peer_info",
     "runtime.runtime",

@@ -56,8 +56,8 @@ async def test_other_key_is_named(cluster: Cluster) -> None:
 async def test_who_waits_long_for_a_host_is_told_so_once(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("zmqagents.runtime.messaging.call_route.TOLD_AFTER_S", 0.05)
-    monkeypatch.setattr("zmqagents.runtime.runtime.TOLD_AFTER_S", 0.05)
+    monkeypatch.setattr("zmqagents.runtime.calls.routes.WARN_AFTER_S", 0.05)
+    monkeypatch.setattr("zmqagents.runtime.runtime.WARN_AFTER_S", 0.05)
     caller = await cluster.host(discovery_timeout_s=DEADLINE_S)
     calls = [asyncio.ensure_future(caller.send_message(Text("hi"), agent("echo", str(key)))) for key in range(3)]
     waiter = asyncio.ensure_future(caller.wait_for_agents("later", timeout_s=DEADLINE_S))

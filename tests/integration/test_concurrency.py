@@ -113,7 +113,7 @@ class Scene:
 
 @pytest.fixture(params=["local", "remote"])
 async def scene(cluster, request, monkeypatch):
-    monkeypatch.setattr("zmqagents.runtime.messaging.deadlocks.ROUND_S", 0.02)
+    monkeypatch.setattr("zmqagents.runtime.limits.deadlocks.ROUND_S", 0.02)
     scene = Scene(cluster)
     if request.param == "remote":
         scene.caller = await cluster.host()

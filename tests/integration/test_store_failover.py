@@ -59,7 +59,7 @@ async def test_write_has_its_true_result_when_the_connection_breaks(server, url,
 async def test_commit_is_unknown_only_if_the_server_may_have_got_it(server, url, monkeypatch):
     monkeypatch.setattr("zmqagents.state.server.RECONNECT_S", 0.0)
     monkeypatch.setattr("zmqagents.state.group_commit.WATCH_S", 3_600)
-    monkeypatch.setattr("zmqagents.runtime.agents.state_manager.FRESH_S", 3_600)
+    monkeypatch.setattr("zmqagents.runtime.activations.state_manager.FRESH_S", 3_600)
     proxy = Proxy(server)
     async with proxy.serving(url) as proxied, hosting(proxied) as add:
         await asyncio.gather(add(5, "a"), add(5, "b"))

@@ -12,11 +12,11 @@ from tests.integration.agents import Counter, Echo, agent
 from tests.integration.clusters import eventually, within
 from tests.integration.messages import Number, Text
 from zmqagents import RemoteCallError, SerializationError, StateError
-from zmqagents.runtime.agents.tasks import TELLS_WHO_CANCELS
+from zmqagents.runtime.tasks import HAS_TASK_CANCELLING
 
 pytestmark = pytest.mark.integration
 
-KINDS = [ToolException, SystemExit, *([asyncio.CancelledError] if TELLS_WHO_CANCELS else [])]
+KINDS = [ToolException, SystemExit, *([asyncio.CancelledError] if HAS_TASK_CANCELLING else [])]
 REPORTED = (ToolException, SystemExit, RemoteCallError)
 TOPIC = TopicId("numbers", "default")
 

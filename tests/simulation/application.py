@@ -21,7 +21,7 @@ from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.protocol.wire.records import Record
-from zmqagents.runtime.agents.context import RunningHandler
+from zmqagents.runtime.context import RunningHandler
 
 SLOW, STUCK = "slow", "stuck"
 """Texts that begin so are handled for up to SLOW_S, or until they are cancelled or their time is up."""

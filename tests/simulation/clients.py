@@ -13,7 +13,7 @@ from zmqagents.protocol.agents.call_route import CallRoute, End, Wait
 from zmqagents.protocol.link.calls import window_of
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId
-from zmqagents.runtime.agents.context import RunningHandler
+from zmqagents.runtime.context import RunningHandler
 
 if TYPE_CHECKING:
     from tests.simulation.process import Process

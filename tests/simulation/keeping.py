@@ -27,18 +27,17 @@ from zmqagents.protocol import effects as e
 from zmqagents.protocol.link.events import Receipt
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
-from zmqagents.runtime.agents.catalog import Catalog
-from zmqagents.runtime.agents.deduplication import Deduplicator
-from zmqagents.runtime.agents.dispatcher import Dispatcher
-from zmqagents.runtime.agents.handoff import Handoff
-from zmqagents.runtime.agents.inbox import Inbox
-from zmqagents.runtime.agents.interventions import Interventions
-from zmqagents.runtime.agents.placement import idempotent
-from zmqagents.runtime.agents.receipts import EventIdentity, Receipts
-from zmqagents.runtime.agents.tasks import Tasks
-from zmqagents.runtime.identities import is_made_here
+from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.activations.migration import Handoff
+from zmqagents.runtime.activations.placement import idempotent
+from zmqagents.runtime.dispatch.deduplication import Deduplicator
+from zmqagents.runtime.dispatch.dispatcher import Dispatcher
+from zmqagents.runtime.dispatch.inbox import EventIdentity, Inbox, Receipts
+from zmqagents.runtime.dispatch.interventions import Interventions
+from zmqagents.runtime.identities import is_generated_id
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.telemetry.event_log import EventLog
 from zmqagents.runtime.telemetry.tracing import Telemetry
 from zmqagents.state.group_commit import GroupCommit
@@ -178,7 +177,7 @@ class KeepingProcess(Process):
 
     async def _call(self, handler: Handler) -> None:
         _handler.set(handler)
-        is_repeatable = is_made_here(handler.message_id) and handler.message_id[12] == "1"
+        is_repeatable = is_generated_id(handler.message_id) and handler.message_id[12] == "1"
         message = Repeatable(handler.text) if is_repeatable else Text(handler.text)
         context = MessageContext(None, None, True, CancellationToken(), handler.message_id)
         answer: f.Reply | f.Error
@@ -295,6 +294,6 @@ def agent_is_kept(key: AgentKey) -> bool:
 
 def may_be_repeated(message_id: str, end: str) -> bool:
     """Whether the application repeats a call that ended so, or the runtime does because the handler is idempotent."""
-    if is_made_here(message_id):
+    if is_generated_id(message_id):
         return end == "peer_lost" and message_id[12] == "1"
     return end in {"raised", "peer_lost", "deadline"}

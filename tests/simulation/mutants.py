@@ -36,8 +36,8 @@ from zmqagents.protocol.liveness import failure_detector as detector
 from zmqagents.protocol.members.membership import Membership
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.records import decode_record
-from zmqagents.runtime.agents.deduplication import Deduplicator
-from zmqagents.runtime.agents.state_manager import StateManager
+from zmqagents.runtime.activations.state_manager import StateManager
+from zmqagents.runtime.dispatch.deduplication import Deduplicator
 from zmqagents.state import Row
 
 Function = Callable[..., Any]
@@ -268,10 +268,10 @@ AGENTS = [
 
 
 def answer_at_once(original: Function) -> Function:
-    async def keep(self: StateManager, activation: Any, *arguments: Any, **named: Any) -> None:
+    async def commit(self: StateManager, activation: Any, *arguments: Any, **named: Any) -> None:
         self.touch(activation)
 
-    return keep
+    return commit
 
 
 def claim_nothing(original: Function) -> Function:
@@ -317,13 +317,15 @@ def answer_with_the_commit_before(original: Function) -> Function:
 
 
 STORE = [
-    Mutant("calls are answered before their state is kept", StateManager, "keep", answer_at_once, "kept"),
-    Mutant("a commit keeps what came after its snapshot", StateManager, "_kept", answer_with_the_commit_before, "kept"),
+    Mutant("calls are answered before their state is kept", StateManager, "commit", answer_at_once, "kept"),
+    Mutant(
+        "a commit keeps what came after its snapshot", StateManager, "_succeeded", answer_with_the_commit_before, "kept"
+    ),
     Mutant("an activation does not claim its row", MemoryStore, "claim", claim_nothing, "kept-all"),
     Mutant("a refused write is taken for kept", StateManager, "_committed", take_all_for_kept, "kept-all"),
     Mutant("a lost answer is taken for kept", StateManager, "_committed", take_lost_answers_for_kept, "kept-all"),
     Mutant("nothing is checked after a freeze", StateManager, "is_fresh", nothing(True), "pause,slow-store"),
-    Mutant("outcomes are not looked for", Deduplicator, "_kept", know_no_outcome, "kept-lives"),
+    Mutant("outcomes are not looked for", Deduplicator, "_lookup", know_no_outcome, "kept-lives"),
 ]
 
 CAUSALITY = [

@@ -8,8 +8,8 @@ import pytest
 from tests.effort import soak
 from tests.simulation.events import PipelineRun, PoisonRun
 from tests.simulation.jobs import FAULTS, simulate
-from zmqagents.runtime.agents.receipts import Receipts
-from zmqagents.runtime.durable.outbox import Outbox
+from zmqagents.runtime.dispatch.inbox import Receipts
+from zmqagents.runtime.durable.events.outbox import Outbox
 
 
 @pytest.mark.parametrize("seed", [0, *soak(*range(1, 30))])

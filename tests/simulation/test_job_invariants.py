@@ -4,7 +4,7 @@ import pytest
 
 from tests.effort import soak
 from tests.simulation.jobs import simulate
-from zmqagents.runtime.durable.attempt import Attempt
+from zmqagents.runtime.durable.scheduler.attempt import Attempt
 
 
 @pytest.mark.parametrize("seed", [0, 1, *soak(*range(2, 40))])

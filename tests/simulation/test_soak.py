@@ -21,7 +21,7 @@ from tests.simulation.faults import ALL, PROFILES, Fault, faults_named, name_of
 from tests.simulation.invariants import ALWAYS, KEPT
 from tests.simulation.world import Report, Scenario, World, run_seed
 from tests.timeouts import DEADLINE_S
-from zmqagents.runtime.agents.context import RunningHandler
+from zmqagents.runtime.context import RunningHandler
 
 ROOT = Path(__file__).resolve().parents[2]
 CHUNK = 25

@@ -61,9 +61,9 @@ OFFENCES = [
     ("zmqagents.protocol.offender18 -> zmq", PURE),
     ("zmqagents.errors -> socket", PURE),  # the protocol reaches it by way of its errors
     ("zmqagents.runtime.serialization.offender19 -> zmqagents.runtime.identities", RUNTIME),
-    ("zmqagents.runtime.telemetry.offender20 -> zmqagents.runtime.agents.tasks", RUNTIME),
-    ("zmqagents.runtime.agents.offender21 -> zmqagents.runtime.messaging.streaming", RUNTIME),
-    ("zmqagents.runtime.messaging.offender22 -> zmqagents.runtime.services", RUNTIME),
+    ("zmqagents.runtime.telemetry.offender20 -> zmqagents.runtime.tasks", RUNTIME),
+    ("zmqagents.runtime.activations.offender21 -> zmqagents.runtime.calls.streaming", RUNTIME),
+    ("zmqagents.runtime.calls.offender22 -> zmqagents.runtime.wiring", RUNTIME),
     ("zmqagents.forwarder.offender23 -> zmqagents.protocol.node", RELAY),
     ("zmqagents.state.offender29 -> zmqagents.protocol.wire.ids", STATE),
     ("zmqagents.protocol.wire.offender24 -> zmqagents.protocol.link.peer", CORE),

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from zmqagents.runtime.durable.message import PREFIX, DurableMessage, Kind, prefix_of, queue_of, split_key
-from zmqagents.runtime.durable.reminder_rows import Row
+from zmqagents.runtime.durable.reminders.rows import ReminderRow
 from zmqagents.runtime.durable.storage import NOTICE_QUEUE, MessageStore, message_of, new_version
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
 
@@ -30,11 +30,11 @@ async def messages_of(store: RecordStore, beginning: str) -> AsyncIterator[Durab
             yield message
 
 
-async def reminders_of(store: RecordStore, beginning: str) -> AsyncIterator[Row]:
+async def reminders_of(store: RecordStore, beginning: str) -> AsyncIterator[ReminderRow]:
     """The pending reminders among them."""
     async for record in _records(store, _prefix(beginning), _is_reminder):
         if (reminder := message_of(record)) is not None:
-            yield Row.of(reminder)
+            yield ReminderRow.of(reminder)
 
 
 async def has_messages(store: RecordStore, agent: str) -> bool:

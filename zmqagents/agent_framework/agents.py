@@ -29,7 +29,7 @@ from zmqagents.hosting.limits import check_per_agent, configured
 from zmqagents.hosting.objects import copied
 from zmqagents.hosting.recent import RecentTurns
 from zmqagents.hosting.turn import Turn, digest_of
-from zmqagents.runtime.agents.concurrency import share_slots
+from zmqagents.runtime.limits.concurrency import share_slots
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 MAX_SESSIONS = 100

@@ -28,7 +28,7 @@ from zmqagents.agent_framework.streams import as_stream
 from zmqagents.agent_framework.wire import FrameworkAnswer, FrameworkTurn, FrameworkUpdate, answer_of, to_dict
 from zmqagents.hosting.objects import referenced_by
 from zmqagents.hosting.turn import Turn, TurnToken
-from zmqagents.runtime.messaging.streaming import send_part
+from zmqagents.runtime.calls.streaming import send_part
 
 logger = logging.getLogger("zmqagents")
 

@@ -21,9 +21,9 @@ from zmqagents.hosting.checks import HostedAgent
 from zmqagents.hosting.limits import check_per_agent, configured
 from zmqagents.hosting.recent import RecentTurns
 from zmqagents.hosting.turn import Turn
-from zmqagents.runtime.agents.concurrency import concurrency, interleave
-from zmqagents.runtime.durable.attempt import current_attempt
-from zmqagents.runtime.messaging.streaming import send_part
+from zmqagents.runtime.calls.streaming import send_part
+from zmqagents.runtime.durable.scheduler.attempt import current_attempt
+from zmqagents.runtime.limits.concurrency import concurrency, interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 T = TypeVar("T")

@@ -14,7 +14,7 @@ from autogen_core import CancellationToken
 from zmqagents.agentchat.compat import ChatToken, Participant, control, inner_agents, load_state, saves_inner_agents
 from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.hosting.objects import copied
-from zmqagents.runtime.agents.context import RunningHandler
+from zmqagents.runtime.context import RunningHandler
 
 logger = logging.getLogger("zmqagents")
 

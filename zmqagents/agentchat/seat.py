@@ -16,8 +16,8 @@ from autogen_core import CancellationToken
 
 from zmqagents.agentchat.compat import ChatToken, Participant, control, install_patches
 from zmqagents.agentchat.members import Member, members_of
-from zmqagents.runtime.agents.context import RunningHandler, running_handler
-from zmqagents.runtime.agents.pool import UNKNOWN
+from zmqagents.runtime.context import RunningHandler, running_handler
+from zmqagents.runtime.limits.pool import UNKNOWN
 
 
 class History:

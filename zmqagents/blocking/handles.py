@@ -10,8 +10,8 @@ from autogen_core import AgentId
 from typing_extensions import Self
 
 from zmqagents.blocking.runtime_thread import RuntimeThread
-from zmqagents.runtime.durable.jobs import Job, JobPart, JobStatus
-from zmqagents.runtime.messaging.streaming import Stream
+from zmqagents.runtime.calls.streaming import Stream
+from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 T = TypeVar("T")

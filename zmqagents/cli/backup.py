@@ -1,6 +1,6 @@
 """``zmqagents state export`` and ``import``: states, reminders and jobs as lines of JSON.
 
-A line is ``{"agent": "type/key", "state": {...}}``, or ``{"reminder": {...}}`` with the fields of ``reminders.Row``.
+A line is ``{"agent": "type/key", "state": {...}}``, or ``{"reminder": {...}}`` with the fields of ``ReminderRow``.
 The line of a state that JSON alone would change also has ``types``, its type tree. Jobs, dead letters and all other
 records are ``{"record": {...}}``.
 """
@@ -27,7 +27,7 @@ from zmqagents.cli.kept import Place, agents_of, reminders_of
 from zmqagents.cli.output import print_json, print_note, progress
 from zmqagents.cli.session import FAILED, CommandError
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable import reminder_rows as reminders
+from zmqagents.runtime.durable.reminders import rows as reminders
 from zmqagents.runtime.serialization.state import join_state, split_state
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord
@@ -154,8 +154,8 @@ def _row(document: Any) -> tuple[str, bytes | StoredRecord]:
         return record.key, record
     if "reminder" in document:
         given = document["reminder"]
-        fields = [given[name] for name in reminders.Row.__struct_fields__]
-        row = msgspec.convert(fields, reminders.Row)
+        fields = [given[name] for name in reminders.ReminderRow.__struct_fields__]
+        row = msgspec.convert(fields, reminders.ReminderRow)
         return reminders.key_of(str(parse_agent(row.agent)), row.name), reminders.encode(row)
     if not isinstance(document["state"], dict):
         raise TypeError("a state is an object")

@@ -18,7 +18,7 @@ from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import CommandError
 from zmqagents.config import make_config
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.durable import reminder_rows as reminders
+from zmqagents.runtime.durable.reminders import rows as reminders
 from zmqagents.state import default_url, describe_store, file_of, open_store
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.store import Store
@@ -87,7 +87,7 @@ def _note_damage(key: str) -> None:
 
 async def reminders_of(
     store: GroupCommit, beginning: str, damaged: Callable[[str], None] = _note_damage
-) -> AsyncIterator[reminders.Row]:
+) -> AsyncIterator[reminders.ReminderRow]:
     """The reminders of agents whose ids begin so. ``damaged`` is called with the key of each unreadable one."""
     rows = set()
     async for key, value in rows_of(store, reminders.PREFIX + beginning):
@@ -126,11 +126,11 @@ async def list_reminders(place: Place, beginning: str, *, as_json: bool) -> None
     print_note(f"{len(found):,} reminders in {name}")
 
 
-def _due(row: reminders.Row) -> datetime:
+def _due(row: reminders.ReminderRow) -> datetime:
     return datetime.fromtimestamp(row.due_ms / 1_000, timezone.utc)
 
 
-def _as_document(row: reminders.Row) -> dict[str, object]:
+def _as_document(row: reminders.ReminderRow) -> dict[str, object]:
     return {
         "agent": row.agent,
         "name": row.name,
@@ -141,7 +141,7 @@ def _as_document(row: reminders.Row) -> dict[str, object]:
     }
 
 
-def _shown(row: reminders.Row) -> tuple[str, ...]:
+def _shown(row: reminders.ReminderRow) -> tuple[str, ...]:
     due = _due(row).astimezone().isoformat(" ", timespec="seconds")
     every = f"{row.every_ms / 1_000:g} s" if row.every_ms else "-"
     return due, row.agent, row.name, every, row.type_name, f"{row.tries} times" if row.tries else "-"

@@ -14,7 +14,7 @@ from zmqagents.cli.messages import read_id, read_message, unreading_hosts
 from zmqagents.cli.output import print_json, print_note
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.target import Target
-from zmqagents.runtime.agents.dead_letters import DeadLetter
+from zmqagents.runtime.events.dead_letters import DeadLetter
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 POLL_S = 0.05

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
-from zmqagents.runtime.durable.jobs import Job, JobPart, JobStatus
+from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
 
 ResponseT = TypeVar("ResponseT")
 

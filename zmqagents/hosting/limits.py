@@ -9,8 +9,8 @@ from autogen_core import Agent
 
 from zmqagents.config import Concurrency
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.agents.concurrency import concurrency
-from zmqagents.runtime.agents.persistence import persistent
+from zmqagents.runtime.activations.persistence import persistent
+from zmqagents.runtime.limits.concurrency import concurrency
 
 AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
 

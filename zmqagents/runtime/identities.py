@@ -61,7 +61,7 @@ def without_uuids(name: str) -> str:
     return printable(_UUID.sub("", name)) or "(uuid)"
 
 
-def is_made_here(message_id: str) -> bool:
+def is_generated_id(message_id: str) -> bool:
     """Whether ``MessageIds`` has made the id, here or in another process, rather than the application."""
     return message_id[14:15] == "8" and message_id.count("-") == _HYPHENS and len(message_id) == _UUID_CHARS
 

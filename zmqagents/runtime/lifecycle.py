@@ -15,18 +15,18 @@ from zmqagents.config import RuntimeConfig
 from zmqagents.discovery.addresses import resolved
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
 from zmqagents.protocol.wire.ids import agent_type_of
-from zmqagents.runtime.agents.context import caller_of, until
-from zmqagents.runtime.agents.dead_letters import DeadLetters
-from zmqagents.runtime.agents.registry import Registry
-from zmqagents.runtime.messaging.startup_queue import StartupQueue
+from zmqagents.runtime.context import caller_of, until
+from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.process.host import require_native_threads, this_process
 from zmqagents.runtime.process.loop_end import LoopEnd
 from zmqagents.runtime.process.neighbours import enter, stop_conflicting
-from zmqagents.runtime.services import Services
+from zmqagents.runtime.registry import Registry
+from zmqagents.runtime.startup_queue import StartupQueue
 from zmqagents.runtime.stats_collector import StatsCollector
 from zmqagents.runtime.telemetry.prometheus import PrometheusPage
 from zmqagents.runtime.telemetry.tracing import outside_of_spans
 from zmqagents.runtime.validation import check_signals
+from zmqagents.runtime.wiring import Services
 
 logger = logging.getLogger("zmqagents")
 
@@ -418,7 +418,7 @@ class Lifecycle:
         if not drained and running.is_working():
             logger.warning("%s still ran after drain_timeout_s=%g and were cancelled", running.work(), timeout_s)
             await running.durable.executor.interrupt_all()
-            await running.tasks.cut_off_all()
+            await running.tasks.cancel_all()
             await running.wait_while_agents_move(lambda: not agents.is_moving, min(timeout_s, LAST_MOVES_S))
         await running.durable.stop()
         self.joined, self._has_left = None, True

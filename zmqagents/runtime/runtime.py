@@ -38,26 +38,26 @@ from zmqagents.config import RuntimeConfig, Settings, make_config
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime import validation
-from zmqagents.runtime.agents.concurrency import TypeLimits
-from zmqagents.runtime.agents.context import check_timeout, running_handler
-from zmqagents.runtime.agents.dead_letters import DeadLetter
-from zmqagents.runtime.agents.placement import hosted_type
-from zmqagents.runtime.agents.registry import Registry
-from zmqagents.runtime.agents.teams import Teams
+from zmqagents.runtime.activations.placement import hosted_type
 from zmqagents.runtime.autogen_compat import extend_serializer_lookup, report_teams
-from zmqagents.runtime.durable.job_client import JobClient
-from zmqagents.runtime.durable.jobs import Job, Retry, policy_of
-from zmqagents.runtime.durable.reminders import Reminder
+from zmqagents.runtime.calls.routes import WARN_AFTER_S
+from zmqagents.runtime.calls.streaming import Stream
+from zmqagents.runtime.context import check_timeout, running_handler
+from zmqagents.runtime.durable.jobs.client import JobClient
+from zmqagents.runtime.durable.jobs.handle import Job, Retry, policy_of
+from zmqagents.runtime.durable.reminders.service import Reminder
 from zmqagents.runtime.durable.service import DurableService
+from zmqagents.runtime.events.dead_letters import DeadLetter
 from zmqagents.runtime.identities import agent_id, agent_key
 from zmqagents.runtime.lifecycle import Lifecycle
-from zmqagents.runtime.messaging.call_route import TOLD_AFTER_S
-from zmqagents.runtime.messaging.streaming import Stream
+from zmqagents.runtime.limits.concurrency import TypeLimits
 from zmqagents.runtime.peer_info import PeerInfo
+from zmqagents.runtime.registry import Registry
 from zmqagents.runtime.sender import Sender
 from zmqagents.runtime.serialization.exceptions import AgentNotFound
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.selection import fallback_serializers
+from zmqagents.runtime.teams import Teams
 from zmqagents.runtime.telemetry.stats import Asked, Stats
 from zmqagents.state import default_url
 
@@ -517,7 +517,7 @@ class ZmqAgentRuntime(AgentRuntime):
         def are_there() -> bool:
             return directory.process_count(agent_type) >= count
 
-        told_after_s = min(timeout_s, TOLD_AFTER_S)
+        told_after_s = min(timeout_s, WARN_AFTER_S)
         if await running.driver.wait_until(are_there, told_after_s):
             return
         if timeout_s > told_after_s:

@@ -19,21 +19,21 @@ from zmqagents.errors import CallTimeoutError
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime import validation
-from zmqagents.runtime.agents.context import current_chain, current_deadline_s, running_handler
-from zmqagents.runtime.agents.interventions import DROPPED
-from zmqagents.runtime.agents.registry import Registry
-from zmqagents.runtime.agents.turns import await_call
+from zmqagents.runtime.calls.client import Call
+from zmqagents.runtime.calls.streaming import PartQueue
+from zmqagents.runtime.context import current_chain, current_deadline_s, running_handler
+from zmqagents.runtime.dispatch.interventions import DROPPED
 from zmqagents.runtime.identities import MessageIds, agent_key, check_topic
 from zmqagents.runtime.lifecycle import Lifecycle
-from zmqagents.runtime.messaging.rpc_client import Call
-from zmqagents.runtime.messaging.streaming import Inbox
-from zmqagents.runtime.services import Services
+from zmqagents.runtime.limits.turns import await_call
+from zmqagents.runtime.registry import Registry
+from zmqagents.runtime.wiring import Services
 
 logger = get_logger("autogen_core")
 
 
 class Sender:
-    """Passes messages to ``RpcClient`` and ``PubSub``: at once if possible, else through the ``StartupQueue``."""
+    """Passes messages to ``RpcClient`` and ``Publisher``: at once if possible, else through the ``StartupQueue``."""
 
     def __init__(self, lifecycle: Lifecycle, registry: Registry) -> None:
         self._lifecycle = lifecycle
@@ -56,7 +56,7 @@ class Sender:
         cancellation_token: CancellationToken | None,
         message_id: str | None,
         timeout_s: float | None,
-        inbox: Inbox | None = None,
+        inbox: PartQueue | None = None,
     ) -> Any:
         """Call an agent, and return its answer. ``inbox`` takes the parts before it."""
         validation.check_message(sender, cancellation_token, message_id)
@@ -224,7 +224,7 @@ class Sender:
             return response
         return await self._registry.incoming.response(response, call.recipient, call.sender)
 
-    async def _publish_queued(  # noqa: PLR0917 - as ``PubSub.publish``
+    async def _publish_queued(  # noqa: PLR0917 - as ``Publisher.publish``
         self,
         message: Any,
         topic: TopicId,

@@ -19,12 +19,12 @@ from zmqagents._version import __version__
 from zmqagents.driver import Driver
 from zmqagents.protocol.agents.locations import NOWHERE
 from zmqagents.protocol.wire.ids import agent_type_of
-from zmqagents.runtime.agents.registry import Registry
-from zmqagents.runtime.agents.turns import Turns
+from zmqagents.runtime.calls.client import Call
+from zmqagents.runtime.flow_control import SendQueues
 from zmqagents.runtime.identities import without_uuids
-from zmqagents.runtime.messaging.flow_control import SendQueues
-from zmqagents.runtime.messaging.rpc_client import Call
-from zmqagents.runtime.messaging.startup_queue import StartupQueue
+from zmqagents.runtime.limits.turns import Turns
+from zmqagents.runtime.registry import Registry
+from zmqagents.runtime.startup_queue import StartupQueue
 from zmqagents.runtime.telemetry.stats import Asked, Backlog, Peers, Row, Stats, Waiting
 
 ANSWER_S = 3.0  # for the event loop to answer another thread; Prometheus waits 10 s

@@ -16,7 +16,7 @@ from tests.simulation.keeping import KeepingProcess, agent_is_kept
 from tests.simulation.store import SharedStore, Write
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey
-from zmqagents.runtime.agents.state_manager import FRESH_S
+from zmqagents.runtime.activations.state_manager import FRESH_S
 
 
 class Kept(Invariant):

@@ -10,7 +10,7 @@ from autogen_core import AgentId
 from tools.bench_program.serving import Command
 from tools.bench_program.wire import Json
 from zmqagents.admin.durable import import_records
-from zmqagents.runtime.durable.reminder_rows import Row
+from zmqagents.runtime.durable.reminders.rows import ReminderRow
 from zmqagents.runtime.durable.storage import now_ms, record_of, versioned
 from zmqagents.state import open_store
 
@@ -67,7 +67,7 @@ class JobCaller(KeepingCaller):
         store, due_ms, message = open_store(url), now_ms(), ("Ask", "application/json", b'{"text":""}')
         for first in range(0, count, BATCH):
             numbers = range(first, min(first + BATCH, count))
-            rows = (Row(f"{REMINDED}/{n % agents}", str(n), due_ms, 0, *message, due_ms) for n in numbers)
+            rows = (ReminderRow(f"{REMINDED}/{n % agents}", str(n), due_ms, 0, *message, due_ms) for n in numbers)
             await import_records(store, (record_of(versioned(row.reminder())) for row in rows))
         await store.close()
 

@@ -9,9 +9,9 @@ from autogen_core import UnknownPayload
 from zmqagents.errors import MessageTooLargeError, SerializationError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.protocol.wire.records import Record
-from zmqagents.runtime.agents.registry import Registry
 from zmqagents.runtime.durable.message import Payload
-from zmqagents.runtime.messaging.flow_control import limit_bytes
+from zmqagents.runtime.flow_control import limit_bytes
+from zmqagents.runtime.registry import Registry
 
 
 class Codec:

@@ -1,7 +1,7 @@
 """Deletes agents that were unused for their ``expire_s``.
 
 Each host drops its own unused instances. An agent's home deletes its row, in one transaction with its usage record
-(``agents/usage.py``), so a use anywhere in the cluster prevents the deletion.
+(``activations/usage.py``), so a use anywhere in the cluster prevents the deletion.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from zmqagents.errors import StoreError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Phase
-from zmqagents.runtime.agents.catalog import Catalog
-from zmqagents.runtime.agents.tasks import Tasks
-from zmqagents.runtime.agents.usage import PREFIX, usage_record
+from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.activations.usage import PREFIX, usage_record
 from zmqagents.runtime.durable.message import prefix_of
-from zmqagents.runtime.durable.scheduler import Scheduler
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.storage import START, MessageStore, now_ms
+from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
 from zmqagents.state.store import Change
@@ -72,7 +72,7 @@ class Expiry:
 
     def _is_busy(self, key: AgentKey) -> bool:
         resident = self._node.agents.residents.get(key)
-        return (resident is not None and resident.running > 0) or self._catalog.is_making(key)
+        return (resident is not None and resident.running > 0) or self._catalog.is_activating(key)
 
     async def _drop_unused(self, agent_type: str, expire_ms: int) -> None:
         """A long handler counts as a use, which is recorded well before another process could miss it."""
@@ -81,7 +81,7 @@ class Expiry:
             if self._is_busy(key):
                 self._usage.mark(key)
             elif used_ms < at_ms - expire_ms:
-                await self._catalog.is_written(key)  # a pending job may keep the row
+                await self._catalog.flush_state(key)  # a pending job may keep the row
                 agents = self._node.agents
                 if used.get(key) == used_ms and (agents.residents.get(key) is None or agents.retire(key)):
                     self._drop(key)

@@ -14,7 +14,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from zmqagents.runtime.durable.channel import LONG_POLL_S
+from zmqagents.runtime.durable.homes import LONG_POLL_S
 from zmqagents.runtime.durable.message import Payload
 
 NUMBERS_PER_ATTEMPT = 1_000_000_000  # so that one number tells a reader's place, also across attempts

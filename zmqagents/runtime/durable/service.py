@@ -11,31 +11,30 @@ from zmqagents.errors import StateError, StoreError, ZmqAgentsError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import Phase
-from zmqagents.runtime.agents.dead_letters import DeadLetters
-from zmqagents.runtime.agents.quarantine import Quarantine
-from zmqagents.runtime.agents.receipts import receipt_prefix
-from zmqagents.runtime.agents.registry import Registry
-from zmqagents.runtime.agents.tasks import Tasks
-from zmqagents.runtime.durable.attempt import Host, current_attempt
-from zmqagents.runtime.durable.channel import UNREACHABLE, Channel
+from zmqagents.runtime.dispatch.inbox import receipt_prefix
+from zmqagents.runtime.dispatch.quarantine import Quarantine
 from zmqagents.runtime.durable.codec import Codec
-from zmqagents.runtime.durable.courier import Courier
-from zmqagents.runtime.durable.event_records import EventRecords
-from zmqagents.runtime.durable.event_server import EventServer
-from zmqagents.runtime.durable.event_upkeep import EventUpkeep
-from zmqagents.runtime.durable.events import DurableEvents
-from zmqagents.runtime.durable.executor import Executor
-from zmqagents.runtime.durable.job_client import JobClient
-from zmqagents.runtime.durable.job_server import JobServer
+from zmqagents.runtime.durable.events.outbox import Outbox
+from zmqagents.runtime.durable.events.publisher import DurableEvents
+from zmqagents.runtime.durable.events.records import EventRecords
+from zmqagents.runtime.durable.events.relay import EventRelay
+from zmqagents.runtime.durable.events.subscribers import Subscribers
+from zmqagents.runtime.durable.events.upkeep import EventServer, EventUpkeep
+from zmqagents.runtime.durable.homes import UNREACHABLE, Channel
+from zmqagents.runtime.durable.jobs.client import JobClient
+from zmqagents.runtime.durable.jobs.server import JobServer
 from zmqagents.runtime.durable.message import DEAD_QUEUE, FINISHED_QUEUE, queue_of
-from zmqagents.runtime.durable.outbox import Outbox
 from zmqagents.runtime.durable.parts import PartBuffers
-from zmqagents.runtime.durable.reminder_rows import ReminderRows
-from zmqagents.runtime.durable.reminders import ReminderService
-from zmqagents.runtime.durable.scheduler import Scheduler
+from zmqagents.runtime.durable.reminders.rows import ReminderRows
+from zmqagents.runtime.durable.reminders.service import ReminderService
+from zmqagents.runtime.durable.scheduler.attempt import Host, current_attempt
+from zmqagents.runtime.durable.scheduler.executor import Executor
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.storage import NOTICE_QUEUE, MessageStore, now_ms
-from zmqagents.runtime.durable.subscribers import Subscribers
+from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.registry import Registry
+from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.telemetry.stats import Backlog
 from zmqagents.state.records import QueueSize
 
@@ -95,10 +94,10 @@ class DurableService:
         writes = Tasks(driver.changed)  # they go on while this process leaves
         records = EventRecords(self.channel, identity if store else None, config.max_message_bytes)
         outbox, subscribers = Outbox(self._node.node_id, records, writes), Subscribers(self._node, retention_ms)
-        courier = Courier(driver, store, records, outbox, registry.payloads, dead_letters) if store else None
-        self.scheduler: Scheduler = Scheduler(self.channel, self.executor, self._tasks, identity, courier)
+        relay = EventRelay(driver, store, records, outbox, registry.payloads, dead_letters) if store else None
+        self.scheduler: Scheduler = Scheduler(self.channel, self.executor, self._tasks, identity, relay)
         self._upkeep: EventUpkeep | None = None
-        if store and courier and registry.catalog.state_manager:
+        if store and relay and registry.catalog.state_manager:
             registry.catalog.state_manager.outbox = outbox
             EventServer(self.channel, store, self.scheduler, subscribers)
             self._upkeep = EventUpkeep(
@@ -107,7 +106,7 @@ class DurableService:
                 records,
                 subscribers,
                 scheduler=self.scheduler,
-                courier=courier,
+                relay=relay,
                 retention_ms=retention_ms,
             )
         self.events = DurableEvents(
@@ -229,5 +228,5 @@ class DurableService:
         """End all tasks, and serve no more requests."""
         self.close()
         self.channel.stopped = True
-        await self._tasks.cut_off_all()
+        await self._tasks.cancel_all()
         await self.events.flush()

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from zmqagents.runtime.durable import dispatch_order
 from zmqagents.runtime.durable.message import DurableMessage, Kind
+from zmqagents.runtime.durable.scheduler import dispatch_order
 
 OWN, OLD, NEW = b"own", b"old", b"new"
 

@@ -32,8 +32,8 @@ def is_settled(data, *runtimes):
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
-    monkeypatch.setattr("zmqagents.runtime.durable.events.FLUSH_S", 0.2)
-    monkeypatch.setattr("zmqagents.runtime.durable.event_upkeep.INTERVAL_S", 0.1)
+    monkeypatch.setattr("zmqagents.runtime.durable.events.publisher.FLUSH_S", 0.2)
+    monkeypatch.setattr("zmqagents.runtime.durable.events.upkeep.INTERVAL_S", 0.1)
 
 
 @pytest.fixture

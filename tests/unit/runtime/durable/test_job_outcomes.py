@@ -101,7 +101,7 @@ async def test_short_timeout_polls_a_job(caller, timeout_s):
 
 
 async def test_poll_times_out_without_a_host(wired, monkeypatch):
-    monkeypatch.setattr("zmqagents.runtime.durable.jobs.LOOKUP_S", 0.01)
+    monkeypatch.setattr("zmqagents.runtime.durable.jobs.handle.LOOKUP_S", 0.01)
     with pytest.raises(CallTimeoutError):
         await (await wired.host()).job(WORKER, "a").result(0)
 

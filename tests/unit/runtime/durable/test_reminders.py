@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from tests.integration.agents import Counter, agent
 from tests.integration.clusters import eventually, joined_peers, within
 from tests.integration.messages import Number, Text
-from tests.unit.runtime.agents.faulty_store import FaultyStore
+from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import StateError, ZmqAgentRuntime
-from zmqagents.runtime.durable import reminder_rows as reminders
-from zmqagents.runtime.durable.reminder_rows import Row
+from zmqagents.runtime.durable.reminders import rows as reminders
+from zmqagents.runtime.durable.reminders.rows import Row
 
 DIARY = agent("diary")
 HOUR_S = 3_600.0

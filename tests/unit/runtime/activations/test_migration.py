@@ -1,0 +1,57 @@
+"""States of agents that come and go."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any, ClassVar
+
+import pytest
+
+from tests.integration.agents import Counter, agent
+from tests.integration.clusters import eventually, node_of, within
+from tests.integration.messages import Number
+from tests.unit.runtime.wired import WiredCluster
+from zmqagents.runtime.activations import migration as states
+
+
+class Saving(Counter):
+    """Notes each state that is saved."""
+
+    saved: ClassVar[list[str]] = []
+
+    async def save_state(self) -> Mapping[str, Any]:
+        self.saved.append(self.id.key)
+        return await super().save_state()
+
+
+async def test_state_of_an_agent_that_has_gone_on_before_it_was_made_is_not_kept(wired: WiredCluster) -> None:
+    host = await wired.host(Counter)
+    running = host._lifecycle.running
+    assert running is not None
+    running.server.handoff.adopt("counter/a", b'{"total": 5}')
+    running.server.handoff.drop("counter/a")
+    await eventually(lambda: not running.tasks)
+    assert await within(host.send_message(Number(1), agent("counter", "a"))) == Number(1)
+
+
+async def test_no_more_states_are_saved_while_many_are_on_their_way(
+    wired: WiredCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(states, "MAX_ON_WAY_BYTES", 1)
+    monkeypatch.setattr(Saving, "saved", [])
+    host = await wired.host(Saving, drain_timeout_s=10.0, zmtp_heartbeat_s=10.0)
+    for key in "abcde":
+        await within(host.send_message(Number(1), agent("saving", key)))
+    heir = await wired.host(Saving, zmtp_heartbeat_s=10.0)
+    await eventually(lambda: node_of(host).directory.process_count("saving") == 2)
+    wired.hub.freeze(node_of(heir).node_id)
+    running = host._lifecycle.running
+    assert running is not None
+    stopping = asyncio.ensure_future(host.stop())
+    await eventually(lambda: running.node.agents.state_bytes)
+    assert len(Saving.saved) == 1
+    wired.hub.thaw(node_of(heir).node_id)
+    await within(stopping)
+    assert sorted(Saving.saved) == ["a", "b", "c", "d", "e"]
+    assert running.server.handoff.packers == 0

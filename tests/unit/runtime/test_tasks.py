@@ -1,0 +1,65 @@
+"""Every handler has an ordinary task of its own, whatever the application has done to its event loop."""
+
+import asyncio
+from contextvars import ContextVar
+
+import pytest
+
+from zmqagents.runtime.tasks import Tasks
+
+user = ContextVar("user", default="nobody")
+
+
+@pytest.fixture
+async def tasks():
+    return Tasks(lambda: None)
+
+
+async def test_all_tasks_are_cut_off_but_those_that_are_spared(tasks):
+    done = asyncio.Event()
+    spared, other = tasks.spawn(done.wait()), tasks.spawn(done.wait())
+    tasks.spare(spared)
+    await tasks.cancel_all()
+    assert (other.cancelled(), spared.done(), len(tasks)) == (True, False, 1)
+    done.set()
+    await spared
+
+
+async def test_tasks_share_no_context(tasks):
+    async def log_in(name):
+        before = user.get()
+        user.set(name)
+        return before
+
+    user.set("the spawner")
+    assert await asyncio.gather(*(tasks.spawn(log_in(name), tasks.context) for name in "ab")) == ["nobody"] * 2
+
+
+async def test_task_factory_of_the_application_creates_each_task(tasks):
+    created = []
+
+    def factory(loop, work, **options):
+        created.append(asyncio.Task(work, loop=loop, **options))
+        return created[-1]
+
+    asyncio.get_running_loop().set_task_factory(factory)
+    spawned = [tasks.spawn(asyncio.sleep(0, number)) for number in range(3)]
+    assert created == spawned
+    assert await asyncio.gather(*spawned) == [0, 1, 2]
+
+
+async def test_work_starts_after_spawn_has_returned_when_the_factory_is_eager(tasks):
+    def eager(loop, work, **options):
+        work.send(None)
+        return asyncio.Task(work, loop=loop, **options)
+
+    async def note(name):
+        order.append(name)
+
+    order, loop = [], asyncio.get_running_loop()
+    loop.set_task_factory(getattr(asyncio, "eager_task_factory", eager))
+    spawned = [tasks.spawn(note(name)) for name in "ab"]
+    loop.set_task_factory(None)
+    order.append("spawner")
+    await asyncio.gather(*spawned)
+    assert order == ["spawner", "a", "b"]

@@ -1,0 +1,1 @@
+"""The agents of this process: their factories, instances, persistence, placement and migration."""

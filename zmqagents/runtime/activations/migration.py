@@ -1,0 +1,201 @@
+"""Moves the states of agents between processes.
+
+Only agents that override ``save_state`` have a state to move; others are created again at their new home. Thousands may
+move at once, so nothing here holds up the event loop for longer than TURN_S. An agent that arrives is stored as its
+state. The first message creates it, or a background task a little later: creating it takes several times as long as the
+rest of its move.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+
+from autogen_core import Agent, BaseAgent
+
+from zmqagents._tasks import raise_if_interrupted
+from zmqagents._text import counted
+from zmqagents.driver import Driver
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.protocol.wire.records import Phase
+from zmqagents.runtime.activations.catalog import Catalog, close_agent
+from zmqagents.runtime.activations.persistence import snapshot_interval_s
+from zmqagents.runtime.activations.state_manager import StateManager, state_of
+from zmqagents.runtime.tasks import Tasks
+
+logger = logging.getLogger("zmqagents")
+
+PACKERS = 64  # agents that save their state at the same time; each may have to wait for something
+MAX_ON_WAY_BYTES = 32 << 20  # of states; beyond it, no further agent saves its state
+TURN_S = 0.005
+REST_S = 0.01  # between the turns of background tasks
+LOOK_S = 10.0  # for idle agents, at the latest
+
+
+def has_state(agent: Agent) -> bool:
+    """Whether the agent's class has a state to save."""
+    return getattr(type(agent), "save_state", None) not in (None, BaseAgent.save_state)
+
+
+class Handoff:
+    """Saves the states of agents that leave, and restores those of agents that arrive."""
+
+    def __init__(self, catalog: Catalog, driver: Driver, tasks: Tasks, max_bytes: int) -> None:
+        self._catalog = catalog
+        self._driver = driver
+        self._node = driver.node
+        self._tasks = tasks
+        self._max_bytes = max_bytes
+        self._to_pack: deque[AgentKey] = deque()
+        self.packers = 0
+        """How many tasks are saving states."""
+        self._helper_starts = False
+        self._to_make: deque[AgentKey] = deque()
+
+    # -- agents that go ----------------------------------------------------------------------------------------
+
+    def pack(self, key: AgentKey) -> None:
+        """Save the agent's state soon, and give it to the node."""
+        self._to_pack.append(key)
+        self._help_packing()
+
+    def _help_packing(self) -> None:
+        """Start a task that saves states. It starts another one only if saving takes a while."""
+        if self._to_pack and not self._helper_starts and self.packers < PACKERS:
+            self._helper_starts = True
+            self.packers += 1
+            self._tasks.spawn(self._pack_all())
+
+    async def _pack_all(self) -> None:
+        self._helper_starts = False
+        self._help_packing()
+        agents = self._node.agents
+        until_s = self._driver.now_s + TURN_S
+        try:
+            while self._to_pack:
+                if agents.state_bytes >= MAX_ON_WAY_BYTES:
+                    await self._driver.wait_until(lambda: agents.state_bytes < MAX_ON_WAY_BYTES, None)
+                elif self._driver.now_s > until_s:
+                    await asyncio.sleep(0)
+                    until_s = self._driver.now_s + TURN_S
+                else:
+                    key = self._to_pack.popleft()
+                    self._node.agents.packed(key, await self._saved(key))
+                    self._driver.schedule_flush()
+        finally:
+            self.packers -= 1
+
+    async def _saved(self, key: AgentKey) -> bytes | None:
+        """The agent's state as JSON. None if it has none, if the store has it, or if it can't be sent (logged)."""
+        arrived = self._catalog.arrived
+        if key in arrived and self._catalog.is_activating(key):
+            try:
+                await self._catalog.get(key)
+            except BaseException as error:  # noqa: BLE001 - reported to the message that started the creation
+                raise_if_interrupted(error)
+        if key in arrived:
+            return arrived[key]
+        agent = self._catalog.instances.get(key)
+        if agent is None or not has_state(agent) or await self._catalog.flush_state(key):
+            return None
+        try:
+            state = await state_of(agent)
+        except BaseException as error:
+            raise_if_interrupted(error)
+            logger.exception("the state of %s is lost on its way to another process: save_state() failed", key)
+            return None
+        if len(state) > self._max_bytes:
+            logger.error(
+                "the state of %s is lost on its way to another process: it has %s bytes, over max_message_bytes=%s",
+                key,
+                f"{len(state):,}",
+                f"{self._max_bytes:,}",
+            )
+            return None
+        return state
+
+    def drop(self, key: AgentKey) -> None:
+        """Close and forget the agent's instance, if there is one."""
+        agent = self._catalog.remove(key)
+        if agent is not None and getattr(type(agent), "close", None) is not BaseAgent.close:
+            self._tasks.spawn(close_agent(key, agent))
+
+    # -- agents that nobody needs ------------------------------------------------------------------------------
+
+    def retire_idle(self, idle_s: float) -> None:
+        """Let agents leave memory that have had no message for so long and whose state is in the store."""
+        state_manager = self._catalog.state_manager
+        if state_manager is None or self._driver.closed:
+            return
+        if self._node.record.phase is Phase.ACTIVE and next(state_manager.idle(idle_s), None) is not None:
+            self._tasks.spawn(self._retire_all(state_manager, idle_s))
+        asyncio.get_running_loop().call_later(min(idle_s / 4, LOOK_S), self.retire_idle, idle_s)
+
+    async def _retire_all(self, state_manager: StateManager, idle_s: float) -> None:
+        for batch in state_manager.idle(idle_s):
+            written = await asyncio.gather(*(self._catalog.flush_state(activation.key) for activation in batch))
+            for activation, is_written in zip(batch, written, strict=True):
+                # With a timer, a handler has run meanwhile whose changes are not written yet.
+                if is_written and activation.timer is None and self._node.agents.retire(activation.key):
+                    self.drop(activation.key)
+                else:
+                    state_manager.used(activation)
+            await asyncio.sleep(REST_S)
+
+    # -- the end -----------------------------------------------------------------------------------------------
+
+    def log_lost_states(self) -> None:
+        """This process leaves now: log how many states are lost, and why."""
+        moving = frozenset(self._node.agents.moving)
+        lost = [
+            key
+            for key, agent in self._catalog.instances.items()
+            if self._catalog.activation(key) is None
+            and (has_state(agent) if key in moving else snapshot_interval_s(type(agent)) is not None)
+        ]
+        lost += self._catalog.arrived
+        late = sum(key in moving for key in lost)
+        if late:
+            logger.error(
+                "the states of %s are lost: their handlers or save_state() still ran, or no process had taken"
+                " them, when drain_timeout_s was over",
+                counted(late, "agent"),
+            )
+        if len(lost) > late:
+            alone = self._node.membership.live_count <= 1
+            logger.log(
+                logging.INFO if alone else logging.WARNING,
+                "the states of %s end with this process, as no other hosts their types; with the setting `state`"
+                " a store persists them",
+                counted(len(lost) - late, "agent"),
+            )
+
+    # -- agents that come --------------------------------------------------------------------------------------
+
+    def adopt(self, key: AgentKey, state: bytes) -> None:
+        """The agent lives here from now on, with this state."""
+        self.drop(key)  # an instance from an earlier stay
+        self._catalog.arrived[key] = state
+        self._to_make.append(key)
+        if len(self._to_make) == 1:
+            self._tasks.spawn(self._make_all())
+
+    async def _make_all(self) -> None:
+        """Create the agents that have not got a message yet, so that their own background work goes on."""
+        until_s = self._driver.now_s + TURN_S
+        while self._to_make:
+            if self._node.record.phase is Phase.LEAVING:  # they will move on as they are
+                self._to_make.clear()
+                return
+            if self._driver.now_s > until_s:
+                await asyncio.sleep(REST_S)
+                until_s = self._driver.now_s + TURN_S
+            key = self._to_make[0]
+            if self._node.agents.is_active(key) and key in self._catalog.arrived:
+                try:
+                    await self._catalog.get(key)
+                except BaseException as error:  # the sender of its next message gets the exception, too
+                    raise_if_interrupted(error)
+                    logger.exception("%s has come from another process and can't be created here", key)
+            self._to_make.popleft()

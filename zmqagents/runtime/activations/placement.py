@@ -1,0 +1,189 @@
+"""Placement: the decorators with which users say where agents live, and what the record tells others of it.
+
+Settings for an agent type override what its class says, and that overrides the defaults. Policies are checked when a
+type is registered, so that the faulty program gets the error. They are also compared with those of other processes: two
+hosts with different policies would give one agent two homes.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any, TypeVar
+
+from autogen_core import Agent, BaseAgent
+
+from zmqagents.config import Placement, RuntimeConfig
+from zmqagents.errors import ConfigError
+from zmqagents.protocol.members.directory import PolicyConflict
+from zmqagents.protocol.members.placement import Policy
+from zmqagents.protocol.node import Node
+from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.protocol.wire.records import IN_MEMORY, HostedType
+from zmqagents.runtime.activations.persistence import snapshot_interval_s
+from zmqagents.runtime.serialization.names import describe, is_class
+
+logger = logging.getLogger("zmqagents")
+
+MAX_TOLD = 1_024  # conflicts that are logged before the log falls silent
+
+AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
+HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
+
+_PLACEMENT = "__zmqagents_placement__"
+_IDEMPOTENT = "__zmqagents_idempotent__"
+
+
+def placement(policy: str | None = None, *, weight: int | None = None) -> Callable[[AgentClassT], AgentClassT]:
+    """Class decorator: how agents of a class are distributed among the processes that host them; see ``Placement``.
+
+    What is left out is inherited from the base class. The defaults are ``"by_key"`` and the setting ``weight``.
+    Raises ConfigError, saying what to write, for an unknown policy or an invalid weight; TypeError if it does not
+    decorate a class.
+    """
+    if policy is not None and not isinstance(policy, str):
+        raise TypeError('@placement takes the name of a policy: write @placement("rebalance") above the class')
+    placed = Placement(policy, weight)
+
+    def decorate(cls: AgentClassT) -> AgentClassT:
+        if not isinstance(cls, type):
+            raise TypeError("@placement is for agent classes: write it above the class, or use the setting placements")
+        setattr(cls, _PLACEMENT, placed.over(placement_of(cls)))
+        return cls
+
+    return decorate
+
+
+def idempotent(handler: HandlerT) -> HandlerT:
+    """Handler decorator: a call may run twice, so it is retried if its process is lost.
+
+    Use it above or below ``@message_handler``, ``@rpc`` or ``@event``. Raises TypeError for anything but a method.
+    """
+    if not inspect.isfunction(handler):
+        raise TypeError(
+            "@idempotent is for handler methods: write it, without parentheses, above or below @message_handler, @rpc"
+            " or @event"
+        )
+    setattr(handler, _IDEMPOTENT, True)
+    return handler
+
+
+def placement_of(cls: type[Any]) -> Placement:
+    """The ``@placement`` of the class, or of its nearest base."""
+    placed = getattr(cls, _PLACEMENT, None)
+    return placed if isinstance(placed, Placement) else Placement()
+
+
+@lru_cache(maxsize=1_024)
+def idempotent_messages(cls: type[Any]) -> frozenset[type[Any]]:
+    """The classes of messages whose calls may run twice.
+
+    Raises ConfigError if a marked method handles nothing, or if only some of a message's handlers are marked.
+    """
+    marked: dict[type[Any], str] = {}
+    unmarked: dict[type[Any], str] = {}
+    for name in dir(cls):
+        handler = getattr(cls, name, None)
+        is_marked = getattr(handler, _IDEMPOTENT, False) is True
+        if getattr(handler, "is_message_handler", False) is True:
+            types = filter(is_class, getattr(handler, "target_types", ()))
+            (marked if is_marked else unmarked).update(dict.fromkeys(types, name))
+        elif is_marked:
+            raise ConfigError(
+                f"{describe(cls)}.{name} is @idempotent but handles no messages: write @message_handler, @rpc or"
+                " @event above it too"
+            )
+    for message in marked.keys() & unmarked.keys():
+        raise ConfigError(
+            f"{describe(cls)} handles {message.__name__} in {marked[message]}, which is @idempotent, and in"
+            f" {unmarked[message]}, which is not: mark both, or neither"
+        )
+    return frozenset(marked)
+
+
+def hosted_type(
+    config: RuntimeConfig,
+    agent_type: str,
+    cls: type[Agent] | None,
+    name_of: Callable[[type[Any]], str],
+    store: str = IN_MEMORY,
+) -> HostedType:
+    """What the record says about a type that this process hosts; ``cls`` is the class of its agents, if known.
+
+    ``name_of`` gives the type names of messages; ``store`` is the identity of the store that keeps states.
+
+    Raises ConfigError if the policy needs something that the class lacks, and as ``idempotent_messages``.
+    """
+    placed = config.placement(agent_type)
+    if cls is not None:
+        placed = placed.over(placement_of(cls))
+    policy = Policy(placed.policy or Policy.BY_KEY)
+    if policy is Policy.REBALANCE:
+        _require_state(agent_type, cls)
+    weight = config.weight if placed.weight is None else placed.weight
+    if cls is None:
+        return HostedType(policy.value, weight)
+    has_state = policy.keyed and snapshot_interval_s(cls) is not None
+    idempotent_types = frozenset(map(name_of, idempotent_messages(cls)))
+    return HostedType(policy.value, weight, idempotent_types, store if has_state else "")
+
+
+def _require_state(agent_type: str, cls: type[Agent] | None) -> None:
+    if cls is None:
+        raise ConfigError(
+            f"{agent_type!r} can't be placed by 'rebalance' without its class, which has to save and load state:"
+            " register it by the class's register(...), or with expected_class="
+        )
+    missing = [
+        name
+        for name in ("save_state", "load_state")
+        if getattr(cls, name, None) in (None, getattr(BaseAgent, name), getattr(Agent, name, None))
+    ]
+    if missing:
+        raise ConfigError(
+            f"{agent_type!r} can't be placed by 'rebalance': {describe(cls)} has no {' and no '.join(missing)}, so its"
+            " agents would lose their state when they move. Write them, or use 'by_key'"
+        )
+
+
+def conflict_text(conflict: PolicyConflict, label_of: Callable[[NodeId], str]) -> str:
+    """Which hosts disagree, and what to do, as a text for people."""
+    agent_type, one, one_says, other, other_says, stores = conflict
+    if stores:
+        return (
+            f"the states of agents of type {agent_type!r:.100} are stored {_place_of(one_says)} by {label_of(one)} and"
+            f" {_place_of(other_says)} by {label_of(other)}: nothing is sent to them until all processes that host the"
+            " type have the same setting `state` (ZMQAGENTS_STATE). An SQLite file serves the processes of one machine"
+        )
+    return (
+        f"agents of type {agent_type!r:.100} are placed by {one_says!r:.40} in {label_of(one)} and by"
+        f" {other_says!r:.40} in {label_of(other)}: nothing is sent to them until all processes that host the type"
+        " name one policy, with @placement on its class or in the setting placements"
+    )
+
+
+def _place_of(store: str) -> str:
+    return "in memory" if store == IN_MEMORY else f"in store {store!r:.40}"
+
+
+class ConflictLog:
+    """Logs each pair of hosts that disagree about the policy of a type, once."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._version = -1
+        self._told: set[tuple[str, NodeId, NodeId]] = set()
+
+    def look(self) -> None:
+        """Log new conflicts; cheap if there are none."""
+        directory = self._node.directory
+        if directory.version == self._version:
+            return
+        self._version = directory.version
+        for conflict in directory.conflicts():
+            pair = (conflict.agent_type, conflict.one, conflict.other)
+            if pair not in self._told and len(self._told) < MAX_TOLD:
+                self._told.add(pair)
+                logger.error("%s", conflict_text(conflict, self._node.label))

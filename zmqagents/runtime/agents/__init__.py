@@ -1,1 +1,0 @@
-"""The agents of this process: creation, dispatch, persistence, placement and migration."""

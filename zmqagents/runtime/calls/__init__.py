@@ -1,0 +1,1 @@
+"""Calls and streams: the client, the server and the route to an agent."""

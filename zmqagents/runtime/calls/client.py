@@ -1,0 +1,436 @@
+"""Outgoing calls, to agents here or elsewhere.
+
+For an agent in this process, the message object itself is handed over, and handled in a task of its own. For others, it
+is serialized in a format that the receiver can read. If the receiver is lost before the message was sent, the agent is
+looked up again: a call that has certainly not run finds the agent's new home by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, ClassVar, TypeAlias
+
+from autogen_core import AgentId, CancellationToken, MessageContext, UnknownPayload
+from autogen_core.exceptions import UndeliverableException
+from msgspec import Struct
+
+from zmqagents._tasks import Exit, result_or_exit
+from zmqagents._text import check_text
+from zmqagents.config import RuntimeConfig
+from zmqagents.driver import Driver
+from zmqagents.errors import CallTimeoutError, RuntimeNotStartedError, SerializationError
+from zmqagents.protocol.causality.ancestry import DETACHED
+from zmqagents.protocol.effects import Fate
+from zmqagents.protocol.link.calls import NESTED, SMALL, Window, window_of
+from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.ids import AgentKey, CallId, ChainId, NodeId, agent_type_of, short
+from zmqagents.protocol.wire.records import ANSWERS_IN_PARTS, Record
+from zmqagents.runtime.calls.routes import Clues, Route
+from zmqagents.runtime.calls.streaming import LocalPartSender, PartQueue, StreamedResponse
+from zmqagents.runtime.context import RunningHandler, current_chain, set_deadline
+from zmqagents.runtime.dispatch.causality import Causality
+from zmqagents.runtime.dispatch.execution import after_lost_attempt, denies_execution
+from zmqagents.runtime.flow_control import Kind, SendQueues, check_size, min_payload_bytes
+from zmqagents.runtime.identities import agent_key
+from zmqagents.runtime.limits.pool import Lineage
+from zmqagents.runtime.limits.turns import RedirectedError, Turns, add_lineage
+from zmqagents.runtime.registry import Registry
+from zmqagents.runtime.serialization.exceptions import from_wire, peer_lost, undeliverable
+from zmqagents.runtime.serialization.lookup import how_to_register
+from zmqagents.runtime.tasks import HAS_TASK_CANCELLING, Tasks, is_cancelled
+
+logger = logging.getLogger("zmqagents")
+
+JSON = "application/json"
+NOT_KEPT = "zmqagents.errors.StateError"
+MAX_TIMEOUT_MS = 1 << 50  # 35,000 years: the wire needs a number for "no deadline"
+MAX_LOST = 4  # processes that an idempotent call may lose one after the other before its caller gets PeerLost
+_NOT_EXECUTED = frozenset({f.ErrorCode.UNDELIVERABLE, f.ErrorCode.DEADLINE, f.ErrorCode.UNREADABLE})
+
+
+class Call(Struct, eq=False):
+    """An outgoing call. Times are those of the event loop's clock."""
+
+    recipient: AgentId
+    key: AgentKey
+    message: Any
+    sender: AgentId | None
+    token: CancellationToken | None
+    message_id: str
+    deadline_s: float | None
+    began_s: float
+    chain: ChainId | None
+    """Set if a running handler makes the call; see ``runtime/context.py``."""
+    carrier: f.Context = None
+    """The trace context that travels with the call."""
+    hops: int = 0
+    call_id: CallId = 0
+    """The id of its last request frame; each attempt has a new one."""
+    window: Window = SMALL
+    """The flow-control window that it counts against."""
+    losses: int = 0
+    """How many processes were lost that may have handled it."""
+    lost: BaseException | None = None
+    """The error of the last attempt that may have run, if the call was sent again."""
+    lineage: Lineage = ()
+    """The turns that wait for it."""
+    cause: f.Cause = DETACHED
+    """``Sender`` sets it. The runtime's own calls, such as reminders, stay out of idle detection."""
+    is_here: bool = False
+    """Whether an agent of this process handles it."""
+    inbox: PartQueue | None = None
+    """Takes the parts of the answer; None if the caller wants none."""
+
+
+@dataclass(slots=True)
+class OperationCall:
+    """An outgoing operation on an agent or a node."""
+
+    operation: f.Operation
+    key: AgentKey
+    payload: bytes
+    deadline_s: float | None
+    chain: ChainId | None
+    call_id: CallId = 0
+    window: Window = SMALL
+    inbox: ClassVar[None] = None
+    token: ClassVar[None] = None
+
+
+Outcome: TypeAlias = f.Reply | f.Error | Fate
+
+
+class RpcClient:
+    """Sends calls, and waits for their outcomes."""
+
+    def __init__(
+        self,
+        config: RuntimeConfig,
+        driver: Driver,
+        registry: Registry,
+        tasks: Tasks,
+        refresh_record: Callable[[], None],
+        clues: Clues,
+        *,
+        turns: Turns,
+    ) -> None:
+        self._config = config
+        self._driver = driver
+        self._node = driver.node
+        self._loop = asyncio.get_running_loop()
+        self._dispatcher = registry.dispatcher
+        self._payloads = registry.payloads
+        self._exceptions = registry.exceptions
+        self._telemetry = registry.telemetry
+        self._counts = registry.counts
+        self._tasks = tasks
+        self.turns = turns
+        self._causality = Causality(driver)
+        self._refresh_record = refresh_record
+        self._route = partial(Route, config, driver, clues, registry.counts.seeking)
+        self.queues = SendQueues(driver, config.send_timeout_s)
+        """Messages that wait because their receiver's window is full."""
+        self._kinds = tuple(
+            Kind(partial(driver.node.can_send, window=window), self._send, window is NESTED) for window in Window
+        )
+
+    # -- the way to an agent -----------------------------------------------------------------------------------
+
+    async def call(self, call: Call) -> Any:
+        """Send a call to its agent, wherever that is. Returns the answer, or raises what the call ended with."""
+        self._refresh_record()
+        node = self._node
+        node_id = node.agents.known(call.key)  # the fast path: we know where the agent is
+        if node_id == node.node_id and node.agents.enter_active(call.key):
+            try:
+                return await self._call_here(call)
+            except RedirectedError:
+                call.is_here = False
+        if self._telemetry.enabled and call.carrier is None:
+            call.carrier = self._telemetry.carrier()
+        sender = call.sender
+        tally = self._counts.called[
+            None if sender is None else sender.type, call.recipient.type, type(call.message), True
+        ]
+        tally.begun += 1
+        node.activity.begin(call, call.key, call.cause)  # the handler that makes it may end first
+        try:
+            record = None if node_id is None or node_id == node.node_id else node.membership.get(node_id)
+            if node_id is None or record is None:
+                return await self._call_on_way(call, None)
+            answer = self._begin(node_id, call)
+            try:
+                outcome = await answer  # not by way of exchange: one coroutine less for each call
+            except asyncio.CancelledError:
+                self._give_up(call)
+                raise
+            if type(outcome) is f.Reply:
+                return self._read_reply(outcome, record, call.message)
+            return await self._call_on_way(call, (record, outcome))
+        except BaseException as error:
+            if not call.is_here:
+                tally = tally.failed(error)
+            if call.lost is not None and denies_execution(error):
+                raise after_lost_attempt(call.lost, error, call.key) from error
+            raise
+        finally:
+            node.activity.end(call, None)
+            if call.is_here:  # it is counted there
+                tally.begun -= 1
+            else:
+                tally.add(self._loop.time() - call.began_s)
+
+    async def _call_on_way(self, call: Call, tried: tuple[Record, Outcome] | None) -> Any:
+        """As ``call``, if the agent has to be found first, or was not where it was ``tried``, with that outcome."""
+        route = self._route(
+            call.key, deadline_s=call.deadline_s, began_s=call.began_s, chain=call.chain, token=call.token
+        )
+        while True:
+            if tried is not None:
+                record, outcome = tried
+                if isinstance(outcome, f.Reply):
+                    return self._read_reply(outcome, record, call.message)
+                if _is_unknown(outcome) and call.losses < MAX_LOST and self._may_run_twice(record, call):
+                    call.losses += 1
+                    call.lost = self.failure(outcome, call.key, record)
+                elif not route.goes_on(record.node_id, outcome):
+                    raise self.failure(outcome, call.key, record)
+            tried = None
+            reached = await self.next_host(route)
+            if reached is None:
+                try:
+                    return await self._call_here(call)
+                except RedirectedError:
+                    call.is_here = False
+                    continue
+            call.hops = route.hops
+            tried = reached, await self.exchange(reached.node_id, call)
+
+    async def next_host(self, route: Route) -> Record | None:
+        """The process to send to; None if it is this one. Raises what ``Route.next`` does."""
+        while (node_id := await route.next()) != self._node.node_id:
+            record = self._node.membership.get(node_id)
+            if record is not None:
+                return record
+            route.goes_on(node_id, Fate.UNDELIVERABLE)
+        return None
+
+    def _may_run_twice(self, record: Record, call: Call) -> bool:
+        """Whether the node of ``record`` marks its handlers of this message type as idempotent."""
+        if call.inbox is not None and call.inbox.begun:
+            return False
+        hosted = record.types.get(agent_type_of(call.key))
+        return hosted is not None and self._payloads.name_of_message(call.message) in hosted.idempotent
+
+    def route_to(self, key: AgentKey, deadline_s: float | None) -> Route:
+        """Begin the search for an agent."""
+        self._refresh_record()
+        return self._route(key, deadline_s=deadline_s, began_s=self._driver.now_s, chain=current_chain())
+
+    async def where(self, key: AgentKey) -> NodeId:
+        """The node where the agent is, or will be created. Raises AgentNotFound after ``discovery_timeout_s``."""
+        return await self.route_to(key, None).next(enter=False)
+
+    def left(self, key: AgentKey) -> None:
+        """A handler or operation that was admitted, by ``Route.next`` for instance, has ended."""
+        self._node.agents.left(key)
+        if self._node.effects:
+            self._driver.perform()
+
+    # -- calls -------------------------------------------------------------------------------------------------
+
+    async def _call_here(self, call: Call) -> Any:
+        call.is_here = True
+        context = MessageContext(
+            sender=call.sender,
+            topic_id=None,
+            is_rpc=True,
+            cancellation_token=call.token or CancellationToken(),
+            message_id=call.message_id,
+        )
+        task = self._tasks.spawn_then(self._handle_here(call, context), partial(self.left, call.key))
+        if call.token is None and call.deadline_s is None and HAS_TASK_CANCELLING:
+            try:
+                answer = await task
+            except asyncio.CancelledError as error:
+                if is_cancelled(task) and is_cancelled(asyncio.current_task()):
+                    raise
+                raise self._tasks.error_for(error) from error
+        else:
+            answer = await self._tasks.follow(task, call.token, call.deadline_s, call.recipient)
+        return result_or_exit(answer)
+
+    async def _handle_here(self, call: Call, context: MessageContext) -> Any:
+        starting = None if call.deadline_s is None else partial(self._check_deadline, call)
+        set_deadline(call.deadline_s)
+        parts = None if call.inbox is None else LocalPartSender(call.inbox)
+        handler = RunningHandler(self._node.agents.chains, call.key, call.chain, self._tasks.current(), parts)
+        handler.lineage = call.lineage
+        try:
+            if not self._causality.enter(handler, call.cause):
+                await self._causality.wait_for_causes(handler)
+            if self.turns.limits:
+                await self.turns.take(handler, call.message, context)
+            handler.begin(self._counts, call.recipient.type, call.message, context)
+            carrier = self._telemetry.carrier_here() if self._telemetry.enabled else None
+            return await self._dispatcher.call(call.key, call.message, context, carrier, starting, call.losses)
+        except BaseException as error:
+            handler.error = error
+            if isinstance(error, (KeyboardInterrupt, SystemExit)):
+                return Exit(error)
+            raise
+        finally:
+            handler.end()
+
+    def _check_deadline(self, call: Call) -> None:
+        if call.deadline_s is not None and call.deadline_s <= self._driver.now_s:
+            text = f"the deadline of a call to {call.recipient} passed before its handler started"
+            raise CallTimeoutError(text, executed=False)
+
+    def _request(self, call: Call, record: Record) -> f.Request:
+        """The request frame for the node of ``record``."""
+        sender = agent_key(call.sender) if call.sender is not None else None
+        type_name, content_type, payload = self._payloads.encode(call.message, record.readable)
+        check_size(payload, self._config.max_message_bytes, record)
+        check_text("the agent id", call.key)
+        if sender is not None:
+            check_text("the sender's agent id", sender)
+        return f.Request(
+            call.call_id,
+            call.key,
+            call.message_id,
+            sender,
+            type_name,
+            content_type,
+            None if call.deadline_s is None else self._remaining_ms(call.deadline_s),
+            call.hops,
+            add_lineage(call.carrier, call.lineage, record) if call.lineage else call.carrier,
+            payload,
+            call.chain,
+            call.losses,
+            call.cause,
+        )
+
+    def _agent(self, call: OperationCall) -> f.Agent:
+        timeout_ms = self._remaining_ms(call.deadline_s)
+        return f.Agent(call.call_id, call.operation, call.key, timeout_ms, call.payload, call.chain)
+
+    def _remaining_ms(self, deadline_s: float | None) -> int | None:
+        if deadline_s is None:
+            return None
+        return max(math.ceil(min((deadline_s - self._driver.now_s) * 1_000, MAX_TIMEOUT_MS)), 0)
+
+    async def exchange(self, node_id: NodeId, call: Call | OperationCall) -> Outcome:
+        """Send a call and wait for its outcome. If the caller gives up, the call is cancelled at the receiver."""
+        try:
+            return await self._begin(node_id, call)
+        except asyncio.CancelledError:
+            self._give_up(call)
+            raise
+
+    def _begin(self, node_id: NodeId, call: Call | OperationCall) -> asyncio.Future[Outcome]:
+        """Send a call as soon as its receiver has room. Returns a future for its outcome."""
+        if self._driver.closed:
+            raise RuntimeNotStartedError("the runtime was stopped before the message was sent")
+        node = self._node
+        answer: asyncio.Future[Outcome]
+        if call.inbox is not None and (record := node.membership.get(node_id)) is not None:
+            answer = self._begin_in_parts(record, call, call.inbox)
+        else:
+            answer = self._loop.create_future()
+        call.call_id = node.pending.next_id()
+        call.window = window_of(
+            len(call.payload) if isinstance(call, OperationCall) else min_payload_bytes(call.message), call.chain
+        )
+        if self.queues.must_wait(node_id, self._kinds[call.window]):
+            self._wait(node_id, call, answer)
+        else:
+            self._send(node_id, call, answer)
+        if call.token is not None:
+            call.token.link_future(answer)
+        return answer
+
+    def _begin_in_parts(self, record: Record, call: Call, inbox: PartQueue) -> StreamedResponse:
+        if ANSWERS_IN_PARTS not in record.features:
+            text = "It can't stream responses: update zmqagents there, or use send_message."
+            raise undeliverable(text, call.key, _label(record))
+        return StreamedResponse(inbox, self._driver, partial(self._read_reply, peer=record, asked=call.message))
+
+    def _wait(self, node_id: NodeId, call: Call | OperationCall, answer: asyncio.Future[Outcome]) -> None:
+        """Send a call once its receiver has room, if that is before its deadline."""
+        self.queues.wait(node_id, self._kinds[call.window], call, answer)
+        if call.deadline_s is not None:
+            timer = asyncio.get_running_loop().call_at(call.deadline_s, _end, answer, Fate.DEADLINE)
+            answer.add_done_callback(lambda _: timer.cancel())
+
+    def _give_up(self, call: Call | OperationCall) -> None:
+        self._node.cancel(call.call_id)
+        self._driver.schedule_flush()
+
+    def _send(self, node_id: NodeId, call: Call | OperationCall, answer: asyncio.Future[Outcome]) -> None:
+        """Send a call to a node that has room, or queue it again if it proves to be large.
+
+        The frame is not kept: neither while the call waits nor while its handler runs.
+        """
+        record = self._node.membership.get(node_id)
+        if record is not None:
+            frame = self._request(call, record) if isinstance(call, Call) else self._agent(call)
+            window = window_of(len(frame.payload), call.chain)
+            if window is not call.window:
+                call.window = window
+                if self.queues.must_wait(node_id, self._kinds[window]):
+                    self._wait(node_id, call, answer)
+                    return
+            in_parts = call.inbox is not None
+            if self._node.call(node_id, frame, answer, call.deadline_s, self._driver.now_s, in_parts=in_parts):
+                self._driver.message_made(urgent=True)
+                return
+        answer.set_result(Fate.UNDELIVERABLE)
+
+    def _read_reply(self, reply: f.Reply | f.AnswerPart, peer: Record, asked: Any) -> Any:
+        """Decode the answer to ``asked``. Only who has sent an UnknownPayload may get one back."""
+        message = self._payloads.decode_response(reply.type_name, reply.content_type, reply.payload, asked)
+        if type(message) is UnknownPayload and type(asked) is not UnknownPayload:
+            raise SerializationError(
+                f"{_label(peer)} responded with a {reply.type_name!r} as {reply.content_type}, which this"
+                f" process can't read: {how_to_register(reply.type_name, reply.content_type)}"
+            )
+        return message
+
+    def failure(self, outcome: f.Error | Fate, key: AgentKey, peer: Record) -> BaseException:
+        """The exception for a call that ``peer`` did not respond to with a result."""
+        label = _label(peer)
+        if isinstance(outcome, f.Error):
+            error = from_wire(self._exceptions, outcome, key, label)
+            if outcome.code in _NOT_EXECUTED:
+                vars(error)["executed"] = False
+            elif isinstance(error, UndeliverableException):  # raised by an older host, a factory or an intervention
+                vars(error).setdefault("executed", None)
+            return error
+        if outcome is Fate.DEADLINE:
+            return CallTimeoutError(f"{key} on {label} did not respond before the call's deadline", peer=label)
+        if outcome is Fate.UNDELIVERABLE:
+            return undeliverable("It went away.", key, label)
+        return peer_lost(key, label)
+
+
+def _label(record: Record) -> str:
+    """As ``Node.label``, but also for a node that is gone."""
+    return f"{record.instance_id} ({short(record.node_id)})" if record.instance_id else short(record.node_id)
+
+
+def _is_unknown(outcome: f.Error | Fate) -> bool:
+    """Whether the handler may have been in vain: its process was lost, or stopped it, or could not keep its state."""
+    if isinstance(outcome, f.Error):
+        return outcome.code == f.ErrorCode.CANCELLED or outcome.exception == NOT_KEPT
+    return outcome is Fate.PEER_LOST
+
+
+def _end(future: asyncio.Future[Any], outcome: Fate) -> None:
+    if not future.done():
+        future.set_result(outcome)

@@ -1,0 +1,280 @@
+"""Answers that come in parts: ``send_part`` in the handler, ``Stream`` at the caller.
+
+Between two processes there is credit (SPEC.md section 8.8), and within one a queue of ``MAX_BUFFERED_PARTS``.
+So a handler is never far ahead of its reader: ``send_part`` waits. Whoever leaves a stream cancels its call, which
+stops the handler.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Coroutine
+from types import TracebackType
+from typing import Any
+
+from autogen_core import MessageHandlerContext
+from typing_extensions import Self
+
+from zmqagents._tasks import catch_exit, create_task, result_or_exit
+from zmqagents.driver import Driver
+from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.ids import CallId, NodeId
+from zmqagents.runtime.context import running_handler
+from zmqagents.runtime.flow_control import Kind, Sender, SendQueues, check_size
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+
+MAX_BUFFERED_PARTS = 32  # parts that a handler may be ahead of a reader in its own process
+
+
+async def send_part(part: Any) -> None:
+    """Stream a part of the response before the handler returns. Waits while the reader is slow.
+
+    Call it from a message handler, which is cancelled if its reader stops. A part can be any value that a response can.
+    It is dropped if the caller is not streaming (``send_message``, an event). Raises SerializationError,
+    MessageTooLargeError or BackpressureError, and RuntimeError outside of a running handler.
+    """
+    handler = running_handler()
+    if handler is None:
+        MessageHandlerContext.agent_id()  # raises RuntimeError, unless another runtime than ours runs the handler
+    elif handler.has_ended:
+        raise RuntimeError("send_part was called after its handler had returned: await it in the handler")
+    elif handler.parts is not None:
+        await handler.parts.send(part)
+    else:
+        await asyncio.sleep(0)  # so that a handler that does nothing else can be cancelled
+
+
+# -- the caller's end --------------------------------------------------------------------------------------------------
+
+
+class PartQueue:
+    """Parts that wait for their reader."""
+
+    def __init__(self) -> None:
+        self.waiting: deque[Any] = deque()
+        self.begun = False
+        """Whether any part has come: then the call can't be repeated."""
+        self.changed = asyncio.Event()
+        """Set when a part or the end of the answer has come."""
+        self.taken: Callable[[Any], None] = lambda _: None
+        """Called as a part leaves ``waiting``: there is room for another."""
+        self.read: Callable[[Any], Any] = lambda part: part
+        """Makes a message of a part."""
+        self.left: Callable[[], None] = lambda: None
+        """Called when the reader has left."""
+
+    def add(self, part: Any) -> None:
+        """A part has come."""
+        self.begun = True
+        self.waiting.append(part)
+        self.changed.set()
+
+    def take(self) -> Any:
+        """The next part."""
+        return self.read(self.drop())
+
+    def drop(self) -> Any:
+        """As ``take``, but the part is not read."""
+        part = self.waiting.popleft()
+        self.taken(part)
+        return part
+
+
+class StreamedResponse(asyncio.Future[Any]):
+    """The outcome of a call to another process whose answer comes in parts; ``read`` makes messages of these."""
+
+    def __init__(self, inbox: PartQueue, driver: Driver, read: Callable[[f.AnswerPart], Any]) -> None:
+        super().__init__(loop=asyncio.get_running_loop())
+        self.inbox = inbox
+        self._driver = driver
+        inbox.taken, inbox.read = self._taken, read
+
+    def _taken(self, frame: f.AnswerPart) -> None:
+        if self._driver.node.parts.read(frame):
+            self._driver.schedule_flush()
+
+
+class Stream:
+    """A streaming response: its parts, and then the handler's return value.
+
+    ::
+
+        async with runtime.stream(Ask("hi"), AgentId("teller", "default")) as parts:
+            async for part in parts:
+                ...
+            answer = await parts.answer()
+
+    A slow reader slows the handler, and leaving the block cancels it. If the call fails, iteration or ``answer()``
+    raises the error. Once a part has arrived the call is never retried, even if its handler is idempotent.
+    """
+
+    def __init__(self, call: Callable[[PartQueue], Coroutine[Any, Any, Any]]) -> None:
+        self._call = call
+        self._inbox = PartQueue()
+        self._answer: asyncio.Task[Any] | None = None
+        self._left = False
+
+    async def __aenter__(self) -> Self:
+        if self._answer is not None:
+            raise RuntimeError("a stream can be used once: call runtime.stream() again")
+        self._answer = create_task(self._run())
+        self._answer.add_done_callback(lambda _: self._inbox.changed.set())
+        return self
+
+    async def _run(self) -> Any:
+        return await catch_exit(self._call(self._inbox))
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        answer = self._begun()
+        self._left = True
+        self._inbox.left()
+        answer.cancel()
+        await asyncio.wait([answer])
+        if not answer.cancelled():
+            answer.exception()  # else asyncio would report it as never retrieved
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        if not await self._comes():
+            raise StopAsyncIteration
+        return self._inbox.take()
+
+    async def answer(self) -> Any:
+        """What the handler returned. Drops the parts that have not been read."""
+        while await self._comes():
+            self._inbox.drop()
+        return self._outcome()
+
+    async def _comes(self) -> bool:
+        """Wait for the next part; False if there is none. Raises what the call has ended with."""
+        inbox = self._inbox
+        while not inbox.waiting:
+            if self._begun().done():
+                self._outcome()
+                return False
+            inbox.changed.clear()
+            await inbox.changed.wait()
+        return True
+
+    def _outcome(self) -> Any:
+        if self._left and self._begun().cancelled():
+            raise RuntimeError("the stream was left before its response arrived: read it in the block")
+        return result_or_exit(self._begun().result())
+
+    def _begun(self) -> asyncio.Task[Any]:
+        if self._answer is None:
+            raise RuntimeError("enter the stream first: async with runtime.stream(message, agent) as parts")
+        return self._answer
+
+
+# -- the handler's end -------------------------------------------------------------------------------------------------
+
+
+class LocalPartSender:
+    """To a reader in the same process, who gets the objects themselves."""
+
+    def __init__(self, inbox: PartQueue) -> None:
+        self._inbox = inbox
+        self._turn = asyncio.Lock()
+        self._room = asyncio.Event()
+        self._left = False
+        inbox.taken = lambda _: self._room.set()
+        inbox.read = lambda part: part  # an earlier attempt in another process has set a decoder
+        inbox.left = self.leave
+
+    def leave(self) -> None:
+        """Nobody reads any more: what the handler still sends is dropped."""
+        self._left = True
+        self._room.set()
+
+    async def send(self, part: Any) -> None:
+        """See ``send_part``."""
+        if self._left:
+            await asyncio.sleep(0)  # so that a handler that does nothing else can be cancelled
+            return
+        if self._turn.locked() or len(self._inbox.waiting) >= MAX_BUFFERED_PARTS:
+            async with self._turn:
+                while len(self._inbox.waiting) >= MAX_BUFFERED_PARTS and not self._left:
+                    self._room.clear()
+                    await self._room.wait()
+                self._inbox.add(part)
+        else:
+            self._inbox.add(part)
+
+
+class PartTransmitter:
+    """Sends parts to other processes. Streams that wait for the same link take turns."""
+
+    def __init__(self, driver: Driver, payloads: PayloadRegistry, queues: SendQueues, max_message_bytes: int) -> None:
+        self.driver = driver
+        self.node = driver.node
+        self.queues = queues
+        self.kind = Kind(driver.node.parts.has_way, self._take_turn)
+        self._payloads = payloads
+        self._max_message_bytes = max_message_bytes
+
+    def frame(self, peer: NodeId, call_id: CallId, part: Any) -> f.AnswerPart:
+        """Serialize a part. Raises SerializationError or MessageTooLargeError."""
+        record = self.node.membership.get(peer)
+        type_name, content_type, payload = self._payloads.encode(part, record.readable if record else {})
+        check_size(payload, self._max_message_bytes, record)
+        return f.AnswerPart(call_id, type_name, content_type, payload)
+
+    def put(self, peer: NodeId, frame: f.AnswerPart) -> None:
+        """Send a part now."""
+        self.node.parts.send(peer, frame)
+        self.driver.message_made(urgent=False)
+
+    def _take_turn(self, peer: NodeId, frame: f.AnswerPart, sender: Sender) -> None:
+        self.put(peer, frame)
+        sender.set_result(None)
+
+
+class RemotePartSender:
+    """To a caller in another process."""
+
+    def __init__(self, out: PartTransmitter, peer: NodeId, call_id: CallId) -> None:
+        self._out = out
+        self._peer = peer
+        self._call_id = call_id
+        self._turn = asyncio.Lock()
+        self.changed = asyncio.Event()
+        """Set when there is new credit, or nobody wants the parts any more."""
+        self._has_left = False
+
+    def leave(self) -> None:
+        """Nobody reads any more: what the handler still sends is dropped."""
+        self._has_left = True
+        self.changed.set()
+
+    def _is_read(self) -> bool:
+        return not self._has_left and self._out.node.parts.are_wanted(self._peer, self._call_id)
+
+    async def send(self, part: Any) -> None:
+        """See ``send_part``."""
+        if not self._is_read():
+            await asyncio.sleep(0)  # so that a handler that does nothing else can be cancelled
+            return
+        out, peer = self._out, self._peer
+        frame = out.frame(peer, self._call_id, part)
+        parts, queues = out.node.parts, out.queues
+        if not self._turn.locked() and parts.has_credit(peer, self._call_id) and not queues.must_wait(peer, out.kind):
+            out.put(peer, frame)
+            return
+        async with self._turn:
+            while self._is_read() and not parts.has_credit(peer, self._call_id):
+                self.changed.clear()
+                await self.changed.wait()
+            if not self._is_read():
+                return
+            if queues.must_wait(peer, out.kind):
+                sent: Sender = asyncio.get_running_loop().create_future()
+                queues.wait(peer, out.kind, frame, sent)
+                await sent
+            else:
+                out.put(peer, frame)

@@ -1,0 +1,228 @@
+"""What the calls of a handler inherit from it: its call chain (SPEC.md section 8.2) and its deadline.
+
+A call is *nested* if a handler makes it before that handler has ended. Nested calls have a chain: ``current_chain()``
+here, ``Request.chain`` or ``Agent.chain`` on the wire. All calls that they lead to have the same one. For other calls
+it is None.
+
+Both are in context variables, because agents call through AutoGen's ``BaseAgent.send_message``, which takes neither.
+Background tasks that a handler leaves behind inherit the context, but once it has ended, their calls are not nested
+any more. Times are those of the event loop's clock, in seconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from time import monotonic
+from typing import Any, Protocol
+
+from autogen_core import MessageContext
+from msgspec import Struct
+
+from zmqagents.errors import CallTimeoutError
+from zmqagents.protocol.agents.call_chains import Chains
+from zmqagents.protocol.causality.ancestry import Ancestry
+from zmqagents.protocol.causality.idle import Activity
+from zmqagents.protocol.wire.frames import Cause, Stamp
+from zmqagents.protocol.wire.ids import AgentKey, ChainId
+from zmqagents.runtime.limits.pool import Lineage, Turn
+from zmqagents.runtime.telemetry.counters import Counts, Tally
+from zmqagents.runtime.telemetry.runs import Runs
+
+DEADLINE_SKEW_S = 0.1  # a remote caller's deadline is earlier than ours by the request's time in transit
+
+
+class PartSender(Protocol):
+    """Where the parts of one answer go."""
+
+    async def send(self, part: Any) -> None:
+        """Send one; waits while the reader is slow."""
+
+
+class RunningHandler(Struct, eq=False):
+    """A running handler; the calls of this task are its own from ``begin`` to ``end``."""
+
+    chains: Chains
+    key: AgentKey
+    own_chain: ChainId | None
+    """That of the call it handles: None for an event, or if that call is not nested."""
+    task: asyncio.Task[Any] | None = None
+    """The task that it runs in, until it ends."""
+    parts: Any = None
+    """A ``PartSender`` for the parts of its answer; None if its caller wants none."""
+    joined: bool = False
+    has_ended: bool = False
+    error: BaseException | None = None
+    """What it ended with; to be set before ``end``."""
+    tally: Tally | None = None
+    """Where it is counted."""
+    runs: Runs | None = None
+    """Where it is recorded for viewers."""
+    began_s: float = 0.0
+    lineage: Lineage = ()
+    """The turns that wait for this handler, and its own; see ``pool.py``."""
+    turn: Turn | None = None
+    """Set, until it ends, if its agent type has concurrency limits."""
+    cause: Cause | None = None
+    stamp: Stamp | None = None
+    """Those of its message; see ``dispatch/causality.py``."""
+    ancestry: Ancestry | None = None
+    """Set when it first sends a message."""
+    activity: Activity | None = None
+    """Where it counts for idle detection."""
+    message: Any = None
+    context: MessageContext | None = None
+    """What it handles, while it runs."""
+    token: str | None = None
+    """Identifies its event or job across attempts; see ``events/tokens.py``."""
+    published: tuple[str, Counter[str]] | None = None
+    """What the tokens of its events derive from, and how many equal ones it has published."""
+
+    def begin(self, counts: Counts, agent_type: str, message: Any, context: MessageContext) -> None:
+        """It is about to be called, and counts from now on."""
+        _handler.set(self)
+        self.message, self.context = message, context
+        sender = context.sender
+        sender_type = None if sender is None else sender.type
+        tally = self.tally = counts.handled[sender_type, agent_type, type(message), context.is_rpc]
+        tally.begun += 1
+        if counts.held.wants_wake:
+            counts.held.wake()
+        self.runs = counts.runs
+        self.began_s = counts.runs.begin(self, self.key, message, context)
+
+    def call(self) -> ChainId | None:
+        """The chain for a call that the handler makes now; None once it has ended."""
+        if self.has_ended:
+            return None
+        if self.own_chain is None:
+            self.own_chain = self.chains.begin()
+        if not self.joined:
+            self.joined = True
+            if self.turn is not None:
+                self.turn.chain = self.own_chain
+            self.chains.join(self.key, self.own_chain)
+        return self.own_chain
+
+    @property
+    def chain(self) -> ChainId | None:
+        """The chain of the calls it has made; None if it has made none."""
+        return self.own_chain if self.joined else None
+
+    def end(self) -> None:
+        """The handler has ended."""
+        self.has_ended = True
+        self.task = None  # whose context refers to this object
+        self.message = self.context = None
+        if self.activity is not None:
+            self.activity.end(self, None)
+        self.lineage = ()
+        if self.turn is not None:
+            self.turn.pool.remove(self.turn)
+            self.turn = None
+        tally = self.tally
+        if tally is not None:
+            error = self.error
+            if error is not None:
+                error = _as_counted(error)
+                tally = tally.failed(error)
+            tally.add(monotonic() - self.began_s)
+            if self.runs is not None:
+                self.runs.end(self, error, self.own_chain)
+        if self.joined and self.own_chain is not None:
+            self.chains.leave(self.key, self.own_chain)
+
+
+def _as_counted(error: BaseException) -> BaseException:
+    """A cancellation at the handler's deadline counts as a timeout, which is a failure; other cancellations are not."""
+    deadline_s = _deadline_s.get()
+    if deadline_s is None or not isinstance(error, asyncio.CancelledError):
+        return error
+    is_due = asyncio.get_running_loop().time() >= deadline_s - DEADLINE_SKEW_S
+    return CallTimeoutError("the handler was cancelled at its deadline") if is_due else error
+
+
+_handler: ContextVar[RunningHandler | None] = ContextVar("zmqagents_handler", default=None)
+
+
+def running_handler() -> RunningHandler | None:
+    """The handler that this task, or the one that has started it, runs or ran; None if there is none."""
+    return _handler.get()
+
+
+def current_chain() -> ChainId | None:
+    """The chain for a call made now; None unless a running handler makes it."""
+    handler = _handler.get()
+    return None if handler is None else handler.call()
+
+
+def caller_of(chains: Chains) -> asyncio.Task[Any] | None:
+    """The task of the running handler of the node of ``chains`` that has led to this call, or None."""
+    handler = _handler.get()
+    return None if handler is None or handler.chains is not chains else handler.task
+
+
+_deadline_s: ContextVar[float | None] = ContextVar("zmqagents_deadline_s", default=None)
+
+
+@contextmanager
+def call_timeout(timeout_s: float) -> Iterator[None]:
+    """Calls made inside this block have to end within ``timeout_s`` seconds from its start.
+
+    If not, they raise CallTimeoutError. An earlier deadline from outside, such as that of the call being handled,
+    stays in force. Raises ValueError if ``timeout_s`` is not above 0, TypeError if it is not a number.
+    """
+    check_timeout(timeout_s)
+    if timeout_s <= 0:
+        raise ValueError(f"timeout_s is {timeout_s}: it must be above 0")
+    with until(earliest(_deadline_s.get(), asyncio.get_running_loop().time() + timeout_s)):
+        yield
+
+
+@contextmanager
+def until(deadline_s: float | None) -> Iterator[None]:
+    """Calls made inside this block have the deadline ``deadline_s``, or none; outer deadlines don't apply."""
+    token = _deadline_s.set(deadline_s)
+    try:
+        yield
+    finally:
+        _deadline_s.reset(token)
+
+
+def set_deadline(deadline_s: float | None) -> None:
+    """As ``until``, for the rest of this task."""
+    if _deadline_s.get() is not deadline_s:
+        _deadline_s.set(deadline_s)
+
+
+def current_deadline_s(timeout_s: float | None, default_timeout_s: float | None, now_s: float) -> float | None:
+    """The deadline of a call made now, from its own or the default timeout; the enclosing deadline if earlier.
+
+    Raises what ``check_timeout`` does.
+    """
+    own = timeout_s if timeout_s is not None else default_timeout_s
+    if own is None:
+        return _deadline_s.get()
+    check_timeout(own)
+    return earliest(_deadline_s.get(), now_s + own)
+
+
+def check_timeout(timeout_s: float) -> None:
+    """Raises TypeError if it is not a number, ValueError for NaN."""
+    try:
+        is_nan = math.isnan(0.0 + timeout_s)
+    except TypeError:
+        raise TypeError(f"timeout_s={timeout_s!r:.80}: write a number of seconds, such as 3 or 0.5") from None
+    if is_nan:
+        raise ValueError(f"timeout_s={timeout_s}: write a number of seconds, such as 3 or 0.5")
+
+
+def earliest(one_s: float | None, other_s: float | None) -> float | None:
+    """The earlier of two deadlines; None means none."""
+    if one_s is None or other_s is None:
+        return other_s if one_s is None else one_s
+    return min(one_s, other_s)

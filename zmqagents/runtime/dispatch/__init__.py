@@ -1,0 +1,1 @@
+"""The one path from an accepted message to its handler and its outcome."""

@@ -1,0 +1,265 @@
+"""Events that outlive their publisher: durable ones, those of persisted agents, and dead letters.
+
+An event for a recipient that has a host is *held* (``outbox.py``) and sent at once. One for a recipient without a host
+is *parked*: stored for the scheduler. Later events for that recipient are parked behind it until it is under way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from zmqagents.errors import MessageTooLargeError, StateError, StoreError
+from zmqagents.protocol.agents.event_order import POISON
+from zmqagents.protocol.members.membership import Change, MemberChange
+from zmqagents.protocol.wire.frames import Event, Operation
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.protocol.wire.records import Phase
+from zmqagents.runtime.durable.events.outbox import RETRY_S, HeldEvent, Outbox
+from zmqagents.runtime.durable.events.records import UNAVAILABLE, EventRecords, StoreRequest
+from zmqagents.runtime.durable.events.subscribers import Subscribers
+from zmqagents.runtime.durable.events.upkeep import EventUpkeep
+from zmqagents.runtime.durable.homes import UNREACHABLE, Channel
+from zmqagents.runtime.durable.message import DurableMessage
+from zmqagents.runtime.durable.storage import now_ms
+from zmqagents.runtime.events.dead_letters import DeadLetters
+from zmqagents.runtime.events.storage import Accepted
+from zmqagents.runtime.events.tokens import new_token, revived
+from zmqagents.runtime.identities import is_agent_key
+from zmqagents.runtime.tasks import Tasks
+
+logger = logging.getLogger("zmqagents")
+
+MAX_PARKED_AGENTS = 100_000  # about 30 MiB; for the oldest beyond that, a new event may overtake parked ones
+MAX_UNWRITTEN = 16_384  # dead letters that wait for the store; further ones are only reported
+REMOTE_TRIES = 120  # a minute, for a process with the store to come back
+MAX_LOST_STORES = 8
+COUNT_S = 2.0  # for the store to count an attempt
+FLUSH_S = 2.0  # at a stop, for each bit of progress of the last writes
+
+
+class DurableEvents:
+    """The ``EventStorage`` of a started runtime. ``upkeep`` is None if it has no store."""
+
+    def __init__(
+        self,
+        channel: Channel,
+        records: EventRecords,
+        outbox: Outbox,
+        subscribers: Subscribers,
+        *,
+        upkeep: EventUpkeep | None,
+        dead_letters: DeadLetters,
+        tasks: Tasks,
+    ) -> None:
+        self._channel = channel
+        self._node = channel.node
+        self._records = records
+        self._outbox = outbox
+        self._subscribers = subscribers
+        self._upkeep = upkeep
+        self._dead_letters = dead_letters
+        self._tasks = tasks
+        self._last_parked: OrderedDict[AgentKey, str] = OrderedDict()
+        self._unannounced: set[AgentKey] = set()
+        """Those whose last event was parked without their scheduler's knowledge."""
+        self._absent: dict[str, list[str]] = {}
+        self._absent_version = -1
+        self._unwritten: set[asyncio.Task[None]] = set()
+        self._has_seen_store = self.has_absent_subscribers = records.has_store
+        self._closed = False
+
+    # -- publishing --------------------------------------------------------------------------------------------
+
+    def warn_of_absent(self, topic_type: str) -> None:
+        """See ``EventStorage``."""
+        self._subscribers.warn(topic_type)
+
+    async def accept(self, event: Event, publisher: AgentKey | None) -> Accepted:
+        """See ``EventStorage``. For a durable event, raises StateError or MessageTooLargeError."""
+        token, added = event.token or "", list[HeldEvent]()
+        if publisher is None:
+            self._records.any_store()
+        try:
+            absent = [f"{name}/{event.topic_source}" for name in await self._absent_types(event.topic_type)]
+            keys = dict.fromkeys([*event.recipients, *(key for key in absent if key != event.sender)])
+            messages = [self._records.message_of(event, key, token) for key in keys if is_agent_key(key)]
+            parked, stored = [], []
+            for message in messages:
+                self._subscribers.recipients.add(agent_type_of(message.agent))
+                if message.agent not in event.recipients or await self._must_park(message.agent):
+                    parked.append(message.agent)
+                    await self._park(token, message, publisher)
+                    continue
+                is_new = self._outbox.get((token, message.agent)) is None
+                held = self._outbox.hold(token, message, publisher)
+                added += [held] * is_new
+                stored.append(held.message)
+            if publisher is None:
+                await asyncio.gather(*map(self._put, stored))
+        except BaseException as error:
+            if isinstance(error, MessageTooLargeError) or (isinstance(error, StoreError) and error.committed is False):
+                for held in added:
+                    held.is_written = False
+            self._withdraw(added)
+            if isinstance(error, UNAVAILABLE) and not isinstance(error, MessageTooLargeError):
+                raise StateError(
+                    f"the durable event {event.message_id!r} may or may not have been stored; publishing it again is"
+                    f" safe if it had a message_id: {error}"
+                ) from error
+            raise
+        return Accepted(parked, partial(self._withdraw, added))
+
+    def _withdraw(self, added: list[HeldEvent]) -> None:
+        for held in added:
+            self._outbox.withdraw(held)
+
+    async def _absent_types(self, topic_type: str) -> list[str]:
+        if self._records.has_store:
+            return self._subscribers.stored(topic_type)
+        version = self._node.directory.version
+        if version != self._absent_version or len(self._absent) >= MAX_PARKED_AGENTS:
+            self._absent_version, self._absent = version, {}
+        cache = self._absent
+        if topic_type not in cache:
+            node_id = self._records.any_store()
+            cache[topic_type] = await self._channel.ask(node_id, Operation.ABSENT_SUBSCRIBERS, topic_type, list[str])
+        return [*cache[topic_type], *self._subscribers.stored(topic_type)]
+
+    async def _put(self, message: DurableMessage) -> None:
+        for _ in range(MAX_LOST_STORES):
+            with suppress(*UNREACHABLE):
+                await self._records.ask(message.agent, StoreRequest(put=message))
+                return
+            await asyncio.sleep(RETRY_S)
+        await self._records.ask(message.agent, StoreRequest(put=message))
+
+    async def _must_park(self, agent: AgentKey) -> bool:
+        if not self._records.has_host(agent):
+            return self._node.agents.event_target(agent) is None  # a process that stops still serves itself
+        last = self._last_parked.get(agent)
+        if last is None:
+            return False
+        with suppress(*UNAVAILABLE):
+            if last not in self._outbox.keys and not await self._records.ask(agent, StoreRequest(is_parked=last)):
+                self._parked(agent, None if self._last_parked.get(agent) == last else self._last_parked.get(agent))
+        return agent in self._last_parked
+
+    async def _park(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> None:
+        agent = message.agent
+        rescan = agent in self._unannounced
+        self._parked(agent, message.key)
+        if self._records.has_host(agent):
+            with suppress(*UNAVAILABLE):
+                request = StoreRequest(put=message, rescan=rescan)
+                await self._records.ask(agent, request, self._records.scheduler_of(agent))
+                self._unannounced.discard(agent)
+                return
+        else:
+            self._subscribers.warn_of_waiting(agent_type_of(agent))
+        if publisher is None:
+            await self._put(message)
+        else:  # its handler neither waits nor fails: if this write is late, its commit includes the record
+            self._outbox.release(self._outbox.hold(token, message, publisher))
+
+    def _parked(self, agent: AgentKey, key: str | None) -> None:
+        if key is None:
+            self._last_parked.pop(agent, None)
+            self._unannounced.discard(agent)
+            return
+        self._last_parked[agent] = key
+        self._unannounced.add(agent)
+        if len(self._last_parked) > MAX_PARKED_AGENTS:
+            self._parked(next(iter(self._last_parked)), None)
+
+    # -- how deliveries end ------------------------------------------------------------------------------------
+
+    async def count_attempt(self, event: Event) -> None:
+        """See ``EventStorage``."""
+        found = filter(None, (self._outbox.get((event.token or "", key)) for key in event.recipients))
+        if writes := [self._outbox.count_attempt(held, event.crashes or 0) for held in found]:
+            await asyncio.wait(writes, timeout=COUNT_S)
+
+    def finished(self, token: str, recipient: AgentKey) -> None:
+        """See ``EventStorage``."""
+        held = self._outbox.get((token, recipient))
+        if held is not None and not self._closed:
+            self._outbox.finish(held)
+
+    def give_up(self, event: Event, reason: str, *, may_wait: bool = False) -> list[asyncio.Task[Any]]:
+        """See ``EventStorage``."""
+        writes: list[asyncio.Task[Any]] = []
+        can_store = self._has_seen_store and not self._closed and not self._tasks.cut_off
+        for key in event.recipients:
+            if (event.token, key) in self._outbox.left_behind:
+                continue
+            held = self._outbox.get((event.token or "", key))
+            if can_store and may_wait and event.token is not None and (held is not None or self._records.has_store):
+                # A forwarded event gets a record of its own: its holder takes it for finished, and deletes the first.
+                held = held or self._outbox.hold(event.token, self._records.message_of(event, key, new_token()), None)
+                self._parked(key, self._last_parked.get(key, held.message.key))
+                writes.append(self._outbox.release(held, event.crashes))
+                continue
+            self._dead_letters.add_event(replace(event, recipients=[key]), reason)
+            if can_store and is_agent_key(key) and (held is not None or len(self._unwritten) < MAX_UNWRITTEN):
+                writes.append(self._tasks.spawn(self._store_dead_letter(event, key, reason), self._tasks.context))
+                self._unwritten.add(writes[-1])
+                writes[-1].add_done_callback(self._unwritten.discard)
+        return writes
+
+    async def _store_dead_letter(self, event: Event, key: AgentKey, reason: str) -> None:
+        message = self._records.message_of(
+            replace(event, token=revived(event.token or new_token())), key, event.message_id
+        )
+        earlier = event.crashes or 0  # the frame is that of the last attempt
+        message = replace(message, attempts=earlier + 1, crashes=earlier + (reason == POISON))
+        request, tries = StoreRequest(put=message.dead_lettered(reason, now_ms())), 0
+        while True:
+            try:
+                await self._records.ask(key, request)
+                break
+            except UNAVAILABLE as error:
+                tries += not self._records.has_store and self._outbox.get((event.token or "", key)) is None
+                if tries == REMOTE_TRIES or isinstance(error, MessageTooLargeError):
+                    logger.warning("the dead letter %s was not stored: %s", message.label, error)
+                    self._has_seen_store = bool(self._records.members())
+                    return
+            await asyncio.sleep(RETRY_S)
+        self.finished(event.token or "", key)
+
+    # -- the cluster and this process --------------------------------------------------------------------------
+
+    def member_changed(self, change: MemberChange) -> None:
+        """See ``EventStorage``."""
+        record, is_gone = change.previous or change.record, change.change in (Change.LEFT, Change.DIED)
+        has_store = self._records.has_our_store(record)
+        self._has_seen_store |= has_store
+        if record.phase is Phase.ACTIVE and (is_gone or change.record.phase is Phase.LEAVING):
+            self._subscribers.left(record, is_stored=has_store)
+            self.has_absent_subscribers |= bool(self._subscribers.known)
+        if is_gone and self._upkeep is not None:
+            self._upkeep.wake(has_lost_member=True)
+
+    async def flush(self) -> None:
+        """This process stops: release what it holds, and finish its writes for as long as they make progress."""
+        writes: Collection[asyncio.Task[None]] = [*self._unwritten, *self._outbox.release_all()]
+        if self._upkeep is not None:
+            writes = [*writes, self._tasks.spawn(self._upkeep.save(), self._tasks.context)]
+        while writes and (self._records.has_store or self._records.members()):
+            done, writes = await asyncio.wait(writes, timeout=FLUSH_S)
+            if not done:
+                break
+
+    async def close(self) -> None:
+        """This process has left the cluster, which may have made further dead letters."""
+        if self._records.has_store and self._tasks:
+            await self.flush()
+        self._closed = True
+        await self._tasks.cancel_all()

@@ -1,0 +1,123 @@
+"""Events as durable messages, and how a process reaches them: in its own store, or through a member that has one."""
+
+from __future__ import annotations
+
+from autogen_core.exceptions import UndeliverableException
+from msgspec import Struct
+
+from zmqagents.errors import MessageTooLargeError, StateError, ZmqAgentsError
+from zmqagents.protocol.causality.ancestry import DETACHED
+from zmqagents.protocol.wire.frames import Event, Operation
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import STORES_EVENTS, Phase, Record
+from zmqagents.runtime.durable.homes import Channel
+from zmqagents.runtime.durable.message import Body, DurableMessage, EventHeader, Kind, decode_body, encode
+from zmqagents.runtime.durable.storage import now_us
+from zmqagents.runtime.flow_control import limit_bytes
+
+UNAVAILABLE = (ZmqAgentsError, UndeliverableException)
+"""What reaching a record raises."""
+
+
+class StoreRequest(Struct, omit_defaults=True):
+    """The argument of STORE_EVENT, with one of the first three members."""
+
+    put: DurableMessage | None = None
+    delete: str | None = None
+    is_parked: str | None = None
+    rescan: bool = False
+    """Whether earlier events for the type were stored without the receiver's knowledge."""
+
+
+class EventRecords:
+    """``identity`` is that of this process's store; None if it has none with records."""
+
+    def __init__(self, channel: Channel, identity: str | None, max_message_bytes: int) -> None:
+        self._channel = channel
+        self._node = channel.node
+        self._max_message_bytes = max_message_bytes
+        self.has_store = identity is not None
+        self._feature = STORES_EVENTS + (identity or "")
+        self._members: set[NodeId] = set()
+        self._members_version = -1
+        self._created_us = 0
+
+    def has_our_store(self, record: Record) -> bool:
+        """For a process without a store, any will do."""
+        return any(feature.startswith(self._feature) for feature in record.features)
+
+    def members(self) -> set[NodeId]:
+        """The active members that have our store."""
+        membership = self._node.membership
+        if self._members_version != membership.changes:
+            self._members_version = membership.changes
+            active = (record for record in membership.live() if record.phase is Phase.ACTIVE)
+            self._members = {record.node_id for record in active if self.has_our_store(record)}
+        return self._members
+
+    def has_host(self, agent: AgentKey) -> bool:
+        """Whether an active process can have the agent."""
+        directory = self._node.directory
+        return bool(directory.hosts(agent_type_of(agent)) or directory.pinned_at(agent))
+
+    def scheduler_of(self, agent: AgentKey) -> NodeId | None:
+        """Who delivers the agent's stored events: its home, or a stand-in if that lacks the store."""
+        home, members = self._node.directory.home(agent), self.members()
+        return home if home in members else min(members, default=None)
+
+    def any_store(self, agent: AgentKey = "/") -> NodeId:
+        """A process that has the store. Raises StateError if there is none."""
+        node_id = self._node.node_id if self.has_store else self.scheduler_of(agent)
+        if node_id is None:
+            raise StateError(
+                "a durable event needs a store, and no running process has one: set `state` (ZMQAGENTS_STATE) to an"
+                " SQLite, Redis or PostgreSQL URL in the subscribers' processes, and in the publisher's if it is to"
+                " publish while they are all down",
+                committed=False,
+            )
+        return node_id
+
+    async def ask(self, agent: AgentKey, request: StoreRequest, at: NodeId | None = None) -> bool:
+        """Perform the request. Raises one of ``UNAVAILABLE``."""
+        node_id = at or self.any_store(agent)
+        limit = limit_bytes(self._max_message_bytes, self._node.membership.get(node_id)) // 2  # it travels in JSON
+        if request.put is not None and request.put.size_bytes > limit:
+            if not self.has_store:
+                raise MessageTooLargeError(request.put.size_bytes, limit)
+            node_id = self._node.node_id
+        return await self._channel.ask(node_id, Operation.STORE_EVENT, request, bool)
+
+    def message_of(self, event: Event, recipient: AgentKey, record_id: str) -> DurableMessage:
+        """An event for one recipient, queued behind all that this process has made before."""
+        self._created_us = max(now_us(), self._created_us + 1)
+        payload = bytes(event.payload)
+        header = EventHeader(event.topic_type, event.topic_source, event.message_id, event.token or record_id)
+        body = Body((event.type_name, event.content_type, payload), event.sender, event.context, event=header)
+        times = self._created_us, self._created_us // 1_000
+        return DurableMessage(
+            Kind.EVENT, recipient, record_id, event.type_name, *times, len(payload), body=encode(body)
+        )
+
+
+def event_of(message: DurableMessage) -> Event:
+    """The frame of a stored event. Raises ValueError if its body is damaged."""
+    body = decode_body(message.body or b"")
+    if body.event is None:
+        raise ValueError("it has no topic")
+    type_name, content_type, payload = body.message
+    return Event(
+        topic_type=body.event.topic_type,
+        topic_source=body.event.topic_source,
+        message_id=body.event.message_id,
+        sender=body.sender,
+        recipients=[message.agent],
+        type_name=type_name,
+        content_type=content_type,
+        hops=0,
+        context=body.trace,
+        payload=payload,
+        losses=min(message.starts, 1),
+        cause=DETACHED,
+        token=body.event.token,
+        crashes=message.crashes or None,
+    )

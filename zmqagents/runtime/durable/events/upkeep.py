@@ -1,0 +1,157 @@
+"""Serves the operations on stored events (SPEC.md section 8.5), for this process and for those without a store."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from zmqagents.errors import StoreError
+from zmqagents.protocol.node import Node
+from zmqagents.protocol.wire.frames import Operation
+from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.runtime.dispatch.inbox import RECEIPT_QUEUE
+from zmqagents.runtime.durable.events.records import EventRecords, StoreRequest
+from zmqagents.runtime.durable.events.relay import EventRelay
+from zmqagents.runtime.durable.events.subscribers import Subscribers, hosted_types
+from zmqagents.runtime.durable.homes import Channel
+from zmqagents.runtime.durable.message import DurableMessage, Kind, queue_of
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
+from zmqagents.runtime.durable.storage import MessageStore, now_ms
+from zmqagents.state.records import Transaction, Write
+
+
+class EventServer:
+    """The receiving end of ``EventRecords``."""
+
+    def __init__(self, channel: Channel, store: MessageStore, scheduler: Scheduler, subscribers: Subscribers) -> None:
+        self._store = store
+        self._scheduler = scheduler
+        self._subscribers = subscribers
+        channel.serve(Operation.STORE_EVENT, StoreRequest, self._perform)
+        channel.serve(Operation.ABSENT_SUBSCRIBERS, str, self._absent)
+
+    async def _absent(self, topic_type: str) -> list[str]:
+        return self._subscribers.stored_for_peer(topic_type)
+
+    async def _perform(self, request: StoreRequest) -> bool:
+        if request.is_parked is not None:
+            message = await self._store.get(request.is_parked)
+            return message is not None and message.is_pending and not message.runner
+        if request.delete is not None:
+            await self._store.delete([request.delete])
+        elif request.put is not None and request.put.dead:
+            await self._add_dead_letter(request.put)
+        elif request.put is not None:
+            message, agent_type = await self._store.put(request.put), agent_type_of(request.put.agent)
+            self._subscribers.recipients.add(agent_type)
+            if request.rescan:
+                self._scheduler.queue(self._store, agent_type).rescan()
+            if not message.runner:
+                self._scheduler.written(self._store, message)
+        return True
+
+    async def _add_dead_letter(self, letter: DurableMessage) -> None:
+        """Its id is the event's message id, unless another event has that too."""
+        _, stored = await self._store.insert(letter)
+        if stored is None or stored.created_us != letter.created_us:
+            await self._store.put(replace(letter, id=f"{letter.id}~{letter.created_us:x}"))
+
+
+SETTLE_S = 0.25  # changes of the cluster come in bursts
+INTERVAL_S = 5.0
+EXPIRY_MS = 60_000  # also the delay after a start, so that recovered events still find their receipts
+
+
+class EventUpkeep:
+    """Runs in each process that has the store. What one can do for all is left to the one with the lowest id."""
+
+    def __init__(
+        self,
+        node: Node,
+        store: MessageStore,
+        records: EventRecords,
+        subscribers: Subscribers,
+        *,
+        scheduler: Scheduler,
+        relay: EventRelay,
+        retention_ms: int,
+    ) -> None:
+        self._node = node
+        self._store = store
+        self._records = records
+        self._subscribers = subscribers
+        self._scheduler = scheduler
+        self._relay = relay
+        self._retention_ms = retention_ms
+        self._expired_ms = now_ms()
+        self._has_lost_member = False
+        self._changed = asyncio.Event()
+
+    async def load(self) -> None:
+        """Read the stored subscriptions, before anything is published."""
+        await self._subscribers.load(self._store.store)
+
+    async def save(self) -> None:
+        """Write our subscriptions a last time."""
+        with suppress(StoreError):
+            await self._subscribers.save(self._store.store)
+
+    def wake(self, *, has_lost_member: bool = False) -> None:
+        """Hosts or subscriptions have changed."""
+        self._has_lost_member |= has_lost_member
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Until the scheduler is closed."""
+        while not self._scheduler.closed:
+            self._changed.clear()
+            timer = asyncio.get_running_loop().call_later(INTERVAL_S, self._changed.set)
+            try:
+                await self._step()
+            except StoreError as error:
+                self._scheduler.warn(error)
+            await asyncio.sleep(SETTLE_S)
+            await self._changed.wait()
+            timer.cancel()
+
+    async def _step(self) -> None:
+        members = self._records.members()
+        is_first = min(members, default=None) == self._node.node_id
+        has_lost_member, self._has_lost_member = self._has_lost_member, False
+        types = hosted_types(self._node.record) if has_lost_member else set()
+        for record in self._node.membership.live() if is_first else ():
+            if record.node_id not in members:
+                types |= hosted_types(record)
+        await self._subscribers.save(self._store.store)
+        sizes = await self._store.store.queue_sizes([queue_of(name) for name in types], now_ms())
+        for name, size in zip(types, sizes, strict=True):
+            if size.length:
+                self._scheduler.queue(self._store, name).rescan()
+        if has_lost_member:
+            await self.load()
+        if is_first and abs(now_ms() - self._expired_ms) >= min(EXPIRY_MS, self._retention_ms):
+            self._expired_ms = now_ms()
+            await self._expire()
+
+    async def _expire(self) -> None:
+        await self._store.purge_queue(RECEIPT_QUEUE, now_ms())
+        for name, record in (await self._subscribers.load(self._store.store)).items():
+            is_absent = not self._node.directory.process_count(name)
+            if is_absent and await self._expire_events(name) and record.due_ms <= now_ms():
+                await self._store.store.transact([Transaction([Write(record.key, record.version, None)])])
+
+    async def _expire_events(self, agent_type: str) -> bool:
+        """Give up the events that have waited too long. Returns whether none is left."""
+        reason = f"no process has hosted its type within event_retention_s={self._retention_ms / 1_000:g}"
+        async for page in self._store.in_queue(queue_of(agent_type)):
+            for header in page:
+                if header.kind is not Kind.EVENT:
+                    continue
+                if header.due_ms > now_ms() - self._retention_ms or self._relay.is_held(header):
+                    return False
+                message = await self._store.get(header.key)
+                if message is not None and message.version == header.version:
+                    await self._relay.dead_letter(message, reason)
+        return True

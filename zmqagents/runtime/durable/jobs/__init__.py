@@ -1,0 +1,1 @@
+"""Jobs: the application's handle, and the operations at an agent's home."""

@@ -1,0 +1,135 @@
+"""Sends the operations on jobs to their agents' homes. All of them are idempotent, and follow a home that changes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Any, TypeVar
+
+from autogen_core import AgentId, CancellationToken, MessageContext
+from autogen_core.exceptions import MessageDroppedException
+
+from zmqagents.errors import CallTimeoutError, StateError, StoreError
+from zmqagents.protocol.wire.frames import Operation
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.runtime.context import current_deadline_s
+from zmqagents.runtime.dispatch.interventions import DROPPED
+from zmqagents.runtime.durable.codec import Codec
+from zmqagents.runtime.durable.homes import UNREACHABLE, Channel
+from zmqagents.runtime.durable.jobs.server import POLL_S, JobReport, JobRequest, Submission
+from zmqagents.runtime.durable.message import Body, RetryPolicy
+from zmqagents.runtime.registry import Registry
+from zmqagents.runtime.serialization.exceptions import AgentNotFound
+
+logger = logging.getLogger("zmqagents")
+
+T = TypeVar("T")
+
+MAX_LOST_HOMES = 8
+
+
+class JobClient:
+    """The caller's end of jobs. ``has_store`` says whether this process can stand in for a home."""
+
+    def __init__(
+        self, channel: Channel, registry: Registry, codec: Codec, *, has_store: bool, timeout_s: float | None
+    ) -> None:
+        self.channel = channel
+        self.codec = codec
+        self._node = channel.node
+        self._registry = registry
+        self._has_store = has_store
+        self._timeout_s = timeout_s
+        self._unhosted: set[str] = set()
+
+    async def submit(
+        self,
+        message: Any,
+        recipient: AgentId,
+        job_id: str,
+        *,
+        sender: AgentId | None,
+        in_ms: int,
+        retry: RetryPolicy,
+        retention_ms: int,
+    ) -> None:
+        """Return once the job is stored."""
+        agent, registry = str(recipient), self._registry
+        if registry.interventions:
+            context = MessageContext(sender, None, True, CancellationToken(), job_id)
+            message = await registry.interventions.on_send(message, context, recipient)
+            if message is DROPPED:
+                raise MessageDroppedException
+        payload = self.codec.encode(message, self._node.membership.get(await self._home_of(agent)))
+        self._check_hosts(agent)
+        body = Body(payload, None if sender is None else str(sender), registry.telemetry.carrier(), self._node.node_id)
+        submission = Submission(agent, job_id, body, in_ms, retry, retention_ms)
+        await self.ask(Operation.SUBMIT_JOB, submission, type(None))
+
+    def _check_hosts(self, agent: AgentKey) -> None:
+        directory, agent_type = self._node.directory, agent_type_of(agent)
+        for host in directory.hosts(agent_type):
+            if host not in directory.quiet and self.channel.lacks_jobs(host):
+                raise self.channel.unsupported(host, agent)
+        if directory.home(agent) is None and agent_type not in self._unhosted:
+            self._unhosted.add(agent_type)
+            logger.warning("no process hosts agent type %r: its jobs wait in the store until one does", agent_type)
+
+    async def ask(self, operation: Operation, request: JobRequest | Submission, response: type[T]) -> T:
+        """Perform an operation at the job's home. Raises StateError if the store fails."""
+        try:
+            return await self.at_home(request.agent, operation, request, response)
+        except StoreError as error:
+            if operation is Operation.JOB_STATUS:
+                raise StateError(f"could not read job {request.id!r} of {request.agent!r}: {error}") from error
+            raise StateError(
+                f"the store failed during a request for job {request.id!r} of {request.agent!r}, which may have taken"
+                f" effect; it is safe to retry with that job_id: {error}"
+            ) from error
+
+    async def follow(self, request: JobRequest) -> JobReport:
+        """As ``ask`` for a report, but waits while the type has no host or the store is down."""
+        warned = False
+        while True:
+            try:
+                return await self._ask(request.agent, Operation.JOB_STATUS, request, JobReport)
+            except (StoreError, *UNREACHABLE) as error:
+                if not warned:
+                    logger.warning("still waiting for job %r of %r: %s", request.id, request.agent, error)
+                warned = True
+            await asyncio.sleep(POLL_S)
+
+    async def at_home(self, agent: AgentKey, operation: Operation, request: object, response: type[T]) -> T:
+        """Perform an operation at an agent's home, within the deadline that a call would have."""
+        now_s = asyncio.get_running_loop().time()
+        deadline_s = current_deadline_s(None, self._timeout_s, now_s)
+        asking = self._ask(agent, operation, request, response)
+        try:
+            return await (asking if deadline_s is None else asyncio.wait_for(asking, deadline_s - now_s))
+        except asyncio.TimeoutError:
+            text = f"the home of {agent!r} did not respond before the deadline: the request may have taken effect"
+            raise CallTimeoutError(text) from None
+
+    async def _ask(self, agent: AgentKey, operation: Operation, request: object, response: type[T]) -> T:
+        losses = 0
+        while True:
+            home = await self._home_of(agent)
+            try:
+                return await self.channel.ask(home, operation, request, response)
+            except UNREACHABLE:
+                losses += 1
+                if losses == MAX_LOST_HOMES:
+                    raise
+            await asyncio.sleep(POLL_S)
+
+    async def _home_of(self, agent: AgentKey) -> NodeId:
+        home = self.channel.known_home(agent)
+        if home is None and self._has_store:
+            return self._node.node_id
+        try:
+            home = home or await self.channel.home_of(agent)
+        except AgentNotFound as error:
+            raise AgentNotFound(f"{error} With the setting `state`, a caller needs no host for jobs.") from None
+        if self.channel.lacks_jobs(home):
+            raise self.channel.unsupported(home, agent)
+        return home

@@ -1,0 +1,178 @@
+"""Stores, reports, cancels and retries jobs: at their agent's home, or in the caller while the type has no host."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from msgspec import Struct
+
+from zmqagents.errors import JobConflictError, JobNotFoundError, StateError
+from zmqagents.protocol.wire.frames import Operation
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.runtime.durable.codec import Codec
+from zmqagents.runtime.durable.homes import LONG_POLL_S, UNREACHABLE, Channel
+from zmqagents.runtime.durable.message import (
+    Body,
+    DurableMessage,
+    Kind,
+    Payload,
+    RetryPolicy,
+    decode_body,
+    encode,
+    key_of,
+    prefix_of,
+)
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
+from zmqagents.runtime.durable.storage import MessageStore, now_ms, now_us
+
+POLL_S = 0.25  # for a job that another process schedules
+
+
+class Submission(Struct):
+    """The argument of SUBMIT_JOB."""
+
+    agent: AgentKey
+    id: str
+    body: Body
+    in_ms: int
+    retry: RetryPolicy
+    retention_ms: int
+
+
+class JobRequest(Struct, omit_defaults=True):
+    """The argument of the operations on one job."""
+
+    agent: AgentKey
+    id: str
+    wait: bool = False
+    """Whether to wait a while for the outcome, and include it."""
+    nested: bool = False
+    """Whether a handler waits for the job."""
+
+    @property
+    def key(self) -> str:
+        """Of the job's record."""
+        return key_of(self.agent, Kind.JOB, self.id)
+
+
+class JobReport(Struct, omit_defaults=True):
+    """The response to JOB_STATUS."""
+
+    job: DurableMessage
+    result: Payload | None = None
+    exception: tuple[str, str, bytes] | None = None
+
+
+class JobServer:
+    """Serves the operations on jobs. ``records`` is None without a store that has them."""
+
+    def __init__(self, channel: Channel, scheduler: Scheduler, codec: Codec, records: MessageStore | None) -> None:
+        self._channel = channel
+        self._scheduler = scheduler
+        self._codec = codec
+        self._optional_records = records
+        self._submitted_us = 0
+        channel.serve(Operation.SUBMIT_JOB, Submission, self._submit)
+        channel.serve(Operation.JOB_STATUS, JobRequest, self._status)
+        channel.serve(Operation.CANCEL_JOB, JobRequest, self._cancel)
+        channel.serve(Operation.RETRY_JOB, JobRequest, self._retry)
+        channel.serve(Operation.MESSAGE_STORED, str, self._stored_elsewhere)
+
+    @property
+    def _records(self) -> MessageStore:
+        if self._optional_records is None:
+            raise StateError(
+                f"{self._channel.node.record.instance_id} has no store for jobs: set `state` (ZMQAGENTS_STATE) to an"
+                " SQLite, Redis or PostgreSQL URL in all processes that host the agent's type. A custom store needs the"
+                " methods of zmqagents.state.RecordStore"
+            )
+        return self._optional_records
+
+    async def _submit(self, given: Submission) -> None:
+        records, payload = self._records, given.body.message
+        if self._scheduler.is_home(given.agent):
+            self._codec.decode(payload)  # the submitter gets the error, instead of an operator a dead letter
+        clock_us = now_us()
+        self._submitted_us = max(clock_us, self._submitted_us + 1)  # keeps the order where the clock is coarse
+        job = DurableMessage(
+            Kind.JOB,
+            given.agent,
+            given.id,
+            type_name=payload[0],
+            created_us=self._submitted_us,
+            due_ms=clock_us // 1_000 + given.in_ms,
+            size_bytes=len(payload[2]),
+            retry=given.retry,
+            retention_ms=given.retention_ms,
+            body=encode(given.body),
+        )
+        is_new, stored = await records.insert(job)
+        if stored is None:
+            raise StateError(f"{job.label} was not stored: its record is damaged, or was being deleted")
+        if not is_new and not self._codec.are_equal(decode_body(stored.body or b"").message, payload):
+            raise JobConflictError(f"{job.label} exists with another message: use another job_id")
+        await self._scheduler.announce(records, stored)
+
+    async def _stored_elsewhere(self, key: str) -> None:
+        if (message := await self._records.get(key)) is not None:
+            self._scheduler.written(self._records, message)
+
+    async def _get(self, request: JobRequest) -> DurableMessage:
+        job = await self._records.get(request.key)
+        if job is None:
+            raise JobNotFoundError(
+                f"{request.agent!r} has no job {request.id!r}: it was never submitted, has expired, or was deleted"
+            )
+        if request.nested and self._scheduler.is_home(job.agent):
+            self._scheduler.queue(self._records, agent_type_of(job.agent)).expedite(job)
+        return job
+
+    async def _status(self, request: JobRequest) -> JobReport:
+        job = await (self._wait(request) if request.wait else self._get(request))
+        if not request.wait or job.is_pending or job.dead:
+            return JobReport(job.header())
+        body = decode_body(job.body or b"")
+        return JobReport(job.header(), body.result, body.exception)
+
+    async def _wait(self, request: JobRequest) -> DurableMessage:
+        scheduler, key = self._scheduler, request.key
+        with scheduler.watch(key, LONG_POLL_S if scheduler.is_home(request.agent) else POLL_S) as ended:
+            if not scheduler.queue(self._records, agent_type_of(request.agent)).is_delivering(key):
+                job = await self._get(request)
+                if not job.is_pending:
+                    return job
+            latest = await ended
+        return latest if latest is not None and latest.body is not None else await self._get(request)
+
+    async def _cancel(self, request: JobRequest) -> bool:
+        while (job := await self._get(request)).is_pending:
+            await self._interrupt(job)
+            applied, latest = await self._records.swap(job, job.cancelled(now_ms()))
+            if applied and latest is not None:
+                await self._scheduler.announce(self._records, latest)
+        return job.state == "cancelled"
+
+    async def _interrupt(self, job: DurableMessage) -> None:
+        if job.state == "running":
+            with suppress(*UNREACHABLE):
+                await self._channel.ask(job.runner, Operation.INTERRUPT_JOB, job.key, type(None))
+
+    async def _retry(self, request: JobRequest) -> bool:
+        job = await self._get(request)
+        if job.state not in ("failed", "cancelled"):
+            return False
+        applied, latest = await self._records.swap(job, job.requeued(now_ms()))
+        if latest is not None:
+            await self._scheduler.announce(self._records, latest)
+        return applied
+
+    async def forget(self, agent: AgentKey, spared: str) -> None:
+        """Delete all records of an agent, and stop their handlers, except that of the key ``spared``."""
+        running: list[DurableMessage] = []
+        async for page in self._records.with_prefix(prefix_of(agent)):
+            await self._records.delete(message.key for message in page)
+            running += (message for message in page if message.state == "running" and message.key != spared)
+            for message in page:
+                self._scheduler.invalidate(self._records, message)
+        await asyncio.gather(*map(self._interrupt, running))

@@ -1,0 +1,1 @@
+"""Reminders: named, optionally periodic messages."""

@@ -1,0 +1,1 @@
+"""Decides when and where a durable message runs, and makes the attempt."""

@@ -1,0 +1,128 @@
+"""The attempts that run in this process. They go on when the scheduler that asked for them is lost."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+from msgspec import Struct
+
+from zmqagents.errors import StateError
+from zmqagents.protocol.wire.frames import Operation
+from zmqagents.runtime.durable.message import DurableMessage
+from zmqagents.runtime.durable.parts import PartsRequest
+from zmqagents.runtime.durable.scheduler.attempt import Attempt, Host, Interruption, Relay
+from zmqagents.runtime.durable.storage import Storage
+from zmqagents.runtime.tasks import Tasks
+
+RELEASE_S = 2.0  # at a stop, for interrupted handlers to end and for their messages to be queued again
+CANCEL_S = 5.0  # for a cancelled handler to end; after that its job is cancelled in the store, and it can't commit
+
+
+class RunRequest(Struct):
+    """The argument of RUN_MESSAGE."""
+
+    store: str
+    """The identity of the store."""
+    storage: str
+    message: DurableMessage
+
+
+class RunResponse(Struct):
+    """The response to RUN_MESSAGE."""
+
+    latest: DurableMessage | None
+
+
+class Executor:
+    """Runs at most one attempt at a message at a time."""
+
+    def __init__(self, host: Host, storages: Mapping[str, Storage], tasks: Tasks) -> None:
+        self._host = host
+        self._channel = host.channel
+        self._storages = storages
+        self._tasks = tasks
+        self._attempts: dict[str, tuple[Attempt, asyncio.Task[DurableMessage | None]]] = {}
+        self._reading = 0
+        self._closed = False
+        host.channel.serve(Operation.RUN_MESSAGE, RunRequest, self._serve_run)
+        host.channel.serve(Operation.INTERRUPT_JOB, str, self._cancel)
+        host.channel.serve(Operation.JOB_PARTS, PartsRequest, host.parts.read)
+
+    def __len__(self) -> int:
+        return len(self._attempts)
+
+    def awaiting_store(self) -> int:
+        """How many attempts are reading or writing their record."""
+        return sum(not attempt.interruptible for attempt, _ in self._attempts.values())
+
+    async def run(self, storage: Storage, message: DurableMessage, relay: Relay | None = None) -> DurableMessage | None:
+        """Make an attempt, or wait for the one under way. Returns what the store holds then; raises StoreError."""
+        key = message.key
+        if key not in self._attempts:
+            if self._closed:
+                return message
+            attempt = Attempt(self._host, storage, message, relay)
+            self._attempts[key] = attempt, self._tasks.spawn(self._run(attempt, storage, message), self._tasks.context)
+        return await asyncio.shield(self._attempts[key][1])
+
+    async def _run(self, attempt: Attempt, storage: Storage, asked: DurableMessage) -> DurableMessage | None:
+        node = self._channel.node
+        holds_agent = node.agents.enter_active(asked.agent)  # it must not move, also if the request is abandoned
+        try:
+            # A message that has its body doesn't overtake those that are being read.
+            message = await self._read(storage, attempt.key) if asked.body is None or self._reading else asked
+            if message is None or message.version != asked.version:
+                return message
+            if message.state != "running" or not self._channel.is_member(message.runner):
+                return await attempt.run(message)
+            if message.runner == node.node_id:  # the store applied its start, but the response was lost
+                return (await storage.swap(message, message.released())).latest
+            return message
+        finally:
+            del self._attempts[attempt.key]
+            if holds_agent:
+                self._channel.client.left(asked.agent)
+
+    async def _read(self, storage: Storage, key: str) -> DurableMessage | None:
+        self._reading += 1
+        try:
+            return await storage.get(key)
+        finally:
+            self._reading -= 1
+
+    async def _serve_run(self, request: RunRequest) -> RunResponse:
+        if request.store != self._host.registry.catalog.store_identity:
+            raise StateError(
+                f"{self._channel.node.record.instance_id} doesn't use the store that holds it: give all processes that"
+                " host the agent's type the same setting `state`"
+            )
+        latest = await self.run(self._storages[request.storage], request.message)
+        return RunResponse(None if latest is None else latest.header())
+
+    async def _cancel(self, key: str) -> None:
+        if key in self._attempts:
+            attempt, task = self._attempts[key]
+            attempt.interrupt(Interruption.CANCEL)
+            await asyncio.wait([task], timeout=CANCEL_S)
+
+    def cancel_outdated(self, message: DurableMessage) -> None:
+        """Cancel the attempt at this version of a message, which an operator has replaced or deleted."""
+        running = self._attempts.get(message.key)
+        if running is not None and running[0].version == message.version:
+            running[0].interrupt(Interruption.CANCEL)
+
+    def close(self) -> None:
+        """Start no more attempts, and leave those that wait for their turn to the next home."""
+        self._closed = True
+        for attempt, _ in list(self._attempts.values()):
+            if not attempt.has_started:
+                attempt.interrupt(Interruption.STOP)
+
+    async def interrupt_all(self) -> None:
+        """Cancel the handlers that still run, and queue their messages again."""
+        running = list(self._attempts.values())
+        for attempt, _ in running:
+            attempt.interrupt(Interruption.STOP)
+        if running:
+            await asyncio.wait([task for _, task in running], timeout=RELEASE_S)

@@ -1,0 +1,1 @@
+"""Publishing, subscriptions and the delivery of events."""

@@ -1,0 +1,113 @@
+"""Dead letters: events that did not reach an agent. They are counted, logged and passed to the application's hook."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from autogen_core import MessageContext, TopicId
+
+from zmqagents._tasks import raise_if_interrupted
+from zmqagents.errors import SerializationError
+from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.telemetry.counters import Counts
+
+logger = logging.getLogger("zmqagents")
+
+MAX_LOGGED = 10_000  # pairs of topic type and reason; each is logged once
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetter:
+    """An event that did not reach an agent."""
+
+    recipient: str
+    """``type/key`` of the agent; empty if no agent but the sender was subscribed to the topic."""
+    topic: str
+    """``type/source``."""
+    message_id: str
+    type_name: str
+    reason: str
+    content_type: str = field(default="", compare=False, repr=False)
+    payload: bytes | None = field(default=None, compare=False, repr=False)
+    """The serialized message, with any secrets that it has; None if it can't be serialized."""
+
+
+class DeadLetters:
+    """Counts and reports the dead letters since the last start."""
+
+    def __init__(self, hook: Callable[[DeadLetter], None] | None, counts: Counts, payloads: PayloadRegistry) -> None:
+        self._hook = hook
+        self._counts = counts
+        self._payloads = payloads
+        self._logged: set[tuple[str, str]] = set()
+        self.count = 0
+
+    def add_message(self, key: AgentKey, message: Any, context: MessageContext, reason: str) -> None:
+        """An event that was not serialized did not reach the agent ``key``."""
+        topic, type_name = str(context.topic_id), type(message).__name__
+        self._add(DeadLetter(key, topic, context.message_id, type_name, reason, *self._encoded(message)))
+
+    def add_event(self, event: f.Event, reason: str) -> None:
+        """The event did not reach any of its recipients."""
+        topic, payload = f"{event.topic_type}/{event.topic_source}", bytes(event.payload) if self._hook else None
+        for key in event.recipients:
+            self._add(DeadLetter(key, topic, event.message_id, event.type_name, reason, event.content_type, payload))
+
+    def _add(self, letter: DeadLetter) -> None:
+        if self._is_news(letter.topic.partition("/")[0], letter.reason):
+            text = "an event %s on %s did not reach %s: %s. Others like it are counted, and not logged"
+            logger.warning(text, letter.type_name, letter.topic, letter.recipient, letter.reason)
+        self._count(letter)
+
+    def add_stored(
+        self,
+        key: AgentKey,
+        kind: str,
+        message_id: str,
+        type_name: str,
+        reason: str | None,
+        payload: tuple[str, bytes | None] = ("", None),
+    ) -> None:
+        """A durable message, such as a job, was given up. Its kind stands in for a topic."""
+        logger.error("%s %r of %r is a dead letter: %r", kind, message_id, key, reason)
+        self._count(DeadLetter(key, f"({kind})", message_id, type_name, reason or "", *payload))
+
+    def add_unsubscribed(self, topic: TopicId, message_id: str, message: Any) -> None:
+        """Nobody but the sender is subscribed to the topic. That is common, and no error."""
+        reason, type_name = "nobody is subscribed to its topic", type(message).__name__
+        if self._is_news(topic.type, reason):
+            logger.info("an event %s on %s has no subscribers", type_name, topic)
+        self._count(DeadLetter("", str(topic), message_id, type_name, reason, *self._encoded(message)))
+
+    def _encoded(self, message: Any) -> tuple[str, bytes | None]:
+        if self._hook is not None:
+            with suppress(SerializationError):
+                _, content_type, payload = self._payloads.encode(message, {})
+                return content_type, bytes(payload)
+        return "", None
+
+    def _is_news(self, topic_type: str, reason: str) -> bool:
+        """Whether this reason has not been logged yet for topics of this type."""
+        if (topic_type, reason) in self._logged:
+            return False
+        if len(self._logged) >= MAX_LOGGED:
+            self._logged.clear()
+        self._logged.add((topic_type, reason))
+        return True
+
+    def _count(self, letter: DeadLetter) -> None:
+        self.count += 1
+        self._counts.dead_letter(letter.topic.partition("/")[0])
+        if self._hook is None:
+            return
+        try:
+            self._hook(letter)
+        except BaseException as error:
+            raise_if_interrupted(error)
+            logger.exception("the dead-letter hook raised")

@@ -1,0 +1,283 @@
+"""Publishing events (SPEC.md section 8.5). ``event_delivery.py`` runs their handlers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextvars import copy_context
+from functools import partial
+from typing import Any
+
+from autogen_core import AgentId, CancellationToken, MessageContext, TopicId
+from msgspec.structs import replace
+
+from zmqagents._text import check_text
+from zmqagents.config import RuntimeConfig
+from zmqagents.driver import Driver
+from zmqagents.errors import MessageTooLargeError, SerializationError
+from zmqagents.protocol.agents.locations import NOWHERE
+from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.ids import AgentKey, NodeId
+from zmqagents.runtime.context import RunningHandler, running_handler
+from zmqagents.runtime.dispatch.causality import Causality, Stamped
+from zmqagents.runtime.events import tokens as event_tokens
+from zmqagents.runtime.events.delivery import EventDelivery, Opened, frame_of
+from zmqagents.runtime.events.flow_control import EventQueues
+from zmqagents.runtime.events.recipients import Readers, RecipientFinder, Recipients
+from zmqagents.runtime.events.storage import Accepted
+from zmqagents.runtime.flow_control import Kind, SendQueues
+from zmqagents.runtime.identities import agent_key, check_topic
+from zmqagents.runtime.operations import Operations
+from zmqagents.runtime.registry import Registry
+
+logger = logging.getLogger("zmqagents")
+
+BURST = 256  # events that leave together; then other tasks get their turn
+MAX_RUNNING = 16_384  # handlers of this process's own events; beyond it, its publishers wait
+
+
+class Publisher:
+    """Sends each event to the agents that subscribe to its topic."""
+
+    def __init__(
+        self,
+        config: RuntimeConfig,
+        driver: Driver,
+        registry: Registry,
+        operations: Operations,
+        delivery: EventDelivery,
+        refresh_record: Callable[[], None],
+        *,
+        queues: SendQueues,
+    ) -> None:
+        self._driver = driver
+        self._node = driver.node
+        self._recipients = RecipientFinder(config, driver.node, registry, operations)
+        self._registry = registry
+        self._payloads = registry.payloads
+        self._telemetry = registry.telemetry
+        self._max_bytes = config.max_message_bytes
+        self._has_outbox = registry.store is not None and registry.store.has_records
+        self._delivery = delivery
+        self._storage = delivery.storage
+        self.dead_letters = delivery.dead_letters
+        self._causality = Causality(driver)
+        self._refresh_record = refresh_record
+        self._burst = 0
+        self._queues = queues
+        self._event_queues = EventQueues(driver.node, queues, self._deliver)
+        self._own_in_turn = Kind(lambda _: delivery.own_running < MAX_RUNNING, _start_in_turn)
+        self._unstorable: set[type] = set()
+
+    async def publish(  # noqa: PLR0917 - an object for each event would only cost time
+        self,
+        message: Any,
+        topic: TopicId,
+        sender: AgentId | None,
+        cancellation: CancellationToken | None,
+        message_id: str,
+        named: bool,  # noqa: FBT001
+        durable: bool,  # noqa: FBT001
+    ) -> None:
+        """Send an event to all subscribed agents except its sender; returns when it is on its way.
+
+        ``named`` says that the application has chosen the id. Raises SerializationError or MessageTooLargeError before
+        anything is sent, BackpressureError if a receiver accepts no more, and StateError if it can't be made durable.
+        """
+        self._refresh_record()
+        recipients = self._recipients.known(topic, sender) or await self._find(topic, sender)
+        token = accepted = None
+        if durable or ((recipients.persisted or self._has_outbox) and self._needs_token(recipients)):
+            context = MessageContext(sender, topic, False, CancellationToken(), message_id)
+            message_id, token, accepted = await self._protect(
+                message, context, recipients, named=named, durable=durable
+            )
+        if not recipients.keys and not (accepted and accepted.parked):
+            self.dead_letters.add_unsubscribed(topic, message_id, message)
+        if accepted is not None:
+            recipients = self._recipients.without(recipients, accepted.parked)
+        elif self._storage.has_absent_subscribers:
+            self._storage.warn_of_absent(topic.type)
+        if recipients.dead:
+            context = MessageContext(sender, topic, False, CancellationToken(), message_id)
+            self._give_up(recipients.dead, (message, context, None, (None, None), token))
+        try:
+            stamped = self._causality.stamp(sender, recipients.audience)
+            readers = self._recipients.readers(recipients, message)
+            events = self._events(message, topic, sender, message_id, readers, stamped, token)
+            if recipients.here:
+                context = MessageContext(sender, topic, False, cancellation or CancellationToken(), message_id)
+                await self._publish_here(recipients.here, message, context, stamped, token)
+            if events and (late := self._send(events)):
+                with self._causality.sending():
+                    await self._event_queues.send_in_turn(late)
+        except BaseException:
+            if accepted is not None:
+                accepted.withdraw()
+            raise
+        if self._burst >= BURST:
+            self._burst = 0
+            self._driver.send()
+            await asyncio.sleep(0)
+
+    def _send(self, events: list[tuple[NodeId, f.Event]]) -> list[tuple[NodeId, f.Event]]:
+        """Returns those whose receivers' windows are full, so that a stuck one does not delay the others."""
+        late: list[tuple[NodeId, f.Event]] = []
+        if self._queues.is_empty:
+            events = self._node.publish(events)
+        for node_id, event in events:
+            if self._event_queues.must_wait(node_id, event):
+                late.append((node_id, event))
+            else:
+                self._node.deliver(event, self._driver.now_s)
+        if self._node.effects:
+            self._driver.perform()
+        if not self._driver.flush_scheduled:
+            self._driver.schedule_flush()
+        self._burst += 1
+        return late
+
+    def _publisher(self) -> RunningHandler | None:
+        """The running handler that publishes, if there is one."""
+        handler = running_handler()
+        return (
+            None if handler is None or handler.has_ended or handler.chains is not self._node.agents.chains else handler
+        )
+
+    def _needs_token(self, recipients: Recipients) -> bool:
+        """Only where a store can make use of it: a token costs a serialization and a hash."""
+        handler = self._publisher()
+        return handler is not None and (recipients.persisted or self._registry.catalog.may_persist(handler.key))
+
+    async def _protect(
+        self, message: Any, context: MessageContext, recipients: Recipients, *, named: bool, durable: bool
+    ) -> tuple[str, str | None, Accepted | None]:
+        """Returns the event's id and token; and stores it, if it is durable or its publisher is persisted."""
+        handler = self._publisher()
+        try:
+            event = self._storable(message, context, recipients.reachable)
+        except (SerializationError, MessageTooLargeError) as error:
+            if durable:
+                raise
+            if type(message) not in self._unstorable and not recipients.elsewhere:
+                self._unstorable.add(type(message))
+                logger.warning("an event is delivered, but would not survive a crash: %s", error)
+            return context.message_id, None, None
+        if handler is None or (durable and named):
+            token = event_tokens.named_token(event)
+        else:
+            token = event_tokens.derived_token(handler, event, self._registry)
+            event = event if named else replace(event, message_id=event_tokens.message_id_of(token))
+        event = replace(event, token=token + event_tokens.DURABLE if durable else token)
+        accepted = None
+        if durable or handler is None:
+            accepted = await self._storage.accept(event, None)
+        elif self._has_outbox and self._registry.catalog.may_persist(handler.key):
+            accepted = await self._storage.accept(event, handler.key)
+        return event.message_id, event.token, accepted
+
+    def _storable(self, message: Any, context: MessageContext, keys: list[AgentKey]) -> f.Event:
+        carrier = self._telemetry.carrier() if self._telemetry.enabled else None
+        event = frame_of((message, context, carrier, (None, None), None), keys, self._payloads, {})
+        if len(event.payload) > self._max_bytes:
+            raise MessageTooLargeError(len(event.payload), self._max_bytes)
+        return event
+
+    def _give_up(self, dead: list[tuple[AgentKey, str]], opened: Opened) -> None:
+        for key, reason in dead:
+            try:
+                self._storage.give_up(frame_of(opened, [key], self._payloads, {}), reason)
+            except SerializationError:
+                self.dead_letters.add_message(key, opened[0], opened[1], reason)
+
+    async def _find(self, topic: TopicId, sender: AgentId | None) -> Recipients:
+        with self._causality.sending():  # custom subscriptions may take a call to their owners
+            return await self._recipients.find(topic, sender)
+
+    async def _publish_here(
+        self, keys: list[AgentKey], message: Any, context: MessageContext, stamped: Stamped, token: str | None
+    ) -> None:
+        """Returns when the handlers of these agents of this process are about to run."""
+        carrier = self._telemetry.carrier_here() if self._telemetry.enabled else None
+        if self._queues.must_wait(self._node.node_id, self._own_in_turn):
+            start = partial(copy_context().run, self._start_here, keys, (message, context, carrier, stamped, token))
+            started = asyncio.get_running_loop().create_future()
+            self._queues.wait(self._node.node_id, self._own_in_turn, start, started)
+            with self._causality.sending():
+                await started
+        else:
+            self._start_here(keys, (message, context, carrier, stamped, token))
+
+    def _start_here(self, keys: list[AgentKey], opened: Opened) -> None:
+        for key in keys:
+            if self._node.agents.enter_event(key, self._driver.now_s):
+                self._delivery.deliver_own(key, opened)
+            else:  # it is about to move
+                message, context, _, stamped, token = opened
+                topic: Any = context.topic_id
+                readers = self._recipients.grouped([(self._node.node_id, [key])], message)
+                [(_, event)] = self._events(message, topic, context.sender, context.message_id, readers, stamped, token)
+                self._node.deliver(event, self._driver.now_s)
+                self._driver.perform()
+
+    async def recipients(self, topic: TopicId) -> list[AgentKey]:
+        """The agents that an event on this topic would reach now."""
+        check_topic(topic)
+        self._refresh_record()
+        found = await self._recipients.find(topic, None)
+        return [*found.here, *(key for node_id, keys in found.elsewhere if node_id != NOWHERE for key in keys)]
+
+    def _events(  # noqa: PLR0917 - as ``publish``
+        self,
+        message: Any,
+        topic: TopicId,
+        sender: AgentId | None,
+        message_id: str,
+        readers: list[Readers],
+        stamped: Stamped,
+        token: str | None,
+    ) -> list[tuple[NodeId, f.Event]]:
+        """One event for each place. It is serialized once for all that read it alike."""
+        if not readers:
+            return []
+        sender_key = check_text("the sender's agent id", agent_key(sender)) if sender is not None else None
+        carrier = self._telemetry.carrier() if self._telemetry.enabled else None
+        events: list[tuple[NodeId, f.Event]] = []
+        topic_type, source = topic.type, topic.source
+        cause, stamp = stamped
+        for accepts, limit, places in readers:
+            name, kind, payload = self._payloads.encode(message, accepts)
+            if len(payload) > limit:
+                raise MessageTooLargeError(len(payload), limit)
+            for node_id, keys in places:
+                event = f.Event(
+                    topic_type,
+                    source,
+                    message_id,
+                    sender_key,
+                    keys,
+                    name,
+                    kind,
+                    0,
+                    carrier,
+                    payload,
+                    0,
+                    cause,
+                    stamp,
+                    token,
+                )
+                events.append((node_id, event))
+        return events
+
+    def _deliver(self, event: f.Event) -> None:
+        self._node.deliver(event, self._driver.now_s)
+        if self._node.effects:
+            self._driver.perform()
+        else:
+            self._driver.schedule_flush()
+
+
+def _start_in_turn(_node_id: NodeId, start: Callable[[], None], started: asyncio.Future[None]) -> None:
+    start()
+    started.set_result(None)

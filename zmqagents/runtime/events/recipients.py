@@ -1,0 +1,229 @@
+"""Which agents a topic reaches, and where they are. The result is cached until subscriptions or agents change."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterable
+from typing import Any, NamedTuple, TypeAlias
+
+from autogen_core import AgentId, TopicId, UnknownPayload
+from autogen_core.exceptions import UndeliverableException
+
+from zmqagents._text import check_text
+from zmqagents.config import RuntimeConfig
+from zmqagents.errors import DeliveryError
+from zmqagents.protocol.agents.locations import NOWHERE
+from zmqagents.protocol.causality.ancestry import audience_of
+from zmqagents.protocol.members.directory import PolicyConflict
+from zmqagents.protocol.node import Node
+from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import IN_MEMORY
+from zmqagents.runtime.activations.placement import conflict_text
+from zmqagents.runtime.flow_control import limit_bytes
+from zmqagents.runtime.identities import agent_key, is_agent_key
+from zmqagents.runtime.operations import Operations
+from zmqagents.runtime.registry import Registry
+from zmqagents.runtime.serialization.content_types import read_as
+from zmqagents.runtime.serialization.registry import Accepts
+
+logger = logging.getLogger("zmqagents")
+
+MAX_CACHED = 10_000  # topics
+RECIPIENTS_IN_EVENT = 128  # each has at most 4 KiB of UTF-8: keeps the header below its limit of 1 MiB
+
+_Versions: TypeAlias = tuple[int, int, int]
+
+
+class Readers(NamedTuple):
+    """Those of the agents that an event goes to whose processes read its message alike."""
+
+    accepts: Accepts
+    """The content types, as ``PayloadRegistry.encode`` wants them."""
+    limit_bytes: int
+    """The largest message that all of them accept, and this process sends."""
+    places: list[tuple[NodeId, list[AgentKey]]]
+
+
+class Recipients(NamedTuple):
+    """The agents that an event goes to."""
+
+    versions: _Versions
+    """The versions of the tables that this was derived from."""
+    keys: frozenset[AgentKey]
+    here: list[AgentKey]
+    elsewhere: list[tuple[NodeId, list[AgentKey]]]
+    """By node, in groups that fit into one event. Agents whose type has no host yet stand under NOWHERE."""
+    dead: list[tuple[AgentKey, str]]
+    """Agents that can't be reached, and why."""
+    readers: dict[type[Any], list[Readers]]
+    """Those elsewhere, by the class of a message, as far as messages have been sent."""
+    audience: bytes
+    """All of them, for the event's stamp."""
+    persisted: bool
+    """Whether any of them may be persisted, and so recognise a duplicate."""
+
+    @property
+    def reachable(self) -> list[AgentKey]:
+        """Those here and elsewhere."""
+        return [*self.here, *(key for _, keys in self.elsewhere for key in keys)]
+
+
+class RecipientFinder:
+    """Finds and caches the recipients of topics."""
+
+    def __init__(self, config: RuntimeConfig, node: Node, registry: Registry, operations: Operations) -> None:
+        self._config = config
+        self._node = node
+        self._directory = node.directory
+        self._membership = node.membership
+        self._catalog = node.agents
+        self._locations = node.agents.locations
+        self._subscriptions = registry.subscriptions
+        self._payloads = registry.payloads
+        self._operations = operations
+        self._found: dict[tuple[str, str, AgentKey | None], Recipients] = {}
+        self._matches: dict[tuple[str, str], tuple[int, list[AgentKey]]] = {}
+
+    def known(self, topic: TopicId, sender: AgentId | None) -> Recipients | None:
+        """The cached result of ``find``, if it is still valid."""
+        found = self._found.get((topic.type, topic.source, None))
+        versions = self._directory.version, self._locations.version, self._membership.changes  # as ``_versions``
+        if found is None or found.versions != versions:
+            return None
+        if sender is None or (own := agent_key(sender)) not in found.keys:
+            return found
+        found = self._found.get((topic.type, topic.source, own))
+        return found if found is None or found.versions == self._versions() else None
+
+    async def find(self, topic: TopicId, sender: AgentId | None) -> Recipients:
+        """All agents subscribed to the topic, except the sender. Raises SerializationError if it is invalid."""
+        check_text("the topic type", topic.type)
+        check_text("the topic source", topic.source)
+        keys = await self._subscribed(topic)
+        found = self._keep(topic, None, keys)
+        if sender is not None and (own := agent_key(sender)) in keys:
+            return self._keep(topic, own, [key for key in keys if key != own])
+        return found
+
+    def _versions(self) -> _Versions:
+        return self._directory.version, self._locations.version, self._membership.changes
+
+    def _keep(self, topic: TopicId, without: AgentKey | None, keys: list[AgentKey]) -> Recipients:
+        found = self._by_place(keys)
+        known = self._catalog.known
+        # Not cached: what may differ for each message, such as random placement and custom subscriptions.
+        if not found.dead and not self._directory.opaque_owners and all(known(key) is not None for key in keys):
+            if len(self._found) >= MAX_CACHED:
+                self._found.clear()
+            self._found[topic.type, topic.source, without] = found
+        return found
+
+    def _by_place(self, keys: Iterable[AgentKey]) -> Recipients:
+        here: list[AgentKey] = []
+        dead: list[tuple[AgentKey, str]] = []
+        places: dict[NodeId, list[AgentKey]] = {}
+        conflicting = self._directory.conflicting
+        for key in keys:
+            if not is_agent_key(key):
+                dead.append((key, "no agent can have such an id"))
+                continue
+            policy = self._directory.policy(agent_type_of(key)) if conflicting else None
+            if isinstance(policy, PolicyConflict):
+                dead.append((key, conflict_text(policy, self._node.label)))
+                continue
+            node_id = self._catalog.event_target(key) or NOWHERE
+            if node_id == self._node.node_id:
+                here.append(key)
+            else:
+                places.setdefault(node_id, []).append(key)
+        elsewhere = [
+            (node_id, at[start : start + RECIPIENTS_IN_EVENT])
+            for node_id, at in places.items()
+            for start in range(0, len(at), RECIPIENTS_IN_EVENT)
+        ]
+        return Recipients(
+            self._versions(),
+            frozenset(keys),
+            here,
+            elsewhere,
+            dead,
+            {},
+            audience_of(keys),
+            any(map(self._may_persist, keys)),
+        )
+
+    def _may_persist(self, key: AgentKey) -> bool:
+        hosted = next(iter(self._directory.hosts(agent_type_of(key)).values()), None)
+        return self._config.state is not None if hosted is None else hosted.store not in ("", IN_MEMORY)
+
+    def without(self, recipients: Recipients, keys: Collection[AgentKey]) -> Recipients:
+        """The others, where they are now."""
+        if not keys and recipients.versions == self._versions():
+            return recipients
+        ordered = [*recipients.reachable, *(key for key, _ in recipients.dead)]
+        return self._by_place([key for key in ordered if key not in keys])
+
+    def readers(self, recipients: Recipients, message: Any) -> list[Readers]:
+        """Those elsewhere, by how their processes read the message."""
+        found = recipients.readers.get(type(message))
+        if found is None:
+            found = self.grouped(recipients.elsewhere, message) if recipients.elsewhere else []
+            if type(message) is not UnknownPayload:  # which may be of any type
+                recipients.readers[type(message)] = found
+        return found
+
+    def grouped(self, places: list[tuple[NodeId, list[AgentKey]]], message: Any) -> list[Readers]:
+        """The agents at ``places``, by how their processes read the message."""
+        name = self._payloads.name_of_message(message)
+        found: dict[tuple[str, ...], Readers] = {}
+        for place in places:
+            record = self._membership.get(place[0])
+            content_types = tuple(read_as(record.readable if record is not None else {}, name))
+            limit = limit_bytes(self._config.max_message_bytes, record)
+            alike = found.get(content_types) or Readers({name: content_types}, limit, [])
+            found[content_types] = Readers(alike.accepts, min(alike.limit_bytes, limit), [*alike.places, place])
+        return list(found.values())
+
+    # -- subscriptions -----------------------------------------------------------------------------------------
+
+    async def _subscribed(self, topic: TopicId) -> list[AgentKey]:
+        keys = [f"{agent_type}/{topic.source}" for agent_type in self._directory.agent_types(topic.type)]
+        if self._directory.opaque_owners:
+            keys = list(dict.fromkeys([*keys, *await self._matched(topic)]))
+        return keys
+
+    async def _matched(self, topic: TopicId) -> list[AgentKey]:
+        """The matches of custom subscriptions, which only the processes that have added them can evaluate."""
+        version = self._directory.version
+        known = self._matches.get((topic.type, topic.source))
+        if known is not None and known[0] == version:
+            return known[1]
+        found: dict[AgentKey, None] = {}
+        complete = True
+        for owner in list(self._directory.opaque_owners):
+            answer = await self._ask(owner, topic)
+            complete = complete and answer is not None
+            found.update(dict.fromkeys(answer or ()))
+        keys = list(found)
+        if complete and version == self._directory.version:
+            if len(self._matches) >= MAX_CACHED:
+                self._matches.clear()
+            self._matches[topic.type, topic.source] = (version, keys)
+        return keys
+
+    async def _ask(self, owner: NodeId, topic: TopicId) -> list[AgentKey] | None:
+        """The matches of one process's subscriptions. None, and a line in the log, if it can't be asked now."""
+        if owner == self._node.node_id:
+            return list(self._subscriptions.match(topic))
+        wait_s = self._config.call_timeout_s or self._config.send_timeout_s
+        question = [topic.type, topic.source]
+        try:
+            answer = await self._operations.ask_node(owner, f.Operation.MATCH, question, wait_s)
+        except (DeliveryError, UndeliverableException) as error:
+            logger.warning("%s could not be asked for its subscriptions: %s", self._node.label(owner), error)
+            return None
+        if not isinstance(answer, list):
+            logger.warning("%s gave no list of agents for its subscriptions", self._node.label(owner))
+            return []
+        return list(map(str, answer))

@@ -1,0 +1,176 @@
+"""Back-pressure: calls and events wait here until their receiver has room, in order.
+
+Whenever something has arrived or left, everything is sent that there is room for. So each message is looked at once,
+however many wait. Rejected: waking all waiting tasks to look for themselves, which makes the cost of many calls grow
+with the square of their number; a lock passed from one sender to the next, which costs each message a turn of the event
+loop and an envelope of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypeAlias
+
+from zmqagents._tasks import raise_if_interrupted
+from zmqagents.driver import Driver
+from zmqagents.errors import MessageTooLargeError, RuntimeNotStartedError
+from zmqagents.protocol.wire.frames import MessagePayload
+from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.protocol.wire.records import Record
+
+Sender: TypeAlias = asyncio.Future[Any]
+
+
+class Kind(NamedTuple):
+    """Messages that wait for the same window, and how to send one."""
+
+    has_room: Callable[[NodeId], bool]
+    send: Callable[[NodeId, Any, Sender], None]
+    first: bool = False
+    """Whether they go before other kinds. Those may be waiting for the outcome of these."""
+
+
+class _Waiting(NamedTuple):
+    """A waiting message; it is dropped if its sender is done before. One object each, as there may be many."""
+
+    sender: Sender
+    since_s: float
+    message: Any
+
+
+@dataclass(slots=True)
+class _Queue:
+    """The messages of one kind for one node."""
+
+    node_id: NodeId
+    kind: Kind
+    taken_s: float
+    """When the node last accepted one."""
+    waiting: deque[_Waiting] = field(default_factory=deque)
+
+
+class SendQueues:
+    """The queues of messages that wait for room: one for each node and kind."""
+
+    def __init__(self, driver: Driver, timeout_s: float) -> None:
+        self._driver = driver
+        self._timeout_s = timeout_s
+        self._queues: dict[tuple[NodeId, Kind], _Queue] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._at_work = False
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no message waits."""
+        return not self._queues
+
+    def waiting(self, type_of: Callable[[Any], str]) -> Iterator[tuple[NodeId, Counter[str]]]:
+        """How many messages wait for each node, by the agent type that ``type_of`` says of a message."""
+        for queue in self._queues.values():
+            yield queue.node_id, Counter(type_of(one.message) for one in queue.waiting if not one.sender.done())
+
+    def must_wait(self, node_id: NodeId, kind: Kind) -> bool:
+        """Whether a message has to wait: the node has no room, or others wait already."""
+        return not kind.has_room(node_id) or (bool(self._queues) and (node_id, kind) in self._queues)
+
+    def wait(self, node_id: NodeId, kind: Kind, message: Any, sender: Sender) -> None:
+        """Send the message once the node has room, unless ``sender`` is done by then.
+
+        ``sender`` fails with BackpressureError if the node accepts nothing for ``timeout_s``, with
+        RuntimeNotStartedError if the runtime stops, or with the error that sending raises.
+        """
+        loop = asyncio.get_running_loop()
+        now_s = loop.time()
+        queue = self._queues.get((node_id, kind))
+        if queue is None:
+            queue = _Queue(node_id, kind, now_s)
+            self._queues[node_id, kind] = queue
+            if kind.first:
+                self._queues = dict(sorted(self._queues.items(), key=lambda item: not item[1].kind.first))
+        queue.waiting.append(_Waiting(sender, now_s, message))
+        self._driver.on_change = self._go_on
+        if self._timer is None:
+            self._timer = loop.call_at(now_s + self._timeout_s, self._expire)
+
+    def _go_on(self) -> None:
+        if self._at_work:  # sending may change the queues
+            return
+        self._at_work = True
+        try:
+            for queue in list(self._queues.values()):
+                self._serve(queue)
+        finally:
+            self._at_work = False
+        if not self._queues:
+            self._driver.on_change = None
+
+    def _serve(self, queue: _Queue) -> None:
+        """Send what there is room for, and skip what its sender has given up."""
+        node_id, kind, waiting = queue.node_id, queue.kind, queue.waiting
+        closed = self._driver.closed
+        taken = False
+        while waiting:
+            sender, _, message = waiting[0]
+            if not sender.done():
+                if closed:
+                    text = "the runtime was stopped before the message was sent"
+                    sender.set_exception(RuntimeNotStartedError(text))
+                elif not kind.has_room(node_id):
+                    break
+                else:
+                    taken = True
+                    try:
+                        kind.send(node_id, message, sender)
+                    except BaseException as error:  # noqa: BLE001 - the sender's own error, such as SerializationError
+                        raise_if_interrupted(error)
+                        sender.set_exception(error)
+            waiting.popleft()
+        if taken:
+            queue.taken_s = asyncio.get_running_loop().time()
+        if not waiting:
+            del self._queues[node_id, kind]
+
+    def _expire(self) -> None:
+        """Fail the messages that have waited too long. The timer goes on while others wait."""
+        self._timer = None
+        loop = asyncio.get_running_loop()
+        now_s = loop.time()
+        for queue in self._queues.values():
+            for sender, since_s, _ in queue.waiting:
+                if max(since_s, queue.taken_s) + self._timeout_s > now_s:
+                    break
+                if not sender.done():
+                    sender.set_exception(self._driver.no_room(queue.node_id, self._timeout_s))
+        self._go_on()
+        since = [max(queue.taken_s, queue.waiting[0].since_s) for queue in self._queues.values()]
+        if since:
+            self._timer = loop.call_at(max(min(since) + self._timeout_s, now_s + _EXPIRE_S), self._expire)
+
+
+_EXPIRE_S = 0.01  # at most this often, even if the first ones have been sent meanwhile
+
+
+def limit_bytes(own_limit_bytes: int, reader: Record | None) -> int:
+    """The limit for messages to ``reader``. Larger ones would break the connection."""
+    if reader is None or not reader.max_payload_bytes:
+        return own_limit_bytes
+    return min(own_limit_bytes, reader.max_payload_bytes)
+
+
+def check_size(payload: MessagePayload, own_limit_bytes: int, reader: Record | None) -> None:
+    """Raises MessageTooLargeError, with both figures, if the payload is too large for ``reader``."""
+    size = len(payload)
+    if size > own_limit_bytes or (reader is not None and 0 < reader.max_payload_bytes < size):
+        raise MessageTooLargeError(size, limit_bytes(own_limit_bytes, reader))
+
+
+def min_payload_bytes(message: object) -> int:
+    """A cheap lower bound of the payload's size, so that most large messages are serialized only once."""
+    size_bytes = 0
+    for value in getattr(message, "__dict__", {}).values():
+        if type(value) is str or type(value) is bytes:
+            size_bytes += len(value)
+    return size_bytes

@@ -1,0 +1,330 @@
+"""The queue of one agent type with concurrency limits, in one process.
+
+A message first takes its agent's turn (``per_agent``), and then a slot of the process (``per_process``), each first
+come, first served. In the other order, one busy agent's messages would occupy every slot.
+
+A call carries its *lineage*: the ids of the turns that wait for it, directly or not. That keeps parents and children
+from blocking each other:
+
+- A call whose lineage holds the agent's turn is re-entrant, and needs no turn. The call chain can't decide this: two
+  calls that one handler makes side by side share a chain, and must still take turns.
+- A call whose lineage has a turn of the same type may borrow the slot of any handler that awaits a call. Other messages
+  may not, or a limit would not bound handlers that reach their model through another agent.
+- A handler that awaits a job gives its slot up, because jobs carry no lineage of their submitters.
+
+A handler that has lent its slot, or given it up, gets the next free one. Other cycles are left to ``deadlocks.py``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+import zlib
+from collections import OrderedDict
+from collections.abc import Iterator
+from itertools import count
+from time import monotonic
+from typing import TypeAlias
+
+from msgspec import Struct, field
+
+from zmqagents.config import Concurrency
+from zmqagents.protocol.wire.ids import AgentKey, ChainId
+from zmqagents.runtime.limits.cluster_share import ClusterShare
+from zmqagents.runtime.telemetry.counters import Tally
+from zmqagents.runtime.telemetry.stats import Queue
+
+Lineage: TypeAlias = tuple[int, ...]
+
+UNKNOWN = 0
+"""In a lineage: the call has passed through a process that drops lineages, so only its chain is known."""
+
+_SERIAL_BITS = 43  # of a turn's id; the 20 bits above them identify its agent type
+_TYPE_MASK = (1 << 20) - 1
+
+
+class RedirectedError(Exception):
+    """This process is stopping, and a queued message is to go to its agent's next home. Its handler has not run."""
+
+
+class Turn(Struct, eq=False):
+    """One message, from its arrival until its handler has ended."""
+
+    pool: Pool
+    id: int
+    key: AgentKey
+    message_class: type
+    lineage: Lineage
+    chain: ChainId | None
+    movable: bool
+    """Whether it can be passed on while it is queued."""
+    exclusive: bool = False
+    """Whether it holds the only turn of its agent."""
+    may_borrow: bool = False
+    started: bool = False
+    queued_s: float = 0.0
+    granted: asyncio.Future[None] | None = None
+    """Done when it may start, or resume."""
+    awaited: int = 0
+    """How many calls and jobs its handler awaits."""
+    per_agent: int | None = None
+    """Overrides the pool's limit, for a type that shares the slots of another."""
+    first: bool = False
+    """Whether it goes to the head of the line for slots."""
+
+
+_Line: TypeAlias = "OrderedDict[Turn, None]"
+"""A queue from which any entry can be removed in constant time."""
+
+
+class _Agent(Struct):
+    """The messages of one agent; it exists only while there are some."""
+
+    per_agent: int | None
+    turns: int = 0
+    holders: list[Turn] = []
+    line: _Line = field(default_factory=OrderedDict)
+    parked: dict[Turn, None] = {}
+    """Those to pass on. They wait until no other message keeps the agent here, or they would only come back."""
+
+
+class Pool:
+    """Decides when each message of one agent type may start."""
+
+    def __init__(self, agent_type: str, limits: Concurrency) -> None:
+        self.agent_type = agent_type
+        self.limits = limits
+        self._slots: float = limits.per_process or math.inf
+        self._tag = zlib.crc32(agent_type.encode()) & _TYPE_MASK
+        self.next_id = count((self._tag << _SERIAL_BITS) + secrets.randbits(_SERIAL_BITS - 1) + 1).__next__
+        self._agents: dict[AgentKey, _Agent] = {}
+        self.queued: _Line = OrderedDict()
+        """All that have not started, in order of arrival."""
+        self._holders: set[Turn] = set()
+        """Those that have a slot."""
+        self._active: set[Turn] = set()
+        """Those that use their slot, rather than await a call."""
+        self._resuming: _Line = OrderedDict()
+        self._borrowing: _Line = OrderedDict()
+        self._line: _Line = OrderedDict()
+        self._waits = Tally()
+        self._immediate = 0
+        """How many have started without waiting, and are not yet in ``_waits``."""
+        self.refused = 0
+        self.share = ClusterShare()
+        """Used only with ``per_cluster``. ``resize`` must follow each change."""
+
+    @property
+    def running(self) -> int:
+        """How many messages have a slot."""
+        return len(self._holders)
+
+    @property
+    def demand(self) -> int:
+        """How many slots this process could use now."""
+        demand = len(self._holders) + len(self._line) + len(self._borrowing) + len(self._resuming)
+        return min(demand, self.limits.per_process or demand)
+
+    # -- arriving and leaving ----------------------------------------------------------------------------------
+
+    def add(self, turn: Turn, *, interleaves: bool, passes_on: bool) -> None:
+        """A message has arrived. It has ``started``, or else is to wait for ``granted``. ``remove`` must follow."""
+        agent = self._agents.get(turn.key)
+        if agent is None:
+            agent = self._agents[turn.key] = _Agent(turn.per_agent or self.limits.per_agent)
+        agent.turns += 1
+        if interleaves:
+            turn.started = True
+            return
+        if agent.turns == 1 and not passes_on and not turn.lineage and len(self._holders) < self._slots:
+            if agent.per_agent is not None:  # the usual case: an idle agent, and a free slot
+                agent.holders.append(turn)
+                turn.exclusive = agent.per_agent == 1
+            self._give_slot(turn)
+            return
+        if not passes_on:
+            self._request_turn(agent, turn)
+        if not turn.started:
+            turn.queued_s, turn.granted = monotonic(), asyncio.get_running_loop().create_future()
+            self.queued[turn] = None
+        if passes_on:
+            self.pass_on([turn])
+
+    def remove(self, turn: Turn) -> None:
+        """Its handler has ended, or it has given up waiting."""
+        agent = self._agents[turn.key]
+        agent.turns -= 1
+        if not agent.turns:
+            del self._agents[turn.key]
+        self._holders.discard(turn)
+        self._active.discard(turn)
+        if turn.granted is not None:
+            _grant(turn)  # a background task of the handler may wait to resume
+            self.queued.pop(turn, None)
+            agent.parked.pop(turn, None)
+            self._leave_lines(agent, turn)
+        turn.started = False
+        if turn in agent.holders:
+            agent.holders.remove(turn)
+        if self.queued or self._resuming:
+            self._serve_slots()
+            self._serve_agent(agent)
+
+    def pass_on(self, turns: list[Turn]) -> None:
+        """End the wait of these queued messages with RedirectedError, each once its agent can move."""
+        for turn in turns:
+            agent = self._agents[turn.key]
+            self._leave_lines(agent, turn)
+            if turn in agent.holders:
+                agent.holders.remove(turn)
+            agent.parked[turn] = None
+        for turn in turns:
+            self._serve_agent(self._agents[turn.key])
+
+    def resize(self) -> None:
+        """Apply this process's share of ``per_cluster``. Running handlers go on."""
+        self._slots = min(self.share.slots, self.limits.per_process or math.inf)
+        self._serve_slots()
+
+    def _leave_lines(self, agent: _Agent, turn: Turn) -> None:
+        for line in (agent.line, self._line, self._borrowing, self._resuming):
+            line.pop(turn, None)
+
+    # -- the agent's turn --------------------------------------------------------------------------------------
+
+    def _request_turn(self, agent: _Agent, turn: Turn) -> None:
+        per_agent = agent.per_agent
+        is_reentrant = False
+        if turn.lineage:
+            is_reentrant = any(_descends(turn, holder) for holder in agent.holders)
+            turn.may_borrow = any(one == UNKNOWN or one >> _SERIAL_BITS == self._tag for one in turn.lineage)
+        if per_agent is None or is_reentrant:
+            self._request_slot(turn)
+        elif len(agent.holders) < per_agent:
+            self._give_turn(agent, turn)
+        else:
+            agent.line[turn] = None
+
+    def _give_turn(self, agent: _Agent, turn: Turn) -> None:
+        agent.holders.append(turn)
+        turn.exclusive = agent.per_agent == 1
+        self._request_slot(turn)
+
+    def _serve_agent(self, agent: _Agent) -> None:
+        while agent.line and len(agent.holders) < (agent.per_agent or 0):
+            self._give_turn(agent, agent.line.popitem(last=False)[0])
+        if agent.parked and len(agent.parked) == agent.turns:
+            parked, agent.parked = agent.parked, {}
+            for turn in parked:
+                fail(turn, RedirectedError())
+
+    # -- the process's slot ------------------------------------------------------------------------------------
+
+    def _request_slot(self, turn: Turn) -> None:
+        if len(self._active if turn.may_borrow else self._holders) < self._slots:
+            self._give_slot(turn)
+        else:
+            line = self._borrowing if turn.may_borrow else self._line
+            line[turn] = None
+            line.move_to_end(turn, last=not turn.first)
+
+    def _give_slot(self, turn: Turn) -> None:
+        self._holders.add(turn)
+        self._active.add(turn)
+        if turn.granted is None:
+            self._immediate += not turn.started
+        else:
+            if not turn.started:
+                del self.queued[turn]
+                self._waits.add(monotonic() - turn.queued_s)
+            _grant(turn)
+        turn.started = True
+
+    def _serve_slots(self) -> None:
+        for line, taken in (self._resuming, self._active), (self._borrowing, self._active), (self._line, self._holders):
+            while line and len(taken) < self._slots:
+                self._give_slot(line.popitem(last=False)[0])
+
+    def suspend(self, turn: Turn, *, give_up_slot: bool = False) -> bool:
+        """Its handler begins to await a call or a job. Returns whether it has a slot; if so, ``resume`` must follow."""
+        if not (turn.awaited or turn in self._holders or turn in self._resuming):
+            return False
+        turn.awaited += 1
+        self._active.discard(turn)
+        if turn in self._resuming:
+            del self._resuming[turn]
+            _grant(turn)
+        if give_up_slot:
+            self._holders.discard(turn)
+        self._serve_slots()
+        return True
+
+    async def resume(self, turn: Turn, *, at_once: bool) -> None:
+        """What its handler awaited has ended: wait for a slot, unless ``at_once``, which is for cancellation."""
+        turn.awaited -= 1
+        if turn.awaited or not turn.started:
+            return
+        if at_once or len(self._active) < self._slots:
+            self._give_slot(turn)
+            return
+        turn.granted = asyncio.get_running_loop().create_future()
+        self._resuming[turn] = None
+        await turn.granted
+
+    # -- for deadlock detection and statistics -----------------------------------------------------------------
+
+    def nested_waits(self) -> Iterator[tuple[Turn, list[Turn], bool]]:
+        """The queued messages that have a lineage: each with the holders it waits for, and whether for a slot.
+
+        An agent's holder that waits for a slot is included if others wait for that agent.
+        """
+        slot_holders = list(self._holders)
+        for turn in self.queued:
+            agent = self._agents[turn.key]
+            if turn.lineage and turn in agent.line:
+                yield turn, agent.holders, False
+            elif turn in self._line and (turn.lineage or any(other.lineage for other in agent.line)):
+                yield turn, slot_holders, True
+
+    def let_borrow(self, turn: Turn) -> None:
+        """Let a message that waits for a slot borrow one."""
+        if turn in self._line:
+            del self._line[turn]
+            turn.may_borrow = True
+            self._request_slot(turn)
+
+    def stats(self) -> Queue:
+        """The state of the queue now."""
+        self._waits.add_instant(self._immediate)
+        self._immediate = 0
+        oldest = next(iter(self.queued), None)
+        return Queue(
+            to=self.agent_type,
+            depth=len(self.queued),
+            running=len(self._holders),
+            limit=0 if self._slots == math.inf else int(self._slots),
+            oldest_s=0.0 if oldest is None else monotonic() - oldest.queued_s,
+            refused=self.refused,
+            count=self._waits.count,
+            total_s=self._waits.total_s,
+            buckets=self._waits.buckets,
+            histogram_us=dict(self._waits.histogram_us),
+        )
+
+
+def fail(turn: Turn, error: Exception) -> None:
+    """End the wait of a queued message with an error."""
+    if not turn.started and turn.granted is not None and not turn.granted.done():
+        turn.granted.set_exception(error)
+
+
+def _grant(turn: Turn) -> None:
+    if turn.granted is not None and not turn.granted.done():
+        turn.granted.set_result(None)
+
+
+def _descends(turn: Turn, holder: Turn) -> bool:
+    if holder.id in turn.lineage:
+        return True
+    return UNKNOWN in turn.lineage and holder.awaited > 0 and holder.chain == turn.chain

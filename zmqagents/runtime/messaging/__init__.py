@@ -1,1 +1,0 @@
-"""Messages on their way: calls and events that go out, and those that come in."""

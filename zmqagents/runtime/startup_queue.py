@@ -1,0 +1,113 @@
+"""Messages that can't be sent at once: the runtime has not started yet, or intervention handlers see them first.
+
+They pass one at a time, in the order in which they were sent, as in AutoGen's own runtime. Each is then sent by a task
+of its own, in the context of its sender.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextvars import Context, copy_context
+from typing import NamedTuple
+
+from zmqagents._tasks import create_task
+from zmqagents.runtime.serialization.exceptions import cancelled_itself
+from zmqagents.runtime.tasks import is_cancelled
+
+MAX_WAITING = 16_384  # beyond it, senders wait
+
+
+class _Waiting(NamedTuple):
+    admit: Callable[[Context], Awaitable[None]]
+    refuse: Callable[[BaseException], None]
+    context: Context
+
+
+class StartupQueue:
+    """A queue of messages, and the task that takes them out after ``open``.
+
+    ``changed`` is called whenever a message has left.
+    """
+
+    def __init__(self, changed: Callable[[], None]) -> None:
+        self._changed = changed
+        self._waiting: deque[_Waiting] = deque()
+        self._usher: asyncio.Task[None] | None = None
+        self._arrived = asyncio.Event()
+        self._room = asyncio.Event()
+        self._admitting = False
+        self._reason: BaseException = RuntimeError("the runtime was stopped before the message was sent")
+        """Why it was closed last."""
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    @property
+    def busy(self) -> bool:
+        """Whether messages wait, or one is being admitted."""
+        return bool(self._waiting) or self._admitting
+
+    async def enter(self, admit: Callable[[Context], Awaitable[None]], refuse: Callable[[BaseException], None]) -> None:
+        """Queue a message. Then either ``admit`` is called, with the sender's context, or ``refuse``."""
+        while len(self._waiting) >= MAX_WAITING:
+            room = self._room
+            room.clear()
+            await room.wait()
+            if room is not self._room:  # closed meanwhile
+                refuse(self._reason)
+                return
+        self._waiting.append(_Waiting(admit, refuse, copy_context()))
+        self._arrived.set()
+
+    def open(self) -> None:
+        """Start to admit messages."""
+        if self._usher is None:
+            self._usher = create_task(self._let_out())
+
+    async def _let_out(self) -> None:
+        while True:
+            while self._waiting:
+                entry = self._waiting.popleft()
+                self._room.set()
+                self._admitting = True
+                try:
+                    await entry.admit(entry.context)
+                except asyncio.CancelledError as error:
+                    task = asyncio.current_task()
+                    if self._usher is not task:
+                        entry.refuse(RuntimeError("the runtime was stopped before the message was sent"))
+                        raise
+                    entry.refuse(cancelled_itself(error))
+                    if is_cancelled(task):  # perhaps by the intervention handler: later messages need a task
+                        self._usher = create_task(self._let_out())
+                        raise
+                except GeneratorExit:
+                    raise
+                except BaseException as error:  # noqa: BLE001 - the sender gets it; ToolException is no Exception
+                    entry.refuse(error)
+                finally:
+                    self._admitting = False
+                    self._changed()
+            self._arrived.clear()
+            await self._arrived.wait()
+
+    async def close(self, reason: BaseException) -> None:
+        """Stop admitting, and refuse all that wait."""
+        self._reason = reason
+        usher, self._usher = self._usher, None
+        if usher is not None:
+            usher.cancel()
+            await asyncio.gather(usher, return_exceptions=True)
+        while self._waiting:
+            self._waiting.popleft().refuse(reason)
+        self._room.set()
+        self.forget()
+
+    def forget(self) -> None:
+        """Drop all messages without telling their senders, whose event loop has ended."""
+        self._waiting.clear()
+        self._usher = None
+        self._admitting = False
+        self._arrived, self._room = asyncio.Event(), asyncio.Event()

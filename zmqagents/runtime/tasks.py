@@ -1,0 +1,167 @@
+"""The asyncio tasks of one runtime. Every handler runs in an ordinary task of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from collections.abc import Callable, Coroutine
+from contextvars import Context, copy_context
+from typing import Any
+
+from autogen_core import AgentId, CancellationToken
+
+from zmqagents._tasks import create_task
+from zmqagents.errors import CallTimeoutError, RuntimeNotStartedError
+from zmqagents.runtime.serialization.exceptions import cancelled_itself, timed_out
+
+logger = logging.getLogger("zmqagents")
+
+STOPPED = (asyncio.CancelledError, GeneratorExit)
+"""What a stopped task ends with: GeneratorExit if it is garbage-collected together with its event loop."""
+
+HAS_TASK_CANCELLING = sys.version_info >= (3, 11)
+"""Whether a task can tell its own cancellation from that of what it awaits."""
+
+
+def is_cancelled(task: asyncio.Task[Any] | None) -> bool:
+    """Whether the task itself was cancelled, and not what it awaits. Always true where that can't be told."""
+    return not HAS_TASK_CANCELLING or (task is not None and task.cancelling() > 0)  # type: ignore[attr-defined]
+
+
+class Tasks:
+    """Keeps the tasks of the runtime until they end, and calls ``ended`` after each."""
+
+    def __init__(self, ended: Callable[[], None]) -> None:
+        self.context = copy_context()
+        """The context in which the runtime was started. Handlers of incoming messages run in copies of it."""
+        self._loop = asyncio.get_running_loop()
+        self._running: dict[asyncio.Task[Any], None] = {}  # in the order of their start
+        self._ended = ended
+        self._cut_off = False
+        self.sentry: asyncio.Future[None] = self._loop.create_future()
+        """One task of the runtime awaits this. It is cancelled with all other tasks when the event loop ends,
+        and done when the runtime has stopped."""
+        self._spared: set[asyncio.Task[Any]] = set()
+        self._callback_context = Context()
+
+    def __len__(self) -> int:
+        return len(self._running)
+
+    def spawn(self, work: Coroutine[Any, Any, Any], context: Context | None = None) -> asyncio.Task[Any]:
+        """Run ``work`` as a task, in a copy of ``context`` if given. Tasks start in the order of these calls."""
+        task = create_task(work, self._loop) if context is None else context.run(create_task, work, self._loop)
+        self._running[task] = None
+        task.add_done_callback(self.end, context=self._callback_context)
+        return task
+
+    def spawn_then(self, work: Coroutine[Any, Any, Any], then: Callable[[], None]) -> asyncio.Task[Any]:
+        """As ``spawn``, and call ``then`` when it is done. A second callback would cost a step of the event loop."""
+
+        def done(task: asyncio.Task[Any]) -> None:
+            self.end(task)
+            then()
+
+        task = create_task(work, self._loop)
+        self._running[task] = None
+        task.add_done_callback(done, context=self._callback_context)
+        return task
+
+    def spawn_handler(self, work: Coroutine[Any, Any, None]) -> None:
+        """As ``spawn`` in ``context``, for an incoming message. ``work`` must call ``end`` last.
+
+        A done callback would cost each message another step of the event loop, and keep its task in memory until then.
+        """
+        self._running[self.context.run(create_task, work, self._loop)] = None
+
+    def end(self, task: asyncio.Task[Any]) -> None:
+        """The task has done its work. It may be reported more than once."""
+        self._running.pop(task, None)
+        self._ended()
+
+    def current(self) -> asyncio.Task[Any]:
+        """The task that is running now."""
+        return asyncio.current_task(self._loop)  # type: ignore[return-value]  # only tasks ask
+
+    def close(self) -> None:
+        """The runtime has stopped. Running tasks go on."""
+        if not self.sentry.done():
+            self.sentry.set_result(None)
+
+    @property
+    def cut_off(self) -> bool:
+        """Whether the runtime no longer waits for its handlers: one that is cancelled now has been interrupted."""
+        return self._cut_off or self.sentry.cancelled() or not self._loop.is_running()
+
+    def spare(self, task: asyncio.Task[Any]) -> None:
+        """Exempt a task from ``cancel_all``."""
+        self._spared.add(task)
+
+    def error_of(self, task: asyncio.Task[Any]) -> BaseException | None:
+        """The exception of a finished task, or None. Never a CancelledError: the caller has cancelled nothing."""
+        try:
+            return task.exception()
+        except asyncio.CancelledError as error:
+            return self.error_for(error)
+
+    def relay(self, done: asyncio.Task[Any], followed: asyncio.Future[Any]) -> None:
+        """Copy the outcome of a finished task to ``followed``, unless that is done already."""
+        error = self.error_of(done)
+        if followed.done():
+            return
+        if error is not None:
+            followed.set_exception(error)
+        else:
+            followed.set_result(done.result())
+
+    async def follow(
+        self, task: asyncio.Task[Any], token: CancellationToken | None, deadline_s: float | None, recipient: AgentId
+    ) -> Any:
+        """The outcome of a handler's task, unless the token is cancelled or the deadline passes first.
+
+        As in AutoGen's own runtime, a cancelled token ends the caller's wait and not the handler, which has the
+        same token.
+        """
+        followed: asyncio.Future[Any] = self._loop.create_future()
+        task.add_done_callback(lambda done: self.relay(done, followed))
+        timer = None
+        if deadline_s is not None:
+            late = timed_out(str(recipient), max(deadline_s - self._loop.time(), 0.0))
+            timer = self._loop.call_at(deadline_s, _fail, followed, late)
+        if token is not None:
+            token.link_future(followed)
+        try:
+            return await followed
+        except CallTimeoutError:
+            if not task.done():
+                task.cancel()
+            raise
+        except asyncio.CancelledError:
+            if token is None or not token.is_cancelled():
+                task.cancel()
+            raise
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    def error_for(self, error: asyncio.CancelledError) -> Exception:
+        """What to raise instead of a CancelledError for a caller who has cancelled nothing."""
+        if self.cut_off:
+            return RuntimeNotStartedError("the runtime was stopped while the call was in flight")
+        return cancelled_itself(error)
+
+    async def cancel_all(self) -> None:
+        """Cancel all running tasks that are not exempt, and wait for their end."""
+        self._cut_off = True
+        tasks = [task for task in self._running if task not in self._spared]
+        for task in tasks:
+            task.cancel()
+            task.add_done_callback(self.end)  # one that has not started can't call it
+        for outcome in await asyncio.gather(*tasks, return_exceptions=True):
+            if isinstance(outcome, Exception):
+                logger.warning("a task ended with an error while the runtime stopped: %r", outcome)
+
+
+def _fail(future: asyncio.Future[Any], error: Exception) -> None:
+    if not future.done():
+        future.set_exception(error)
