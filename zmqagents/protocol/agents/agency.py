@@ -10,12 +10,12 @@ from typing import Any
 
 from zmqagents.protocol.agents.arrivals import Arrivals
 from zmqagents.protocol.agents.call_chains import Chains
-from zmqagents.protocol.agents.claims import Claims
+from zmqagents.protocol.agents.claims import Claims, SendFrame
 from zmqagents.protocol.agents.duplicates import Duplicates
 from zmqagents.protocol.agents.event_order import EventOrder
 from zmqagents.protocol.agents.locations import Locations
 from zmqagents.protocol.agents.moves import Moves
-from zmqagents.protocol.agents.residents import ACTIVE, Resident, Residents
+from zmqagents.protocol.agents.residents import ACTIVE, ActivationEntry, Residents
 from zmqagents.protocol.link.calls import Adoption
 from zmqagents.protocol.link.events import Origin, Sent
 from zmqagents.protocol.members.placement import Policy
@@ -24,30 +24,27 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import Phase, Record
 
-LONGEST_STEP_S = 1.0  # between ticks, which are due every 0.25 s; the process was suspended for the rest
-
-Tell = Callable[[NodeId, f.DataFrame], bool]
-"""Sends a data frame to a node; False if the node is not a member."""
+MAX_STEP_S = 1.0  # between ticks, which are due every 0.25 s; the process was suspended for the rest
 
 
 class Agency:
-    """Locates, activates and moves agents for one node. Other packages use only its methods, and ``chains``.
+    """Locates, activates and migrates agents for one node. Other packages use only its methods, and ``chains``.
 
-    ``tell`` sends a data frame, ``send_event`` an event that is kept until it is done, ``begin_call`` a call.
+    ``send`` sends a data frame, ``send_event`` an event that is retained until it is done, ``start_call`` a call.
     """
 
     def __init__(
         self,
         state: NodeState,
-        tell: Tell,
+        send: SendFrame,
         send_event: Callable[[NodeId, f.Event, Origin | None], bool],
-        begin_call: Callable[[NodeId, f.Agent, Adoption], bool],
+        start_call: Callable[[NodeId, f.Agent, Adoption], bool],
         finished: Callable[[Origin, int], None],
         has_strangers: Callable[[], bool],
     ) -> None:
         self.state = state
         self.has_strangers = has_strangers
-        self._begin_call = begin_call
+        self._start_call = start_call
         self._now_s = 0.0
         self._ticked_s = math.inf
         self._awake_s = 0.0
@@ -56,7 +53,7 @@ class Agency:
         self.residents = Residents()
         self.chains = Chains(state.node_id)
         self.moves = Moves(state, self.residents, self.chains, self._adopt, self._release, self._redirect)
-        self.claims = Claims(state, self.residents, self.moves, tell, self._census_ended, has_strangers)
+        self.claims = Claims(state, self.residents, self.moves, send, self._census_ended, has_strangers)
         self.locations = Locations(state, self.residents, self.claims, lambda: next(draws))
         self.routes = EventOrder(state, self.residents, self.locations, send_event, self._event_here, finished)
         self.arrivals = Arrivals(
@@ -65,7 +62,7 @@ class Agency:
             self.locations,
             self.claims,
             self.moves,
-            tell,
+            send,
             routes=self.routes,
             repeats=Duplicates(finished),
         )
@@ -85,13 +82,13 @@ class Agency:
 
     def _adopt(self, node_id: NodeId, key: AgentKey, state: bytes, token: Adoption) -> bool:
         frame = f.Agent(self.state.pending.next_id(), f.Operation.ADOPT, key, None, state)
-        return self._begin_call(node_id, frame, token)
+        return self._start_call(node_id, frame, token)
 
-    def _release(self, resident: Resident) -> None:
-        self.arrivals.release(resident)
+    def _release(self, activation: ActivationEntry) -> None:
+        self.arrivals.release(activation)
 
-    def _redirect(self, resident: Resident, to: NodeId | None) -> None:
-        self.arrivals.redirect(resident, to)
+    def _redirect(self, activation: ActivationEntry, to: NodeId | None) -> None:
+        self.arrivals.redirect(activation, to)
 
     def _census_ended(self, agent_type: str) -> None:
         self.arrivals.census_ended(agent_type)
@@ -114,40 +111,40 @@ class Agency:
 
     @property
     def version(self) -> int:
-        """Grows whenever an earlier answer of ``known`` becomes invalid."""
+        """Incremented whenever an earlier result of ``known`` becomes invalid."""
         return self.locations.version
 
     def is_active(self, key: AgentKey) -> bool:
-        """Whether the agent is active here and not about to move."""
-        resident = self.residents.get(key)
-        return resident is not None and resident.stay is ACTIVE
+        """Whether the agent is active here and not about to migrate."""
+        activation = self.residents.get(key)
+        return activation is not None and activation.state is ACTIVE
 
     def retire(self, key: AgentKey) -> bool:
-        """Forget an agent whose state is kept elsewhere, until its home activates it again. False if it isn't idle."""
-        resident = self.residents.get(key)
-        if resident is None or resident.stay is not ACTIVE or resident.running:
+        """Deactivate a persisted agent until its home activates it again. False if it isn't idle."""
+        activation = self.residents.get(key)
+        if activation is None or activation.state is not ACTIVE or activation.running:
             return False
-        self.arrivals.redirect(resident, None)
+        self.arrivals.redirect(activation, None)
         return True
 
     @property
     def moved(self) -> int:
-        """Number of agents that have moved to other nodes so far."""
+        """Number of agents that have migrated to other nodes so far."""
         return self.moves.gone
 
     @property
     def moving(self) -> list[AgentKey]:
-        """The agents that are moving or due to move."""
+        """The agents that are migrating or queued to migrate."""
         return self.moves.keys
 
     @property
     def is_moving(self) -> bool:
-        """Whether any agent is moving or due to move."""
+        """Whether any agent is migrating or queued to migrate."""
         return self.moves.under_way
 
     @property
     def state_bytes(self) -> int:
-        """Total size of the saved states that are not handed over yet."""
+        """Total size of the saved states whose handoff is pending."""
         return self.moves.state_bytes
 
     # -- for the node ------------------------------------------------------------------------------------------
@@ -158,22 +155,22 @@ class Agency:
         self._on_frame[type(frame)](peer, frame)
 
     def record_changed(self, old: Record | None, new: Record | None) -> None:
-        """A node's record has been replaced, ours perhaps; None: the node is no member."""
+        """A node's record, possibly ours, has been replaced. None means that the node is not a member."""
         changes = self.state.directory.replace(old, new)
         for change in changes:
             policy = self.state.directory.policy(change.agent_type)
             if not isinstance(policy, Policy) or not policy.keyed:
                 self.locations.type_changed(change.agent_type)
             self.claims.hosts_changed(change)
-            self.arrivals.unsettle(change.agent_type)
+            self.arrivals.hosts_changed(change.agent_type)
         pins = (old.pinned if old is not None else frozenset()) ^ (new.pinned if new is not None else frozenset())
         for key in pins:
             self.locations.forget(key)
         if changes or pins:
-            self.routes.look_soon()
+            self.routes.hosts_changed()
 
     def phase_changed(self, old: Phase, new: Phase) -> None:
-        """This node's phase has changed. Once it is leaving, its agents move to other nodes where they can."""
+        """This node's phase has changed. Once it is leaving, its agents migrate if another host exists."""
         if new is Phase.LEAVING and old is not Phase.LEAVING:
             self.moves.leave()
         elif new is Phase.LEFT:
@@ -196,30 +193,30 @@ class Agency:
         self.arrivals.tick(now_s)
         self.claims.tick(now_s)
         self.moves.tick(now_s)
-        self._awake_s += min(max(now_s - self._ticked_s, 0.0), LONGEST_STEP_S)
+        self._awake_s += min(max(now_s - self._ticked_s, 0.0), MAX_STEP_S)
         self._ticked_s = now_s
         self.state.directory.tick(self._awake_s)
         self.routes.tick(self._awake_s)
 
     @property
     def is_empty(self) -> bool:
-        """Whether no move, event or held message is left to finish before this node may leave."""
+        """Whether no migration, event or held message is left to finish before this node may leave."""
         routes = self.routes
         return not (self.moves.under_way or routes.waiting or routes.forwarded or self.residents.held)
 
     def waiting(self) -> Counter[str]:
-        """How many messages wait here, by the type of their agent: it is on the move, or nobody hosts it."""
+        """How many messages wait here because their agent is migrating or has no host, by agent type."""
         counts: Counter[str] = Counter()
         for key, held in self.residents.held.items():
             counts[agent_type_of(key)] += len(held)
-        for way, route in self.routes.ways.items() if self.routes.waiting else ():
+        for flow, route in self.routes.ways.items() if self.routes.waiting else ():
             if route.waiting:
-                counts[agent_type_of(way if isinstance(way, str) else way[0])] += len(route.waiting)
+                counts[agent_type_of(flow if isinstance(flow, str) else flow[0])] += len(route.waiting)
         return counts
 
     def active(self) -> list[AgentKey]:
         """The agents of keyed policies that are active here, without pinned ones."""
-        return [resident.key for resident in self.residents if resident.is_claimed(self.state.node_id)]
+        return [activation.key for activation in self.residents if activation.is_claimed(self.state.node_id)]
 
 
 def _draws(seed: bytes) -> Iterator[float]:

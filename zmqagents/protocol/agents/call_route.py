@@ -2,7 +2,7 @@
 
 The agent may be anywhere, may move meanwhile, or may not be active yet. As long as a call was certainly not executed,
 it follows the agent. It ends at its deadline, or after ``patience_s`` without a node that hosts the type. The time that
-nodes take to answer doesn't count towards ``patience_s``, since they may be busy.
+nodes take to respond doesn't count towards ``patience_s``, since they may be busy.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from zmqagents.protocol.wire.frames import Error, ErrorCode, Reply
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId, agent_type_of, is_node_id
 
 MAX_HOPS = 4  # redirections without a pause (SPEC.md section 8.2)
-LOOK_AGAIN_S = 0.25  # retry while nodes disagree about an agent's home
+RETRY_S = 0.25  # retry while nodes disagree about an agent's home
 EARLY_S = 0.001  # timers may fire one clock tick early
 
 
@@ -32,7 +32,7 @@ class Wait(NamedTuple):
 
 
 class End(Enum):
-    """Why a call ended before any node began to handle it."""
+    """Why a call ended before any node started to handle it."""
 
     LATE = auto()  # its deadline has passed
     NO_HOST = auto()  # no node has hosted the agent's type for ``patience_s``
@@ -93,7 +93,7 @@ class CallRoute:
             return End.CONFLICT
         if self._pauses:
             self._pauses = False
-            return self._wait(now_s, now_s + LOOK_AGAIN_S)
+            return self._wait(now_s, now_s + RETRY_S)
         while (target := self._target(now_s)) == agency.state.node_id and enter:
             place = agency.arrivals.enter(self.key, now_s, self.chain)
             if isinstance(place, Hold):
@@ -125,15 +125,15 @@ class CallRoute:
         late_s = now_s - self._give_up_s
         if late_s < 0:
             return Wait(min(until_s, self._give_up_s, self.deadline_s))
-        # A peer that is connected, but too busy to say what it hosts, may host the type.
+        # A peer that is connected, but too busy to announce what it hosts, may host the type.
         if late_s < BUSY_S and self._agency.has_strangers():
-            return Wait(min(now_s + LOOK_AGAIN_S, self.deadline_s))
+            return Wait(min(now_s + RETRY_S, self.deadline_s))
         return End.NO_HOST
 
     # -- outcomes ------------------------------------------------------------------------------------------------
 
     def goes_on(self, node_id: NodeId, outcome: Reply | Error | Fate, now_s: float) -> bool:
-        """Whether to try again (call ``next``): the node has certainly not executed the call."""
+        """Whether to retry with ``next``: the node has certainly not executed the call."""
         if self._give_up_s is not None:
             self._give_up_s += now_s - self._asked_s
         if isinstance(outcome, Error) and outcome.code == ErrorCode.MOVED:
@@ -154,10 +154,10 @@ class CallRoute:
 
     def _refuses(self, node_id: NodeId, now_s: float) -> None:
         self._agency.locations.forget(self.key)
-        self._refused = node_id, now_s + LOOK_AGAIN_S
+        self._refused = node_id, now_s + RETRY_S
 
     def _moved(self, by: NodeId, to: NodeId | None) -> None:
-        """Node ``by`` says that the agent is at ``to``. After MAX_HOPS redirections in a row the call pauses."""
+        """Node ``by`` reports that the agent is at ``to``. After MAX_HOPS redirections in a row the call pauses."""
         locations = self._agency.locations
         self._refused = None
         self.hops += 1

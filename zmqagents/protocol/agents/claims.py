@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
 from zmqagents.protocol.agents.moves import Moves
-from zmqagents.protocol.agents.residents import LOOKS, Resident, Residents
+from zmqagents.protocol.agents.residents import SCAN_BATCH, ActivationEntry, Residents
 from zmqagents.protocol.effects import HostsSilent
 from zmqagents.protocol.members.directory import HostsChanged
 from zmqagents.protocol.members.placement import rendezvous_score
@@ -29,16 +29,16 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import Phase
 
 BUSY_S = 120.0  # a census waits this long for a connected node; after that, its program has most likely hung
-CUT_OFF_S = 5.0  # the same for a member without a path; if it were dead, the failure detector would have said so
-TOLD_AFTER_S = 5.0  # when to report which nodes a census is waiting for; handlers seldom block for longer
-ASK_AGAIN_S = 0.25  # retry after a lost link took the question or its answer with it
-RIVAL_AGAIN_S = 1.0  # retry until the duplicate activation has ended
+CUT_OFF_S = 5.0  # the same for a member without a path; if it were dead, the failure detector would have reported it
+REPORT_AFTER_S = 5.0  # when to report which nodes a census is waiting for; handlers seldom block for longer
+CENSUS_RETRY_S = 0.25  # after a link reset has lost the query or its response
+RIVAL_RETRY_S = 1.0  # retry until the duplicate activation has ended
 MAX_ENTRIES = 1_000_000  # about 200 MiB; further claims are counted and dropped
 MAX_CONTESTED = 10_000
 MAX_GONE = 4_096  # departed nodes to remember: as many as there are tombstones
 CLAIM_BYTES = 1 << 16  # agent ids per CLAIM; keeps its header far below 1 MiB
 
-Send = Callable[[NodeId, f.DataFrame], bool]
+SendFrame = Callable[[NodeId, f.DataFrame], bool]
 """Sends a data frame to a node; False if the node is not a member."""
 
 
@@ -48,17 +48,17 @@ class _Census:
 
     answered: set[NodeId] = field(default_factory=set)
     asked: dict[NodeId, int] = field(default_factory=dict)
-    """The token of the CENSUS that each node has yet to answer."""
+    """The token of the CENSUS that each node has yet to respond to."""
     since_s: float | None = None
-    """When this census began; None while none is in progress."""
+    """When this census started; None while none is in progress."""
     reported: bool = False
-    """Whether the missing answers have been reported."""
+    """Whether the missing responses have been reported."""
     cut_off: dict[NodeId, float] = field(default_factory=dict)
-    """Nodes that have yet to answer but have no path, and since when."""
+    """Nodes that have yet to respond but have no path, and since when."""
     ask_at_s: float = 0.0
 
     def close(self) -> None:
-        """End the wait for answers."""
+        """End the wait for responses."""
         self.since_s = None
         self.reported = False
         self.cut_off.clear()
@@ -75,13 +75,13 @@ class Claims:
         state: NodeState,
         residents: Residents,
         moves: Moves,
-        send: Send,
+        send: SendFrame,
         census_ended: Callable[[str], None],
         has_strangers: Callable[[], bool],
     ) -> None:
         self._state = state
         self._directory = state.directory
-        self._residents = residents
+        self._activations = residents
         self._moves = moves
         self._send = send
         self._census_ended = census_ended
@@ -91,15 +91,15 @@ class Claims:
         """Nodes whose activation must end, because the entry's node, or this one, has a lower id."""
         self._censuses: dict[str, _Census] = {}
         self._open: dict[str, None] = {}
-        self.stale: dict[str, deque[Resident] | None] = {}
+        self.stale: dict[str, deque[ActivationEntry] | None] = {}
         """Types whose agents may need claiming again, and which agents are still to be checked; None for all."""
-        self._answers: deque[Iterator[None]] = deque()
-        """Answers to CENSUS that need more than one turn."""
+        self._responses: deque[Iterator[None]] = deque()
+        """Responses to CENSUS that need more than one loop iteration."""
         self._gone: dict[NodeId, None] = {}
         self._contests_at_s = 0.0
         self._last_token = 0
-        self._has_met_all = False
-        """Whether every peer that was connected when this node joined has said what it hosts."""
+        self._all_identified = False
+        """Whether every peer that was connected when this node joined has announced what it hosts."""
         self.forgotten = 0
         """Claims dropped because of MAX_ENTRIES."""
 
@@ -109,11 +109,11 @@ class Claims:
         """The node that claims the agent, if any."""
         return self._entries.get(key)
 
-    def arrives(self, resident: Resident, peer: NodeId) -> None:
+    def arrives(self, activation: ActivationEntry, peer: NodeId) -> None:
         """The peer has handed the agent over. Other nodes that claim it hold duplicate activations."""
-        known = {self._entries.pop(resident.key, peer), *self._contested.pop(resident.key, ())}
+        known = {self._entries.pop(activation.key, peer), *self._contested.pop(activation.key, ())}
         for other in sorted(known - {peer, self._state.node_id}):
-            self._resolve_duplicate(resident, other)
+            self._resolve_duplicate(activation, other)
 
     def node_gone(self, node_id: NodeId) -> None:
         """A member left or seems dead: drop its claims. If it comes back, it is asked again."""
@@ -133,14 +133,14 @@ class Claims:
             del self._gone[next(iter(self._gone))]
 
     def link_lost(self, node_id: NodeId) -> None:
-        """Questions and claims sent to the node may be lost: repeat them."""
+        """Queries and claims sent to the node may be lost: repeat them."""
         for agent_type, census in self._censuses.items():
             if census.asked.pop(node_id, None) is not None:
                 self._ask_soon(agent_type, census)
-        for resident in self._residents:
-            if resident.told == node_id:
-                resident.told = None
-                self.stale[agent_type_of(resident.key)] = None
+        for activation in self._activations:
+            if activation.claimed_at == node_id:
+                activation.claimed_at = None
+                self.stale[agent_type_of(activation.key)] = None
 
     def hosts_changed(self, change: HostsChanged) -> None:
         """A type's hosts have changed, and perhaps its agents' homes: renew its census and this node's claims."""
@@ -156,10 +156,10 @@ class Claims:
                 for node_id in change.gained:
                     census.asked.pop(node_id, None)
             self._ask_soon(change.agent_type, census)
-        if change.agent_type in self._residents.types:
+        if change.agent_type in self._activations.types:
             self.stale[change.agent_type] = None
         if not self._gone.keys().isdisjoint(change.gained):
-            self._open[change.agent_type] = None  # a partition has healed: look for duplicate activations now
+            self._open[change.agent_type] = None  # a partition has healed: check for duplicate activations now
             self._ask_soon(change.agent_type, self._censuses.setdefault(change.agent_type, _Census()))
 
     def _ask_soon(self, agent_type: str, census: _Census) -> None:
@@ -170,12 +170,12 @@ class Claims:
     # -- census ------------------------------------------------------------------------------------------------
 
     def is_known(self, agent_type: str, now_s: float) -> bool:
-        """Whether the census of the type is complete. If not, it is taken now, and ``known`` is called at its end."""
+        """Whether the census of the type is complete. If not, it starts now, and ends with ``census_ended``."""
         census = self._censuses.get(agent_type)
         if census is None:
             census = self._censuses[agent_type] = _Census()
         missing = self._missing(agent_type, census)
-        if not missing and not self._awaits_strangers():
+        if not missing and not self._awaits_unidentified():
             census.close()
             return True
         if census.since_s is None:
@@ -188,15 +188,15 @@ class Claims:
         self._ask(agent_type, census, missing, now_s)
         return False
 
-    def _awaits_strangers(self) -> bool:
-        """Whether a peer that was connected when this node joined has yet to say what it hosts."""
-        if not self._has_met_all and not self._has_strangers():
-            self._has_met_all = self._state.membership.own.phase is not Phase.JOINING
+    def _awaits_unidentified(self) -> bool:
+        """Whether a peer that was connected when this node joined has yet to announce what it hosts."""
+        if not self._all_identified and not self._has_strangers():
+            self._all_identified = self._state.membership.own.phase is not Phase.JOINING
             return False
-        return not self._has_met_all
+        return not self._all_identified
 
     def _without_cut_off(self, census: _Census, missing: Iterable[NodeId], now_s: float) -> list[NodeId]:
-        """Those of ``missing`` that may still answer. The others claim their agents when they are back."""
+        """Those of ``missing`` that may still respond. The others claim their agents when they are back."""
         awaited = []
         for node_id in missing:
             peer = self._state.peers.get(node_id)
@@ -210,14 +210,14 @@ class Claims:
 
     def _is_over(self, agent_type: str, census: _Census, missing: list[NodeId], now_s: float) -> bool:
         """Whether the census is complete or has timed out. Reports the nodes that delay it."""
-        if not missing and not self._awaits_strangers():
+        if not missing and not self._awaits_unidentified():
             return True
         waited_s = now_s - (census.since_s or now_s)
         is_over = waited_s >= BUSY_S
         if is_over:
             census.answered.update(missing)
-            self._has_met_all = True
-        if is_over or (waited_s >= TOLD_AFTER_S and not census.reported):
+            self._all_identified = True
+        if is_over or (waited_s >= REPORT_AFTER_S and not census.reported):
             census.reported = True
             self._state.effects.append(HostsSilent(agent_type, tuple(missing), waited_s, is_over))
         return is_over
@@ -235,12 +235,12 @@ class Claims:
             self._last_token += 1
             if self._send(node_id, f.Census(self._last_token, agent_type, view)):
                 census.asked[node_id] = self._last_token
-        census.ask_at_s = now_s + ASK_AGAIN_S
+        census.ask_at_s = now_s + CENSUS_RETRY_S
         self._state.wake_by(census.ask_at_s)
 
     def tick(self, now_s: float) -> None:
-        """Repeat lost questions and time out old ones."""
-        self._go_on_answering()
+        """Repeat lost queries and time out old ones."""
+        self._continue_responses()
         if self._contested:
             self._settle_contests(now_s)
         for agent_type in list(self._open):
@@ -255,35 +255,35 @@ class Claims:
         self._census_ended(agent_type)
 
     def asked(self, peer: NodeId, frame: f.Census) -> None:
-        """Answer a CENSUS with the local agents of the type whose home is the peer.
+        """Respond to a CENSUS with the local agents of the type whose home is the peer.
 
-        If the peer sees other hosts than this node, also list those whose home it may take itself to be.
+        If the peer sees other hosts than this node, also list those whose home it may believe itself to be.
         """
-        self._answers.append(self._answer(peer, frame))
-        self._go_on_answering()
+        self._responses.append(self._answer(peer, frame))
+        self._continue_responses()
 
-    def _go_on_answering(self) -> None:
-        for _ in range(len(self._answers)):
-            answer = self._answers.popleft()
+    def _continue_responses(self) -> None:
+        for _ in range(len(self._responses)):
+            answer = self._responses.popleft()
             if next(answer, _DONE) is not _DONE:
-                self._answers.append(answer)
+                self._responses.append(answer)
                 self._state.wake_by(0.0)
 
     def _answer(self, peer: NodeId, frame: f.Census) -> Iterator[None]:
-        """Send the answer; yields after every LOOKS agents so that other work gets its turn."""
-        left = deque(self._residents.of_type(frame.agent_type))
+        """Send the response; yields after every SCAN_BATCH agents so that other work gets its turn."""
+        left = deque(self._activations.of_type(frame.agent_type))
         while True:
             same_view = frame.view == self._directory.view(frame.agent_type)
             keys = []
-            for _ in range(min(len(left), LOOKS)):
-                resident = left.popleft()
-                if self._residents.get(resident.key) is not resident or not resident.is_claimed(peer):
+            for _ in range(min(len(left), SCAN_BATCH)):
+                activation = left.popleft()
+                if self._activations.get(activation.key) is not activation or not activation.is_claimed(peer):
                     continue
-                home = self._directory.last_home(resident.key)
-                if home == peer or (not same_view and self._outranks_us(peer, resident.key)):
-                    keys.append(resident.key)
+                home = self._directory.last_home(activation.key)
+                if home == peer or (not same_view and self._outranks_us(peer, activation.key)):
+                    keys.append(activation.key)
                     if home == peer:
-                        resident.told = peer
+                        activation.claimed_at = peer
             chunks = _chunks(keys)
             for index, chunk in enumerate(chunks):
                 self._send(peer, f.Claim(frame.token, not left and index == len(chunks) - 1, chunk))
@@ -318,11 +318,11 @@ class Claims:
                 return
 
     def _claimed(self, peer: NodeId, key: AgentKey) -> None:
-        resident = self._residents.get(key)
-        if resident is not None and resident.bound_for == peer:
+        activation = self._activations.get(key)
+        if activation is not None and activation.bound_for == peer:
             return  # we have just handed the agent to that peer
-        if resident is not None and resident.is_claimed(peer):
-            self._resolve_duplicate(resident, peer)
+        if activation is not None and activation.is_claimed(peer):
+            self._resolve_duplicate(activation, peer)
             return
         other = self._entries.get(key)
         if other is None or other == peer:
@@ -336,23 +336,23 @@ class Claims:
         self._contest(key, loser)
         self._send(winner, f.Rival(key, loser))
 
-    def _resolve_duplicate(self, resident: Resident, other: NodeId) -> None:
+    def _resolve_duplicate(self, activation: ActivationEntry, other: NodeId) -> None:
         """The agent is active here and on another node: the activation on the lower node id survives.
 
         Ours ends only when the other node confirms its own by YIELD: the agent may have moved on since that claim.
         """
         if self._state.node_id < other:
-            self._contest(resident.key, other)
-            self._send(other, f.Yield(resident.key))
+            self._contest(activation.key, other)
+            self._send(other, f.Yield(activation.key))
         else:
-            known = self._entries.get(resident.key, other)
+            known = self._entries.get(activation.key, other)
             winner, loser = min(known, other), max(known, other)
-            self._entries[resident.key] = winner
+            self._entries[activation.key] = winner
             if loser != winner:
-                self._contest(resident.key, loser)
-                self._send(winner, f.Rival(resident.key, loser))
-            self._contest(resident.key, self._state.node_id)
-            self._send(winner, f.Rival(resident.key, self._state.node_id))
+                self._contest(activation.key, loser)
+                self._send(winner, f.Rival(activation.key, loser))
+            self._contest(activation.key, self._state.node_id)
+            self._send(winner, f.Rival(activation.key, self._state.node_id))
 
     def _contest(self, key: AgentKey, loser: NodeId) -> None:
         if key in self._contested or len(self._contested) < MAX_CONTESTED:
@@ -366,7 +366,7 @@ class Claims:
                 del self._contested[key]
 
     def _promote(self, key: AgentKey) -> None:
-        """The entry is wrong: replace it with the lowest node that was to give way, or delete it if there is none."""
+        """The entry is wrong: replace it with the lowest node that was to yield, or delete it if there is none."""
         other = min(self._contested.get(key, set()) - {self._state.node_id}, default=None)
         if other is None:
             del self._entries[key]
@@ -377,7 +377,7 @@ class Claims:
     def _settle_contests(self, now_s: float) -> None:
         """Repeat YIELD and RIVAL: the two nodes may not have known each other, or the frame was lost with a link."""
         if self._contests_at_s <= now_s:
-            self._contests_at_s = now_s + RIVAL_AGAIN_S
+            self._contests_at_s = now_s + RIVAL_RETRY_S
             for key, losers in list(self._contested.items()):
                 for loser in sorted(losers):
                     if not self._enforce(key, loser):
@@ -385,11 +385,11 @@ class Claims:
         self._state.wake_by(self._contests_at_s)
 
     def _enforce(self, key: AgentKey, loser: NodeId) -> bool:
-        """Tell the nodes concerned that the loser's activation must end; False if it has ended."""
+        """Notify the nodes concerned that the loser's activation must end; False if it has ended."""
         own = self._state.node_id
         winner = self._entries.get(key)
-        resident = self._residents.get(key)
-        here = resident is not None and resident.is_claimed(loser)
+        activation = self._activations.get(key)
+        here = activation is not None and activation.is_claimed(loser)
         if loser == own and not here:
             return False
         if here and own not in self._contested.get(key, ()):
@@ -398,19 +398,19 @@ class Claims:
 
     def rival(self, peer: NodeId, frame: f.Rival) -> None:
         """The home reports a duplicate of an agent here: end it if its node id is higher, or disclaim the agent."""
-        resident = self._residents.get(frame.agent)
-        if resident is None or not resident.is_claimed(frame.node) or resident.bound_for is not None:
-            if resident is not None:
-                resident.told = None  # if the agent stays after all, claim it again
+        activation = self._activations.get(frame.agent)
+        if activation is None or not activation.is_claimed(frame.node) or activation.bound_for is not None:
+            if activation is not None:
+                activation.claimed_at = None  # if the agent stays after all, claim it again
             self._send(peer, f.Disclaim(frame.agent))
         elif self._state.node_id < frame.node:
             self._send(frame.node, f.Yield(frame.agent))
 
     def yielded(self, peer: NodeId, frame: f.Yield) -> None:
-        """The peer has a duplicate of a local agent: ours gives way if the peer's id is lower."""
-        resident = self._residents.get(frame.agent)
-        if resident is not None and resident.is_claimed(peer) and peer < self._state.node_id:
-            self._moves.evict(resident, peer)
+        """The peer has a duplicate of a local agent: ours ends if the peer's id is lower."""
+        activation = self._activations.get(frame.agent)
+        if activation is not None and activation.is_claimed(peer) and peer < self._state.node_id:
+            self._moves.evict(activation, peer)
 
     def disclaimed(self, peer: NodeId, frame: f.Disclaim) -> None:
         """The peer does not have the agent."""
@@ -423,19 +423,19 @@ class Claims:
         while self.stale:
             agent_type, left = next(iter(self.stale.items()))
             if left is None:
-                left = self.stale[agent_type] = deque(self._residents.of_type(agent_type))
-            told: dict[NodeId, list[AgentKey]] = {}
-            for _ in range(min(len(left), LOOKS)):
-                resident = left.popleft()
-                if self._residents.get(resident.key) is not resident:
+                left = self.stale[agent_type] = deque(self._activations.of_type(agent_type))
+            claims: dict[NodeId, list[AgentKey]] = {}
+            for _ in range(min(len(left), SCAN_BATCH)):
+                activation = left.popleft()
+                if self._activations.get(activation.key) is not activation:
                     continue
-                home = self._directory.home(resident.key)
+                home = self._directory.home(activation.key)
                 if home is None or home == self._state.node_id:
-                    resident.told = None
-                elif resident.told != home and resident.is_claimed(home):
-                    resident.told = home
-                    told.setdefault(home, []).append(resident.key)
-            for home, keys in told.items():
+                    activation.claimed_at = None
+                elif activation.claimed_at != home and activation.is_claimed(home):
+                    activation.claimed_at = home
+                    claims.setdefault(home, []).append(activation.key)
+            for home, keys in claims.items():
                 for chunk in _chunks(keys):
                     self._send(home, f.Claim(0, True, chunk))
             if left:
@@ -449,7 +449,7 @@ _DONE = object()
 
 
 def _chunks(keys: list[AgentKey]) -> list[list[AgentKey]]:
-    """Split the keys into lists that fit into a CLAIM; at least one, so that every answer has a last CLAIM."""
+    """Split the keys into lists that fit into a CLAIM; at least one, so that every response has a last CLAIM."""
     chunks: list[list[AgentKey]] = [[]]
     size = 0
     for key in keys:

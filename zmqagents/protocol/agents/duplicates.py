@@ -1,9 +1,9 @@
-"""Events that come twice (SPEC.md section 8.5).
+"""Deduplication of redelivered events (SPEC.md section 8.5).
 
-An event that was unfinished on a link that is lost is sent again by whoever sent it there. Its reader may live, and
-have handled it, or have sent it on; and either of the two may come first. It is the same event: its handlers run once.
-So what runs is remembered, and what is done for a while. Only events that were forwarded, or sent again after a loss,
-have copies: the others are not looked up, and may share their ids.
+When a link is reset, its sender redelivers the events that were unfinished on it. The receiver may be alive, and may
+have handled or forwarded the original; either copy may arrive first. For handlers to run once, running events are
+remembered, and finished ones for a while. Only events that were forwarded or redelivered can have copies. The others
+are not looked up, and may share their ids.
 
 A finished event is remembered as a number in an array: retaining an object for each would defeat memory reuse and the
 CPU's caches.
@@ -21,23 +21,23 @@ from zmqagents.protocol.wire.ids import AgentKey
 REMEMBERED_S = 60.0  # after the handler's end, at least; a lost link is noticed, and its events sent again, long before
 MAX_REMEMBERED = 1 << 17  # beyond it, older ones are forgotten with the next tick; twice as many take 2 MiB
 MAX_COPIES = 64  # of one event while its handler runs: a link is lost 8 times at most before it is given up
-_FEW = 256
+_MIN_PRUNE_SIZE = 256
 
 
 class Duplicates:
-    """What agents here handle and have handled. ``finished`` tells the senders of copies that these are done."""
+    """The events that local agents are handling or have handled. ``finished`` acknowledges a copy."""
 
     __slots__ = (
         "_before",
-        "_begun",
         "_done",
         "_finished",
-        "_found",
+        "_index",
         "_limit",
-        "_most",
         "_now_s",
+        "_prune_at",
         "_resent_s",
-        "_turned_s",
+        "_rotated_s",
+        "_started",
         "copies",
         "resent",
     )
@@ -46,65 +46,65 @@ class Duplicates:
         self._finished = finished
         self._limit = limit
         self.copies: dict[tuple[Receipt, AgentKey], list[Origin]] = {}
-        """Those that came while the first one runs, by that and the recipient."""
-        self._begun: dict[int, Receipt] = {}
-        """What is unfinished, and some that has just ended, by what ``_part`` gives, as everywhere here."""
-        self._most = _FEW
-        """How many of them there may be before those that have ended are sorted out."""
+        """Copies that arrived while the original runs, by its receipt and recipient."""
+        self._started: dict[int, Receipt] = {}
+        """Unfinished events, and some that have just ended. All tables are keyed by ``_fingerprint``."""
+        self._prune_at = _MIN_PRUNE_SIZE
+        """The size of ``_started`` at which finished events are pruned."""
         self._done = array("q")
-        """What has ended since ``_turned_s``."""
+        """Events that have ended since ``_rotated_s``."""
         self._before = array("q")
-        """What had ended before; forgotten all at once."""
-        self._found: set[int] | None = None
-        """The same as in both, to look for copies; None until one comes."""
-        self._turned_s = 0.0
+        """Events that had ended earlier; they expire together."""
+        self._index: set[int] | None = None
+        """An index of both arrays, built when the first possible copy arrives."""
+        self._rotated_s = 0.0
         self._now_s = 0.0
         """The time of the last tick, which is close enough here."""
         self.resent: set[int] = set()
-        """What came again after a loss: the first copy may have been on its way all the time, and come yet."""
+        """Events that were redelivered: the original may still be in transit."""
         self._resent_s = 0.0
-        """When the last of them came."""
+        """When the last of them arrived."""
 
-    def began(self, receipt: Receipt, event: Event, key: AgentKey) -> None:
+    def started(self, receipt: Receipt, event: Event, key: AgentKey) -> None:
         """A handler starts."""
-        begun = self._begun
-        # As ``_part``, whose call would take longer than what it does.
+        started = self._started
+        # ``_fingerprint``, inlined to save a call per event.
         identity = event.token or event.message_id
-        begun[hash((identity, event.topic_type, event.topic_source, event.sender, key))] = receipt
-        if len(begun) >= self._most:
-            self._sort_out()
+        started[hash((identity, event.topic_type, event.topic_source, event.sender, key))] = receipt
+        if len(started) >= self._prune_at:
+            self._prune()
 
     def forget(self, event: Event, key: AgentKey) -> None:
-        """The handler has not run to its end, so the event is no copy of itself if it comes again."""
-        self._begun.pop(_part(event, key), None)
+        """The handler was interrupted, so a redelivery must run it again."""
+        self._started.pop(_fingerprint(event, key), None)
 
     def is_running(self, event: Event, key: AgentKey) -> bool:
         """Whether the recipient's handler has started and not ended."""
-        receipt = self._begun.get(_part(event, key))
+        receipt = self._started.get(_fingerprint(event, key))
         return receipt is not None and receipt.unfinished > 0 and not (receipt.ended and key in receipt.ended)
 
-    def _sort_out(self) -> None:
-        """Keep nothing but the numbers of those that have ended."""
-        begun = self._begun
-        done = [part for part, receipt in begun.items() if receipt.unfinished <= 0]
+    def _prune(self) -> None:
+        """Reduce finished events to their fingerprints."""
+        started = self._started
+        done = [fingerprint for fingerprint, receipt in started.items() if receipt.unfinished <= 0]
         self._done.extend(done)
-        if self._found is not None:
-            self._found.update(done)
-        self._begun = {part: receipt for part, receipt in begun.items() if receipt.unfinished > 0}
-        self._most = 2 * len(self._begun) + _FEW
+        if self._index is not None:
+            self._index.update(done)
+        self._started = {fingerprint: receipt for fingerprint, receipt in started.items() if receipt.unfinished > 0}
+        self._prune_at = 2 * len(self._started) + _MIN_PRUNE_SIZE
 
     def is_copy(self, event: Event, key: AgentKey, origin: Origin | None) -> bool:
-        """Whether the recipient handles this very event, or has; then the copy is done when the first one is."""
-        part = _part(event, key)
+        """Whether the recipient is handling this event or has done so. A copy finishes with its original."""
+        fingerprint = _fingerprint(event, key)
         if event.losses:
             if len(self.resent) >= self._limit:
                 self.resent.clear()
-            self.resent.add(part)
+            self.resent.add(fingerprint)
             self._resent_s = self._now_s
-        elif not event.hops and part not in self.resent:
+        elif not event.hops and fingerprint not in self.resent:
             return False
-        receipt = self._begun.get(part)
-        if receipt is None and not self._is_done(part):
+        receipt = self._started.get(fingerprint)
+        if receipt is None and not self._is_done(fingerprint):
             return False
         copies = None
         if receipt is not None and self.is_running(event, key):
@@ -112,34 +112,34 @@ class Duplicates:
             if len(copies) >= MAX_COPIES:
                 return False
         if origin is None:
-            return True  # it is our own, and nobody has to be told
+            return True  # our own event needs no acknowledgement
         if copies is None:
             self._finished(origin, 1)
         else:
             copies.append(origin)
         return True
 
-    def _is_done(self, part: int) -> bool:
-        if self._found is None:
-            self._found = {*self._before, *self._done}
-        return part in self._found
+    def _is_done(self, fingerprint: int) -> bool:
+        if self._index is None:
+            self._index = {*self._before, *self._done}
+        return fingerprint in self._index
 
     def ended(self, receipt: Receipt, key: AgentKey) -> None:
-        """The handler has ended: so are the copies that came meanwhile."""
+        """The handler has ended: acknowledge the copies that arrived meanwhile."""
         for copy in self.copies.pop((receipt, key), ()):
             self._finished(copy, 1)
 
     def tick(self, now_s: float) -> None:
-        """Forget what was done too long ago to come again."""
+        """Expire events that finished too long ago to be redelivered."""
         self._now_s = now_s
         if self.resent and now_s >= self._resent_s + REMEMBERED_S:
             self.resent.clear()
-        self._sort_out()
-        if now_s >= self._turned_s + REMEMBERED_S or len(self._done) >= self._limit:
-            self._turned_s = now_s
-            self._before, self._done, self._found = self._done, array("q"), None
+        self._prune()
+        if now_s >= self._rotated_s + REMEMBERED_S or len(self._done) >= self._limit:
+            self._rotated_s = now_s
+            self._before, self._done, self._index = self._done, array("q"), None
 
 
-def _part(event: Event, key: AgentKey) -> int:
-    """What one recipient has to do with one event, however that came: the same for all copies, in 64 bits."""
+def _fingerprint(event: Event, key: AgentKey) -> int:
+    """A 64-bit hash of an event and one recipient, equal for all copies."""
     return hash((event.token or event.message_id, event.topic_type, event.topic_source, event.sender, key))

@@ -1,6 +1,6 @@
 """A sender's cache of where agents are (SPEC.md section 8.6).
 
-An answer is kept until another node corrects it (``learn``) or the cached node is gone. It is not computed anew when
+A location is cached until another node corrects it (``learn``) or the cached node is gone. It is not recomputed when
 hosts join, because active agents stay where they are. Messages to agents of keyless policies are load-balanced one by
 one, and nothing is cached.
 """
@@ -28,15 +28,15 @@ class Locations:
     def __init__(self, state: NodeState, residents: Residents, claims: Claims, random: Callable[[], float]) -> None:
         self._state = state
         self._directory = state.directory
-        self._residents = residents
+        self._activations = residents
         self._claims = claims
         self._random = random
         self._balancer = Balancer()
         self._known: dict[AgentKey, NodeId] = {}
         self.known = self._known.get
-        """The cached answer of ``target``, or None."""
+        """The cached result of ``target``, or None."""
         self.version = 0
-        """Grows whenever an earlier answer of ``known`` becomes invalid."""
+        """Incremented whenever an earlier result of ``known`` becomes invalid."""
 
     def target(self, key: AgentKey) -> NodeId | None:
         """The node to which to send a message for the agent, perhaps this one; None if nobody hosts its type."""
@@ -60,7 +60,7 @@ class Locations:
         if isinstance(policy, Policy) and not policy.keyed and self._directory.pinned_at(key) is None:
             return self.balanced(agent_type, policy)
         own = self._state.node_id
-        if self._residents.get(key) is not None:
+        if self._activations.get(key) is not None:
             node: NodeId | None = own
         else:
             node = self._directory.home(key)

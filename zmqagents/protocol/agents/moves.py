@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from zmqagents.protocol.agents.call_chains import Chains
-from zmqagents.protocol.agents.residents import LOOKS, Resident, Residents, Stay
+from zmqagents.protocol.agents.residents import SCAN_BATCH, ActivationEntry, ActivationState, Residents
 from zmqagents.protocol.effects import Evicted, Fate, Pack
 from zmqagents.protocol.link.calls import Adoption, window_of
 from zmqagents.protocol.members.placement import Policy
@@ -57,23 +57,23 @@ class Moves:
         residents: Residents,
         chains: Chains,
         adopt: Callable[[NodeId, AgentKey, bytes, Adoption], bool],
-        release: Callable[[Resident], None],
-        redirect: Callable[[Resident, NodeId | None], None],
+        release: Callable[[ActivationEntry], None],
+        redirect: Callable[[ActivationEntry, NodeId | None], None],
     ) -> None:
         """``release`` serves the held messages of an agent that is open to everything again.
 
         ``redirect`` removes an agent and redirects its held messages to the node; None if nobody hosts the type.
         """
         self._state = state
-        self._residents = residents
+        self._activations = residents
         self.chains = chains
         self._adopt = adopt
         self._release = release
         self._redirect = redirect
         self._moves: dict[AgentKey, _Move] = {}
-        self._queue: deque[Resident] = deque()
+        self._queue: deque[ActivationEntry] = deque()
         """Agents to move, if another node can take them."""
-        self._drained: deque[Resident] = deque()
+        self._drained: deque[ActivationEntry] = deque()
         """Agents whose handlers have ended; they are packed first."""
         self._packed = 0
         self.state_bytes = 0
@@ -89,12 +89,12 @@ class Moves:
     def leave(self) -> None:
         """This node leaves: move every agent."""
         self._leaving = True
-        self._queue.extend(self._residents)
+        self._queue.extend(self._activations)
         self._start_next()
 
-    def _has_elsewhere(self, resident: Resident) -> bool:
+    def _has_elsewhere(self, activation: ActivationEntry) -> bool:
         """Whether the agent's home is another node."""
-        home = self._state.directory.home(resident.key)
+        home = self._state.directory.home(activation.key)
         return home is not None and home != self._state.node_id
 
     @property
@@ -105,70 +105,70 @@ class Moves:
     @property
     def keys(self) -> list[AgentKey]:
         """The agents that are moving or due to move."""
-        return [*self._moves, *(resident.key for resident in self._queue)]
+        return [*self._moves, *(activation.key for activation in self._queue)]
 
     def displaced(self, agent_type: str) -> None:
         """The type's homes have changed: its agents follow if the policy is to rebalance, or if this node leaves."""
         if not self._leaving and self._state.directory.policy(agent_type) is not Policy.REBALANCE:
             return
-        self._queue.extend(self._residents.of_type(agent_type))
+        self._queue.extend(self._activations.of_type(agent_type))
         self._start_next()
 
-    def evict(self, resident: Resident, winner: NodeId) -> None:
+    def evict(self, activation: ActivationEntry, winner: NodeId) -> None:
         """A duplicate on the node ``winner`` survives: the local activation drains, and its held messages go there.
 
         One whose state is still being loaded ignores this: its home repeats it.
         """
-        move = self._moves.get(resident.key)
+        move = self._moves.get(activation.key)
         if move is not None:
             move.winner = winner
-            if resident.stay is Stay.PACKED and move.packed:
-                self._gone(resident, winner)
-        elif resident.stay is Stay.ACTIVE:
-            self._start(resident, winner)
+            if activation.state is ActivationState.PACKED and move.packed:
+                self._gone(activation, winner)
+        elif activation.state is ActivationState.ACTIVE:
+            self._start(activation, winner)
 
-    def stays(self, resident: Resident, peer: NodeId) -> None:
+    def stays(self, activation: ActivationEntry, peer: NodeId) -> None:
         """The peer's duplicate ends after all, so the agent need not give way to it."""
-        move = self._moves.get(resident.key)
+        move = self._moves.get(activation.key)
         if move is not None and move.winner == peer:
             move.winner = None
 
-    def arrived(self, resident: Resident) -> None:
+    def arrived(self, activation: ActivationEntry) -> None:
         """The agent's state has been loaded: move it on if this node leaves."""
         if self._leaving:
-            self._queue.append(resident)
+            self._queue.append(activation)
             self._start_next()
 
     def _start_next(self) -> None:
         """Start the next moves: idle agents are packed, busy ones drain."""
-        for _ in range(LOOKS):
+        for _ in range(SCAN_BATCH):
             if self._packed >= AT_ONCE or not (self._drained or self._queue):
                 return
-            resident = (self._drained or self._queue).popleft()
-            if self._residents.get(resident.key) is not resident:
+            activation = (self._drained or self._queue).popleft()
+            if self._activations.get(activation.key) is not activation:
                 continue
-            if resident.stay is Stay.DRAINING:
-                self.handler_ended(resident)
-            elif resident.stay is Stay.ACTIVE and self._has_elsewhere(resident):
-                self._start(resident, None)
+            if activation.state is ActivationState.DRAINING:
+                self.handler_ended(activation)
+            elif activation.state is ActivationState.ACTIVE and self._has_elsewhere(activation):
+                self._start(activation, None)
         self._state.wake_by(self._now_s)
 
-    def _start(self, resident: Resident, winner: NodeId | None) -> None:
-        resident.become(Stay.DRAINING)
-        move = self._moves[resident.key] = _Move(winner, self._now_s + PATIENCE_S)
+    def _start(self, activation: ActivationEntry, winner: NodeId | None) -> None:
+        activation.become(ActivationState.DRAINING)
+        move = self._moves[activation.key] = _Move(winner, self._now_s + PATIENCE_S)
         self._state.wake_by(move.turn_s)
-        self.handler_ended(resident)
+        self.handler_ended(activation)
 
     # -- its steps ---------------------------------------------------------------------------------------------
 
-    def is_open(self, resident: Resident, *, call: bool, chain: ChainId | None) -> bool:
+    def is_open(self, activation: ActivationEntry, *, call: bool, chain: ChainId | None) -> bool:
         """Whether the agent is draining but still accepts such a message; ``chain`` is the chain of a call."""
-        if resident.stay is not Stay.DRAINING or not resident.running:
+        if activation.state is not ActivationState.DRAINING or not activation.running:
             return False
-        move = self._moves[resident.key]
-        return (move.calls if call else move.events) or self.chains.is_at(resident.key, chain)
+        move = self._moves[activation.key]
+        return (move.calls if call else move.events) or self.chains.is_at(activation.key, chain)
 
-    def _turn(self, resident: Resident, move: _Move) -> None:
+    def _turn(self, activation: ActivationEntry, move: _Move) -> None:
         """Close a draining agent, or open it again."""
         if move.calls:
             move.calls = move.events = False
@@ -177,22 +177,22 @@ class Moves:
             move.calls = move.events = True
             move.turn_s = self._now_s + move.closed_s / 2
             move.closed_s *= 2
-            self._release(resident)
+            self._release(activation)
 
-    def handler_ended(self, resident: Resident) -> None:
+    def handler_ended(self, activation: ActivationEntry) -> None:
         """A handler of the agent has ended: if it was the last one, the draining agent is packed."""
-        if resident.stay is not Stay.DRAINING or resident.running:
+        if activation.state is not ActivationState.DRAINING or activation.running:
             return
         if self._packed >= AT_ONCE:
-            self._drained.append(resident)
+            self._drained.append(activation)
             return
-        move = self._moves[resident.key]
-        resident.become(Stay.PACKED)
+        move = self._moves[activation.key]
+        activation.become(ActivationState.PACKED)
         self._packed += 1
         if self._gives_way(move):
-            self._gone(resident, move.winner)
+            self._gone(activation, move.winner)
         else:
-            self._state.effects.append(Pack(resident.key))
+            self._state.effects.append(Pack(activation.key))
 
     def _gives_way(self, move: _Move) -> bool:
         """Whether the agent gives way to a duplicate on a node that is still a member."""
@@ -202,30 +202,30 @@ class Moves:
 
     def packed(self, key: AgentKey, state: bytes | None) -> None:
         """The agent's state has been saved; None if there is nothing to keep."""
-        resident = self._residents.get(key)
+        activation = self._activations.get(key)
         move = self._moves.get(key)
-        if resident is None or move is None or resident.stay is not Stay.PACKED:
+        if activation is None or move is None or activation.state is not ActivationState.PACKED:
             return
         move.state = state
         move.packed = True
         self.state_bytes += len(state or b"")
-        self._send_off(resident, move)
+        self._send_off(activation, move)
 
-    def _send_off(self, resident: Resident, move: _Move) -> None:
+    def _send_off(self, activation: ActivationEntry, move: _Move) -> None:
         move.retry_s = None
-        home = self._state.directory.home(resident.key)
+        home = self._state.directory.home(activation.key)
         if self._gives_way(move):
-            self._gone(resident, move.winner)
+            self._gone(activation, move.winner)
         elif home is None or home == self._state.node_id:
-            self._cancel(resident)
+            self._cancel(activation)
         elif move.state is None:
-            self._gone(resident, home)
+            self._gone(activation, home)
         elif too_large := self._state.too_large_for(home, move.state):
-            self._gone(resident, home, too_large)
+            self._gone(activation, home, too_large)
         elif self._state.pending.has_room(home, window_of(len(move.state), None)) and self._adopt(
-            home, resident.key, move.state, Adoption(resident.key, home)
+            home, activation.key, move.state, Adoption(activation.key, home)
         ):
-            resident.bound_for = home
+            activation.bound_for = home
         else:
             self._retry_later(move)
 
@@ -235,39 +235,39 @@ class Moves:
 
     def adoption_ended(self, adoption: Adoption, outcome: f.Reply | f.Error | Fate) -> None:
         """An ADOPT call has ended."""
-        resident = self._residents.get(adoption.key)
+        activation = self._activations.get(adoption.key)
         move = self._moves.get(adoption.key)
-        if resident is None or move is None or resident.bound_for != adoption.to:
+        if activation is None or move is None or activation.bound_for != adoption.to:
             return
-        resident.bound_for = None
+        activation.bound_for = None
         if isinstance(outcome, f.Reply):
-            self._gone(resident, adoption.to)
+            self._gone(activation, adoption.to)
         elif isinstance(outcome, f.Error) and outcome.code == f.ErrorCode.MOVED:
             there = outcome.payload if is_node_id(outcome.payload) else adoption.to
-            self._gone(resident, there, "it is active there already")
+            self._gone(activation, there, "it is active there already")
         elif isinstance(outcome, f.Error) and outcome.code not in _AGAIN:
             text = f"{outcome.exception} {outcome.text}".strip()
-            self._gone(resident, adoption.to, f"its state could not be loaded there: {text}")
+            self._gone(activation, adoption.to, f"its state could not be loaded there: {text}")
         else:
             self._retry_later(move)
 
-    def _cancel(self, resident: Resident) -> None:
+    def _cancel(self, activation: ActivationEntry) -> None:
         """Cancel the move: this node is the agent's home again, or there is no other."""
-        self._end(resident)
-        resident.become(Stay.ACTIVE)
-        self._release(resident)
+        self._end(activation)
+        activation.become(ActivationState.ACTIVE)
+        self._release(activation)
         self._start_next()
 
-    def _gone(self, resident: Resident, to: NodeId | None, lost: str = "") -> None:
+    def _gone(self, activation: ActivationEntry, to: NodeId | None, lost: str = "") -> None:
         """The agent has left this node; ``lost`` says why its state was lost, if it was."""
-        self._end(resident)
+        self._end(activation)
         self.gone += 1
-        self._state.effects.append(Evicted(resident.key, to, lost))
-        self._redirect(resident, to)
+        self._state.effects.append(Evicted(activation.key, to, lost))
+        self._redirect(activation, to)
         self._start_next()
 
-    def _end(self, resident: Resident) -> None:
-        move = self._moves.pop(resident.key)
+    def _end(self, activation: ActivationEntry) -> None:
+        move = self._moves.pop(activation.key)
         self._packed -= 1
         self.state_bytes -= len(move.state or b"")
 
@@ -278,15 +278,15 @@ class Moves:
         self._now_s = now_s
         self._start_next()
         for key, move in list(self._moves.items()):
-            resident = self._residents.get(key)
-            if resident is None:
+            activation = self._activations.get(key)
+            if activation is None:
                 continue
             if move.retry_s is not None:
                 if move.retry_s <= now_s:
-                    self._send_off(resident, move)
+                    self._send_off(activation, move)
                 else:
                     self._state.wake_by(move.retry_s)
-            elif resident.running:
+            elif activation.running:
                 if move.turn_s <= now_s:
-                    self._turn(resident, move)
+                    self._turn(activation, move)
                 self._state.wake_by(move.turn_s)

@@ -1,9 +1,9 @@
-"""Answers in parts, at both ends of a call (SPEC.md section 8.8).
+"""Streamed responses, at both ends of a call (SPEC.md section 8.8).
 
-A slow reader has to slow the handler, and not the link, on which other messages follow. So parts need a credit of their
-own, which the caller renews as its program reads. It counts what parts weigh, not how many there are: one number then
-bounds both the memory of a process that reads nothing, and how far a handler that sends single words is ahead.
-Rejected: events, which only bound what is unhandled of a whole process; a call for each part, which costs a round trip.
+A slow reader has to slow the handler, not the link, which carries other messages. So each stream has its own credit,
+which the caller renews as its program reads. Credit is counted in bytes, not parts: one number then bounds both the
+memory of a process that reads nothing, and how far ahead a handler can get that sends single words.
+Rejected: events, whose window covers a whole process; a call per part, which costs a round trip.
 """
 
 from __future__ import annotations
@@ -17,13 +17,12 @@ from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import CallId, NodeId
 
-AHEAD_BYTES = (
-    32 << 10
-)  # some 100 parts of a word each: a second of what a model writes; half of it costs half of the parts/s
+# About 100 one-word parts, or a second of a model's output. Half as much halves the throughput.
+AHEAD_BYTES = 32 << 10
 
 
 class Parts:
-    """Sends and receives the parts of answers, and keeps their credits."""
+    """Sends and receives the parts of responses, and tracks their credit."""
 
     def __init__(self, state: NodeState) -> None:
         self._state = state
@@ -31,18 +30,18 @@ class Parts:
     # -- at the caller -----------------------------------------------------------------------------------------
 
     def ask(self, peer: Peer, call_id: CallId) -> None:
-        """A call whose answer is wanted in parts is about to be sent."""
+        """Request a streamed response to a call that is about to be sent."""
         self._state.pending.calls[call_id].parts = PartsIn(AHEAD_BYTES)
         peer.link.send(f.Credit(call_id, AHEAD_BYTES))
 
-    def came(self, peer: Peer, _number: int, frame: f.AnswerPart) -> None:
-        """A part came. Raises RemoteProtocolError if the peer ignores its credit."""
+    def received(self, peer: Peer, _number: int, frame: f.AnswerPart) -> None:
+        """Handle an incoming part. Raises RemoteProtocolError if the peer exceeds its credit."""
         self.count(peer, frame, weight_bytes(frame))
         if not (peer.joiner.held and peer.joiner.holds(0, frame)):
             self.deliver(peer, frame)
 
     def count(self, peer: Peer, frame: f.AnswerPart, weight: int) -> None:
-        """A part came, or a large one has been announced. Raises as ``came``."""
+        """Charge an incoming part, or an announced large one, to the credit. Raises as ``received``."""
         parts = self._reader_of(peer, frame)
         if parts is None:
             return
@@ -62,9 +61,9 @@ class Parts:
             self._state.effects.append(PartCame(token, frame))
 
     def read(self, frame: f.AnswerPart) -> bool:
-        """The program has taken this part, and has room for another; whether there is something to transmit now."""
+        """The program has consumed this part. Returns whether a new credit awaits transmission."""
         pending = self._state.pending.calls.get(frame.call_id)
-        if pending is None or pending.parts is None:  # all parts have come
+        if pending is None or pending.parts is None:  # all parts have arrived
             return False
         parts = pending.parts
         parts.read_bytes += weight_bytes(frame)
@@ -79,13 +78,13 @@ class Parts:
     # -- at the agent's node -----------------------------------------------------------------------------------
 
     def asked(self, peer: Peer, call_id: CallId) -> None:
-        """A call came behind a CREDIT."""
+        """A call has arrived after a CREDIT, so its response is streamed."""
         credit, peer.credit = peer.credit, None
         if credit is not None and credit.call_id == call_id:
             self._state.served.calls[peer.node_id, call_id].parts = PartsOut(credit.weight_bytes)
 
     def credited(self, peer: Peer, _number: int, frame: f.Credit) -> None:
-        """A CREDIT came: for a call that follows, for one that is being served, or for one that has ended."""
+        """Handle a CREDIT: for a call that follows, one that is being served, or one that has ended."""
         serving = self._state.served.calls.get((peer.node_id, frame.call_id))
         if serving is None:
             peer.credit = frame
@@ -94,23 +93,23 @@ class Parts:
             self._state.effects.append(PartsWanted(serving.token))
 
     def are_wanted(self, node_id: NodeId, call_id: CallId) -> bool:
-        """Whether the caller wants this answer in parts, and still waits for it."""
+        """Whether the caller has requested a streamed response, and still waits for it."""
         serving = self._state.served.calls.get((node_id, call_id))
         return serving is not None and serving.parts is not None
 
     def has_credit(self, node_id: NodeId, call_id: CallId) -> bool:
-        """Whether the caller takes another part now."""
+        """Whether the caller has credit for another part."""
         serving = self._state.served.calls.get((node_id, call_id))
         parts = None if serving is None else serving.parts
         return parts is not None and parts.sent_bytes < parts.credit_bytes
 
     def has_way(self, node_id: NodeId) -> bool:
-        """Whether a part would leave at once, and leave room on the link for calls and events."""
+        """Whether a part would be sent at once, and leave capacity on the link for calls and events."""
         peer = self._state.peers.get(node_id)
         return peer is None or peer.link.is_half_empty()
 
     def send(self, node_id: NodeId, frame: f.AnswerPart) -> None:
-        """Send a part of an answer, if the caller still waits for it. Requires ``has_credit``."""
+        """Send a part of a response, if the caller still waits for it. Requires ``has_credit``."""
         serving = self._state.served.calls.get((node_id, frame.call_id))
         if serving is None or serving.parts is None:
             return

@@ -18,34 +18,36 @@ from zmqagents.errors import LocalProtocolError
 from zmqagents.protocol.wire.frames import Agent, Event, Request
 from zmqagents.protocol.wire.ids import AgentKey, CallId, NodeId, agent_type_of
 
-LOOKS = 1_000  # agents examined per turn: a few milliseconds
+SCAN_BATCH = 1_000  # agents examined per loop iteration: a few milliseconds
 
 
-class Stay(Enum):
+class ActivationState(Enum):
     """The state of an agent's activation on this node."""
 
     AWAITED = auto()  # messages are held while a census finds out whether the agent is active elsewhere
     ARRIVING = auto()  # its saved state has been received and is being loaded
     ACTIVE = auto()
-    DRAINING = auto()  # it moves as soon as its handlers have ended
+    DRAINING = auto()  # it migrates as soon as its handlers have ended
     PACKED = auto()  # no handler runs; its state is being saved and sent
 
 
-ACTIVE, DRAINING = Stay.ACTIVE, Stay.DRAINING  # for speed: attribute access on an enum is slow
+ACTIVE, DRAINING = ActivationState.ACTIVE, ActivationState.DRAINING  # for speed: attribute access on an enum is slow
 
-_NEXT: dict[Stay, frozenset[Stay]] = {  # SPEC.md section 8.6; any other transition is a bug here
-    Stay.AWAITED: frozenset({Stay.ACTIVE, Stay.ARRIVING}),
-    Stay.ARRIVING: frozenset({Stay.ACTIVE}),
-    Stay.ACTIVE: frozenset({Stay.DRAINING}),
-    Stay.DRAINING: frozenset({Stay.PACKED, Stay.ACTIVE}),
-    Stay.PACKED: frozenset({Stay.ACTIVE}),
+_NEXT: dict[ActivationState, frozenset[ActivationState]] = {  # SPEC.md section 8.6; any other transition is a bug here
+    ActivationState.AWAITED: frozenset({ActivationState.ACTIVE, ActivationState.ARRIVING}),
+    ActivationState.ARRIVING: frozenset({ActivationState.ACTIVE}),
+    ActivationState.ACTIVE: frozenset({ActivationState.DRAINING}),
+    ActivationState.DRAINING: frozenset({ActivationState.PACKED, ActivationState.ACTIVE}),
+    ActivationState.PACKED: frozenset({ActivationState.ACTIVE}),
 }
 
-_CLAIMED = frozenset({Stay.ARRIVING, Stay.ACTIVE, Stay.DRAINING, Stay.PACKED})
-"""The agent's state is here, though a copy may be on its way to another node, or have arrived there."""
+_CLAIMED = frozenset(
+    {ActivationState.ARRIVING, ActivationState.ACTIVE, ActivationState.DRAINING, ActivationState.PACKED}
+)
+"""The agent's state is here, though a copy may be in transit to another node, or have arrived there."""
 
 
-class Held(NamedTuple):
+class HeldMessage(NamedTuple):
     """A held message. ``receipt`` is for events; a call's timeout runs from ``since_s``."""
 
     peer: NodeId
@@ -56,59 +58,61 @@ class Held(NamedTuple):
     """Orders the events that were handed back; they arrived before all other held messages."""
 
 
-class Resident(Struct, eq=False, gc=False):  # never in a reference cycle; the collector would take long to scan many
+class ActivationEntry(
+    Struct, eq=False, gc=False
+):  # never in a reference cycle; the collector would take long to scan many
     """One local agent."""
 
     key: AgentKey
-    stay: Stay
+    state: ActivationState
     running: int = 0
     """Number of running handlers."""
     bound_for: NodeId | None = None
-    """The node to which its state was sent and which has yet to answer."""
-    told: NodeId | None = None
+    """The node to which its state was sent and which has yet to respond."""
+    claimed_at: NodeId | None = None
     """The home at which this node has claimed the agent."""
 
-    def become(self, stay: Stay) -> None:
-        """Change the stay; LocalProtocolError if the transition is illegal."""
-        if stay not in _NEXT[self.stay]:
-            raise LocalProtocolError(f"{self.key} can't become {stay.name} after {self.stay.name}")
-        self.stay = stay
+    def become(self, state: ActivationState) -> None:
+        """Change the state; LocalProtocolError if the transition is illegal."""
+        if state not in _NEXT[self.state]:
+            raise LocalProtocolError(f"{self.key} can't become {state.name} after {self.state.name}")
+        self.state = state
 
     def is_claimed(self, against: NodeId) -> bool:
         """Whether this node may claim the agent against that node: it is here, and its state was not sent there."""
-        return self.stay in _CLAIMED and self.bound_for != against
+        return self.state in _CLAIMED and self.bound_for != against
 
 
 class Residents:
     """The table, with an index by agent type."""
 
     def __init__(self) -> None:
-        self._residents: dict[AgentKey, Resident] = {}
-        self._types: dict[str, dict[AgentKey, Resident]] = {}
-        self.held: dict[AgentKey, deque[Held]] = {}
-        """The messages held for each agent that any are held for, in order."""
-        self._calls: dict[tuple[NodeId, CallId], tuple[AgentKey, Held]] = {}
+        self._activations: dict[AgentKey, ActivationEntry] = {}
+        self._types: dict[str, dict[AgentKey, ActivationEntry]] = {}
+        self.held: dict[AgentKey, deque[HeldMessage]] = {}
+        """The messages held for each agent, in order; no queue is empty."""
+        self._calls: dict[tuple[NodeId, CallId], tuple[AgentKey, HeldMessage]] = {}
         """The calls among them. An index, because every held call may be cancelled at once."""
-        self.get = self._residents.get
-        """Returns the resident with a key, or None."""
+        self.get = self._activations.get
+        """Returns the activation with a key, or None."""
 
     def __len__(self) -> int:
-        return len(self._residents)
+        return len(self._activations)
 
-    def __iter__(self) -> Iterator[Resident]:
-        return iter(list(self._residents.values()))
+    def __iter__(self) -> Iterator[ActivationEntry]:
+        return iter(list(self._activations.values()))
 
-    def add(self, key: AgentKey, stay: Stay) -> Resident:
-        """Add a resident; LocalProtocolError if there is one with that key."""
-        if key in self._residents:
+    def add(self, key: AgentKey, state: ActivationState) -> ActivationEntry:
+        """Add an activation; LocalProtocolError if there is one with that key."""
+        if key in self._activations:
             raise LocalProtocolError(f"{key} is here already")
-        resident = self._residents[key] = Resident(key, stay)
-        self._types.setdefault(agent_type_of(key), {})[key] = resident
-        return resident
+        activation = self._activations[key] = ActivationEntry(key, state)
+        self._types.setdefault(agent_type_of(key), {})[key] = activation
+        return activation
 
     def remove(self, key: AgentKey) -> None:
         """Remove the agent, which must be here."""
-        del self._residents[key]
+        del self._activations[key]
         self.held.pop(key, None)
         agent_type = agent_type_of(key)
         keys = self._types[agent_type]
@@ -116,7 +120,7 @@ class Residents:
         if not keys:
             del self._types[agent_type]
 
-    def of_type(self, agent_type: str) -> list[Resident]:
+    def of_type(self, agent_type: str) -> list[ActivationEntry]:
         """The residents of a type."""
         return list(self._types.get(agent_type, {}).values())
 
@@ -127,19 +131,19 @@ class Residents:
 
     # -- held messages -----------------------------------------------------------------------------------------
 
-    def hold(self, resident: Resident, held: Held) -> None:
-        """Hold a message for the resident."""
-        self.held.setdefault(resident.key, deque()).append(held)
+    def hold(self, activation: ActivationEntry, held: HeldMessage) -> None:
+        """Hold a message for the activation."""
+        self.held.setdefault(activation.key, deque()).append(held)
         if not isinstance(held.frame, Event):
-            self._calls[held.peer, held.frame.call_id] = resident.key, held
+            self._calls[held.peer, held.frame.call_id] = activation.key, held
 
-    def put_back(self, resident: Resident, held: Held) -> None:
+    def put_back(self, activation: ActivationEntry, held: HeldMessage) -> None:
         """Hold an event in the place that its rank gives it."""
-        insort(self.held.setdefault(resident.key, deque()), held, key=lambda one: one.rank)
+        insort(self.held.setdefault(activation.key, deque()), held, key=lambda one: one.rank)
 
-    def take_held(self, resident: Resident) -> list[Held]:
-        """Remove and return the messages held for the resident, in order."""
-        taken = list(self.held.pop(resident.key, ()))
+    def take_held(self, activation: ActivationEntry) -> list[HeldMessage]:
+        """Remove and return the messages held for the activation, in order."""
+        taken = list(self.held.pop(activation.key, ()))
         for held in taken:
             if not isinstance(held.frame, Event):
                 self._calls.pop((held.peer, held.frame.call_id), None)
@@ -174,7 +178,7 @@ class Residents:
             left = [one for one in messages if one.peer != peer or (isinstance(one.frame, Event) and not events)]
             for one in messages if events else ():
                 if one.peer == peer and one.receipt is not None:
-                    one.receipt.finish()  # or what other agents have done with the event would be remembered for ever
+                    one.receipt.finish()  # or what other agents have done with the event would be retained for ever
             if left:
                 self.held[key] = deque(left)
             else:

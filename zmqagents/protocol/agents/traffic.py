@@ -22,16 +22,16 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, CallId, NodeId
 from zmqagents.protocol.wire.records import SMALL_EVENTS, SUSPECTS
 
-MAX_WAITING = 8_192  # events whose way is not free, in all: as many as a peer may have unfinished
+MAX_WAITING = 8_192  # events queued behind earlier ones, in total: as many as a peer may have unfinished
 
-_OF_DIRECTORY = (f.Census, f.Claim, f.Rival, f.Yield, f.Disclaim, f.Moved)
+_DIRECTORY_FRAMES = (f.Census, f.Claim, f.Rival, f.Yield, f.Disclaim, f.Moved)
 
 
 class Traffic:
-    """Puts messages on links and takes them off; ``agency`` decides where they go.
+    """Sends and receives messages on links; ``router`` decides where they go.
 
-    ``reachable`` gives the peer of a member, and sees to a path to it; None for who is no member.
-    ``has_strangers`` tells whether somebody is connected who has not said yet what it hosts.
+    ``reachable`` returns a member's peer, dialling it if necessary, or None for a non-member.
+    ``has_strangers`` returns whether a connected peer has yet to announce what it hosts.
     """
 
     def __init__(
@@ -45,25 +45,27 @@ class Traffic:
         self._reachable = reachable
         self._now_s = now_s
         """The time of the last input."""
-        self.agency = Agency(state, self._tell, self._send_event, self._begin_adoption, self._finished, has_strangers)
+        self.agency = Agency(
+            state, self._send_frame, self._send_event, self._start_adoption, self._finished, has_strangers
+        )
         self.parts = Parts(state)
-        self.order = CausalOrder(state, self._tell, self._unfinished)
-        self.activity = Activity(state, self._tell, self._unfinished)
+        self.order = CausalOrder(state, self._send_frame, self._unfinished)
+        self.activity = Activity(state, self._send_frame, self._unfinished)
         self._on_frame: dict[type[Any], Callable[[Peer, int, Any], None]] = {
-            f.Request: self._asked,
-            f.Agent: self._asked,
-            f.Reply: self._answered,
-            f.Error: self._answered,
+            f.Request: self._on_call,
+            f.Agent: self._on_call,
+            f.Reply: self._on_response,
+            f.Error: self._on_response,
             f.Cancel: self._cancelled,
-            f.AnswerPart: self.parts.came,
+            f.AnswerPart: self.parts.received,
             f.Credit: self.parts.credited,
-            f.Event: self._event_came,
+            f.Event: self._on_event,
             f.EventDone: self._events_done,
             f.Large: self._announced,
-            f.Piece: self._piece_came,
-            **dict.fromkeys(_OF_DIRECTORY, self._of_directory),
-            **dict.fromkeys((f.EventQuery, f.EventSettled), self._of_order),
-            **dict.fromkeys((f.IdleQuery, f.IdleReport), self._of_activity),
+            f.Piece: self._on_fragment,
+            **dict.fromkeys(_DIRECTORY_FRAMES, self._on_directory_frame),
+            **dict.fromkeys((f.EventQuery, f.EventSettled), self._on_order_frame),
+            **dict.fromkeys((f.IdleQuery, f.IdleReport), self._on_activity_frame),
         }
 
     # -- calls -------------------------------------------------------------------------------------------------
@@ -78,10 +80,10 @@ class Traffic:
         *,
         in_parts: bool = False,
     ) -> bool:
-        """Send a call, whose id is ``pending.next_id()``; its end is a CallEnded with ``token``.
+        """Send a call whose id is ``pending.next_id()``. It ends with a CallEnded that has ``token``.
 
-        With ``in_parts``, each part of the answer is a PartCame; the node must have the feature ANSWERS_IN_PARTS.
-        False, and nothing was done, if the node is no member.
+        With ``in_parts``, each part of the response is a PartCame; the node must have the feature ANSWERS_IN_PARTS.
+        Returns False, having done nothing, if the node is not a member.
         """
         peer = self._reachable(node_id, now_s)
         if peer is None:
@@ -99,11 +101,11 @@ class Traffic:
         self._state.dirty[node_id] = None
         return True
 
-    def _begin_adoption(self, node_id: NodeId, frame: f.Agent, token: Adoption) -> bool:
+    def _start_adoption(self, node_id: NodeId, frame: f.Agent, token: Adoption) -> bool:
         return self.call(node_id, frame, token, None, self._now_s)
 
     def cancel(self, call_id: CallId) -> None:
-        """Give up a call: no CallEnded follows, and the handler is asked to stop."""
+        """Abandon a call: no CallEnded follows, and the handler is asked to stop."""
         pending = self._state.pending.abandon(call_id)
         if pending is not None:
             self._send_cancel(pending.peer, call_id)
@@ -115,7 +117,7 @@ class Traffic:
             self._state.dirty[node_id] = None
 
     def answer(self, node_id: NodeId, frame: f.Reply | f.Error) -> None:
-        """Answer a served call; nothing is sent if nobody waits for it any more."""
+        """Respond to a served call; nothing is sent if its caller no longer waits."""
         peer = self._state.peers.get(node_id)
         if self._state.served.end(node_id, frame.call_id) and peer is not None:
             peer.link.send(frame, weight_bytes(frame))
@@ -123,22 +125,22 @@ class Traffic:
         self.agency.arrivals.answered(node_id, frame)
 
     def can_send(self, node_id: NodeId, window: Window = SMALL) -> bool:
-        """Whether a call to the peer would leave at once, and that window has room; else the caller should wait."""
+        """Whether the link and that window have capacity for a call; otherwise the caller should wait."""
         peer = self._state.peers.get(node_id)
         return peer is None or (peer.link.has_room() and self._state.pending.has_room(node_id, window))
 
     # -- events ------------------------------------------------------------------------------------------------
 
     def publish(self, events: list[tuple[NodeId, f.Event]]) -> list[tuple[NodeId, f.Event]]:
-        """Send one message of this process to the nodes of its recipients, in few steps, as most events go.
+        """The fast path for sending one local message to the nodes of its recipients.
 
-        The nodes must accept messages as large as this one. Returns what was not sent: events with several recipients,
-        and those that anything is in the way of. ``can_publish`` tells whether these should wait, ``deliver`` sends
-        them.
+        The nodes must accept messages of this size. Returns the events that were not sent: those with several
+        recipients, and those blocked by a window or by earlier events. ``can_publish`` checks whether they should
+        wait, and ``deliver`` sends them.
         """
-        peers, dirty, take_way = self._state.peers, self._state.dirty, self.agency.routes.take_way
+        peers, dirty, reserve_route = self._state.peers, self._state.dirty, self.agency.routes.reserve_route
         left: list[tuple[NodeId, f.Event]] = []
-        payload, shared_weight = None, 0  # they differ in their recipients alone
+        payload, shared_weight = None, 0  # the events differ only in their recipients
         for place in events:
             node_id, event = place
             peer = peers.get(node_id)
@@ -147,7 +149,7 @@ class Traffic:
                 continue
             [key] = event.recipients
             link, outbox = peer.link, peer.outbox
-            if not (link.has_room() and outbox.has_room() and take_way(key, node_id)):
+            if not (link.has_room() and outbox.has_room() and reserve_route(key, node_id)):
                 left.append(place)
                 continue
             own_weight = len(key) + RECIPIENT_WEIGHT_BYTES
@@ -160,7 +162,7 @@ class Traffic:
         return left
 
     def deliver(self, event: f.Event, now_s: float) -> None:
-        """Send an event to its recipients, wherever they are; those here come back as Incoming from this node."""
+        """Send an event to its recipients, wherever they are. Local ones get an Incoming from this node."""
         self._now_s = now_s
         node_id = self.agency.known(event.recipients[0])
         if node_id is None or self._state.too_large_for(node_id, event.payload) or self.publish([(node_id, event)]):
@@ -188,7 +190,7 @@ class Traffic:
         self._state.dirty[peer.node_id] = None
 
     def event_done(self, node_id: NodeId, receipt: Receipt | None, recipient: AgentKey) -> None:
-        """One recipient has handled an event; ``receipt`` came with it, if it came."""
+        """One recipient has handled an event. ``receipt`` is None for a local one."""
         arrivals = self.agency.arrivals
         arrivals.left(recipient)
         if receipt is None:
@@ -207,9 +209,9 @@ class Traffic:
         return None if peer is None else peer.outbox.starting(number)
 
     def event_cut_off(self, recipient: AgentKey) -> None:
-        """The handler of an event was stopped before its end, since this node leaves.
+        """An event's handler was interrupted, because this node is leaving.
 
-        Its publisher is told nothing. So it keeps the event, and sends it to the agent's next home when the link ends.
+        The publisher is not notified, so it retains the event and sends it to the agent's next home when the link ends.
         """
         self.agency.arrivals.left(recipient)
 
@@ -218,9 +220,9 @@ class Traffic:
             self._state.dirty[origin.peer] = None
 
     def can_publish(self, node_id: NodeId, *, small: bool = False) -> bool:
-        """Whether an event to the peer would leave at once, and its event window has room.
+        """Whether the link and the event window have capacity for an event.
 
-        ``small``: it weighs SMALL_BYTES at most. For NOWHERE: whether there is room to wait for a host.
+        ``small``: it weighs at most SMALL_BYTES. For NOWHERE: whether another event may wait for a host.
         """
         routes = self.agency.routes
         if node_id == NOWHERE:
@@ -233,7 +235,7 @@ class Traffic:
 
     @property
     def unfinished_events(self) -> int:
-        """Events that this node has sent, or is to send, and whose handlers have not all ended."""
+        """The number of events that this node has sent or queued, and whose handlers have not all ended."""
         return self.agency.routes.waiting + sum(len(peer.outbox) for peer in self._state.peers.values())
 
     def _unfinished(self) -> Iterator[f.Event]:
@@ -244,22 +246,22 @@ class Traffic:
             yield from (waiting.event for waiting in route.waiting or ())
         yield from (event for _, event in self.agency.residents.held_events())
 
-    # -- what comes --------------------------------------------------------------------------------------------
+    # -- incoming frames ---------------------------------------------------------------------------------------
 
     def receive(self, peer: Peer, numbered: list[tuple[int, f.DataFrame]], now_s: float) -> None:
-        """Data frames came. Raises RemoteProtocolError if the peer ignores its windows."""
+        """Handle incoming data frames. Raises RemoteProtocolError if the peer exceeds its windows."""
         self._now_s = now_s
         for number, frame in numbered:
             self._on_frame[type(frame)](peer, number, frame)
 
-    def _answered(self, peer: Peer, _number: int, frame: f.Reply | f.Error) -> None:
+    def _on_response(self, peer: Peer, _number: int, frame: f.Reply | f.Error) -> None:
         if peer.joiner.held and peer.joiner.holds(None, frame):
             return
         pending = self._state.pending.end(frame.call_id, peer.node_id)
         if pending is not None:
             self._end_call(pending.token, peer.node_id, frame)
 
-    def _asked(self, peer: Peer, _number: int, frame: f.Request | f.Agent) -> None:
+    def _on_call(self, peer: Peer, _number: int, frame: f.Request | f.Agent) -> None:
         window = window_of(len(frame.payload), frame.chain)
         self._state.served.arrived(peer.node_id, frame.call_id, weight_bytes(frame), window)
         if peer.credit is not None:
@@ -272,13 +274,13 @@ class Traffic:
         elif not self.agency.arrivals.cancelled(peer.node_id, frame.call_id):
             self._state.effects.append(Incoming(peer.node_id, None, frame))
 
-    def _event_came(self, peer: Peer, number: int, frame: f.Event) -> None:
+    def _on_event(self, peer: Peer, number: int, frame: f.Event) -> None:
         receipt = peer.handling.came(number, weight_of_event(frame), len(frame.recipients), frame.hops)
         if not (peer.joiner.held and peer.joiner.holds(receipt, frame)):
             self.agency.arrivals.event(peer.node_id, receipt, frame, self._now_s)
 
     def _announced(self, peer: Peer, number: int, large: f.Large) -> None:
-        """A large frame begins: it counts in its window from now on, and is dealt with when all of it has come."""
+        """A large frame is announced: it counts against its window now, and is handled once it is complete."""
         frame = large.frame
         weight = weight_bytes(frame) + large.size_bytes
         receipt = None
@@ -293,7 +295,7 @@ class Traffic:
             self.parts.count(peer, frame, weight)
         peer.joiner.announced(number, receipt, large, self._state.limits.max_payload_bytes, self._now_s)
 
-    def _piece_came(self, peer: Peer, _number: int, piece: f.Piece) -> None:
+    def _on_fragment(self, peer: Peer, _number: int, piece: f.Piece) -> None:
         peer.link.acknowledge_now(self._now_s)
         whole = peer.joiner.take(piece)
         if whole is None:
@@ -311,25 +313,25 @@ class Traffic:
             elif isinstance(released, f.AnswerPart):
                 self.parts.deliver(peer, released)
             else:
-                self._answered(peer, whole.number, released)
+                self._on_response(peer, whole.number, released)
 
     def _events_done(self, peer: Peer, _number: int, frame: f.EventDone) -> None:
         self.agency.routes.done(peer.outbox.done(frame.numbers))
         small_events = self._has(peer.node_id, SMALL_EVENTS)
-        while (kept := peer.outbox.take(small_events=small_events)) is not None:
-            self._put(peer, kept)
+        while (queued := peer.outbox.take(small_events=small_events)) is not None:
+            self._put(peer, queued)
 
-    def _of_directory(self, peer: Peer, _number: int, frame: f.DataFrame) -> None:
+    def _on_directory_frame(self, peer: Peer, _number: int, frame: f.DataFrame) -> None:
         self.agency.take(peer.node_id, frame, self._now_s)
 
-    def _of_order(self, peer: Peer, _number: int, frame: f.EventQuery | f.EventSettled) -> None:
+    def _on_order_frame(self, peer: Peer, _number: int, frame: f.EventQuery | f.EventSettled) -> None:
         self.order.receive(peer.node_id, frame, self._now_s)
 
-    def _of_activity(self, peer: Peer, _number: int, frame: f.IdleQuery | f.IdleReport) -> None:
+    def _on_activity_frame(self, peer: Peer, _number: int, frame: f.IdleQuery | f.IdleReport) -> None:
         self.activity.receive(peer.node_id, frame)
 
-    def _tell(self, node_id: NodeId, frame: f.DataFrame) -> bool:
-        """Send to a member, or to whoever has a link with us: its record may be older news than what it asks."""
+    def _send_frame(self, node_id: NodeId, frame: f.DataFrame) -> bool:
+        """Send to a member, or to any peer with a link: its request may have arrived before its record."""
         peer = self._state.peers.get(node_id)
         if peer is None or not peer.link.up:
             peer = self._reachable(node_id, self._now_s)
@@ -355,7 +357,7 @@ class Traffic:
         self.agency.link_lost(node_id, unfinished)
 
     def tick(self, now_s: float) -> None:
-        """End what has passed its deadline, and do what time asks of agents."""
+        """End the calls whose deadline has passed, and run the agents' timers."""
         self._now_s = now_s
         state = self._state
         for call_id, pending in state.pending.expire(now_s):

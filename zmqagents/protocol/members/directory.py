@@ -25,7 +25,7 @@ VIEW_BYTES = 8
 
 
 class PolicyConflict(NamedTuple):
-    """Two hosts of a type that disagree: the lowest node id, and the lowest that says something else."""
+    """Two hosts of a type that disagree: the lowest node id, and the lowest that announces another value."""
 
     agent_type: str
     one: NodeId
@@ -64,7 +64,7 @@ class Directory:
         """The time of the last tick."""
         self._hosts: dict[str, dict[NodeId, HostedType]] = {}
         self._claimants: dict[str, dict[NodeId, HostedType]] = {}
-        self._said: dict[str, Counter[tuple[str, str]]] = {}
+        self._announced: dict[str, Counter[tuple[str, str]]] = {}
         """For each type, the policies and stores that its hosts name, and how many hosts name each pair."""
         self._conflicting: set[str] = set()
         self._views: dict[str, int] = {}
@@ -83,7 +83,7 @@ class Directory:
         self._homes_count = 0
         self._topics: dict[str, tuple[str, ...]] = {}
         self.version = 0
-        """Grows whenever an answer may have changed."""
+        """Incremented whenever the result of a query may have changed."""
 
     def replace(self, old: Record | None, new: Record | None) -> list[HostsChanged]:
         """Update the index for one member; ``old`` is None if it has joined, ``new`` is None if it is gone.
@@ -124,7 +124,7 @@ class Directory:
         """The agent's home; None if no active node hosts its type.
 
         If a type has no hosts but some pinned agents, its other agents get a node that pins one of these. That node
-        answers with an error.
+        responds with an error.
         """
         agent_type = agent_type_of(agent)
         homes = self._homes.get(agent_type)
@@ -198,28 +198,28 @@ class Directory:
             hosts = self._hosts.setdefault(agent_type, {})
             replaced = hosts.pop(node_id, None)
             if replaced is not None:
-                _decrease(self._said, agent_type, (replaced.policy, replaced.store))
+                _decrease(self._announced, agent_type, (replaced.policy, replaced.store))
                 self._views[agent_type] ^= _fingerprint(node_id, replaced.weight)
             if agent_type in new:
                 hosted = hosts[node_id] = new[agent_type]
-                self._said.setdefault(agent_type, Counter())[hosted.policy, hosted.store] += 1
+                self._announced.setdefault(agent_type, Counter())[hosted.policy, hosted.store] += 1
                 self._views[agent_type] = self._views.get(agent_type, 0) ^ _fingerprint(node_id, hosted.weight)
             if not hosts:
                 del self._hosts[agent_type]
                 del self._views[agent_type]
-            self._look_for_conflict(agent_type)
+            self._check_conflict(agent_type)
             self._forget_homes(agent_type)
 
     # -- policies and claims -----------------------------------------------------------------------------------
 
     def policy(self, agent_type: str) -> Policy | PolicyConflict:
         """The policy that the type's hosts name; ``by_key`` if there are no hosts or the policy is unknown."""
-        said = self._said.get(agent_type)
-        if said is None:
+        announced = self._announced.get(agent_type)
+        if announced is None:
             return Policy.BY_KEY
         if agent_type in self._conflicting:
             return self._conflict(agent_type)
-        policy, _ = next(iter(said))
+        policy, _ = next(iter(announced))
         return Policy.named(policy)
 
     @property
@@ -232,13 +232,13 @@ class Directory:
         return [self._conflict(agent_type) for agent_type in sorted(self._conflicting)]
 
     def _conflict(self, agent_type: str) -> PolicyConflict:
-        stores = len({policy for policy, _ in self._said[agent_type]}) == 1
-        said = {
+        stores = len({policy for policy, _ in self._announced[agent_type]}) == 1
+        announced = {
             node_id: hosted.store if stores else hosted.policy for node_id, hosted in self._hosts[agent_type].items()
         }
-        one = min(node_id for node_id, text in said.items() if text)
-        other = min(node_id for node_id, text in said.items() if text and text != said[one])
-        return PolicyConflict(agent_type, one, said[one], other, said[other], stores)
+        one = min(node_id for node_id, text in announced.items() if text)
+        other = min(node_id for node_id, text in announced.items() if text and text != announced[one])
+        return PolicyConflict(agent_type, one, announced[one], other, announced[other], stores)
 
     def view(self, agent_type: str) -> bytes:
         """An 8-byte hash of the type's hosts and weights, equal on nodes that know the same ones."""
@@ -248,9 +248,9 @@ class Directory:
         """The nodes where agents of the type may be active: its active and leaving hosts."""
         return self._claimants.get(agent_type, {})
 
-    def _look_for_conflict(self, agent_type: str) -> None:
-        said = self._said.get(agent_type, Counter())
-        if len({policy for policy, _ in said}) > 1 or len({store for _, store in said if store}) > 1:
+    def _check_conflict(self, agent_type: str) -> None:
+        announced = self._announced.get(agent_type, Counter())
+        if len({policy for policy, _ in announced}) > 1 or len({store for _, store in announced if store}) > 1:
             self._conflicting.add(agent_type)
         else:
             self._conflicting.discard(agent_type)
@@ -315,10 +315,10 @@ class Directory:
         """Keep a departed node's subscriptions for ``outliving_s``; returns those that end at once."""
         if not self.outliving_s:
             return gone
-        kept = tuple(entry for entry in gone if entry.kind is not SubscriptionKind.OPAQUE)
-        if kept:
-            self._outliving.append(_Outliving(node_id, kept, self._now_s + self.outliving_s))
-            self._outliving_count += len(kept)
+        retained = tuple(entry for entry in gone if entry.kind is not SubscriptionKind.OPAQUE)
+        if retained:
+            self._outliving.append(_Outliving(node_id, retained, self._now_s + self.outliving_s))
+            self._outliving_count += len(retained)
         return [entry for entry in gone if entry.kind is SubscriptionKind.OPAQUE]
 
     def tick(self, now_s: float) -> None:

@@ -182,8 +182,8 @@ class Membership:
 
     def tombstone_version(self, node_id: NodeId) -> int | None:
         """The version of the node's tombstone; None if there is none."""
-        buried = self._tombstones.get(node_id)
-        return buried[0] if buried is not None else None
+        tombstone = self._tombstones.get(node_id)
+        return tombstone[0] if tombstone is not None else None
 
     def versions(self) -> list[VersionEntry]:
         """The versions of all entries and tombstones, for a SYNC_PULL."""
@@ -215,8 +215,8 @@ class Membership:
             self._read_own(record)
             return None
         left = record.phase is LEFT
-        buried = self._tombstones.get(node_id)
-        if (buried is not None and record.version <= buried[0]) or (
+        tombstone = self._tombstones.get(node_id)
+        if (tombstone is not None and record.version <= tombstone[0]) or (
             known is not None and (record.version, left, encoded) <= (known.record.version, False, known.encoded)
         ):
             return None
@@ -225,7 +225,7 @@ class Membership:
         if left:
             self._remove(node_id, record.version, now_s)
             return MemberChange(Change.LEFT, record, known.record) if known is not None else None
-        if buried is not None:
+        if tombstone is not None:
             del self._tombstones[node_id]
         self._put(entry)
         if known is None:
@@ -258,8 +258,8 @@ class Membership:
                 self._supersede(version)
             return None
         known = self._entries.get(node_id)
-        buried = self._tombstones.get(node_id)
-        if (known is not None and known.version > version) or (buried is not None and buried[0] >= version):
+        tombstone = self._tombstones.get(node_id)
+        if (known is not None and known.version > version) or (tombstone is not None and tombstone[0] >= version):
             return None
         self._remove(node_id, version, now_s)
         return MemberChange(Change.DIED, known.record, known.record) if known is not None else None
@@ -285,7 +285,7 @@ class Membership:
     # -- anti-entropy ------------------------------------------------------------------------------------------
 
     def newer_than(self, entries: Iterable[VersionEntry]) -> tuple[list[list[bytes]], list[DeathEntry], bool]:
-        """The answer to a SYNC_PULL: chunks of records, deaths, and whether the puller has anything newer."""
+        """The response to a SYNC_PULL: chunks of records, deaths, and whether the puller has anything newer."""
         theirs = {entry[0]: (entry[1], entry[2]) for entry in entries}
         records = [
             entry.encoded
@@ -307,8 +307,8 @@ class Membership:
         entry = self._entries.get(node_id)
         if entry is not None:
             return (entry.version, False)
-        buried = self._tombstones.get(node_id)
-        return (buried[0], True) if buried is not None else (0, False)
+        tombstone = self._tombstones.get(node_id)
+        return (tombstone[0], True) if tombstone is not None else (0, False)
 
     # -- storage -----------------------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.protocol.agents.wiring import Site, Wiring, key_that_goes, keys_at, node_id
 from tests.unit.protocol.builders import request
 from zmqagents.protocol.agents.arrivals import HOLD
-from zmqagents.protocol.agents.residents import Stay
+from zmqagents.protocol.agents.residents import ActivationState
 from zmqagents.protocol.effects import Fate
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.records import Phase
@@ -40,7 +40,7 @@ class TestHeld:
         call = caller.call(key, "a", timeout_s=3.0)
         wiring.settle()
         wiring.pass_time(1.0)
-        assert one.stay(key) is Stay.AWAITED
+        assert one.state(key) is ActivationState.AWAITED
         assert not one.handled
         wiring.release(one, two)
         wiring.settle()
@@ -90,7 +90,7 @@ class TestHeld:
         wiring.release(one, two)
         wiring.settle()
         assert not one.handled
-        assert one.stay(key) is None
+        assert one.state(key) is None
 
     def test_event_whose_publisher_has_left_meanwhile_is_handled(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site]
@@ -142,13 +142,13 @@ class TestHeld:
         call = caller.call(key, "a")
         caller.publish("b", key)
         wiring.settle()
-        assert one.stay(key) is Stay.AWAITED
+        assert one.state(key) is ActivationState.AWAITED
         three = wiring.add(3, ["worker"])
         wiring.connect(three, one)
         wiring.connect(three, caller)
         wiring.connect(three, two)
         wiring.settle()
-        assert one.stay(key) is None
+        assert one.state(key) is None
         assert call.outcomes == ["3:a"]
         assert wiring.sent["Disclaim"] == 1
         assert sorted(three.seen(key)) == ["a", "b"]
@@ -218,7 +218,7 @@ class TestUnbound:
         call = caller.call("worker/p", "a")
         wiring.settle()
         assert call.outcomes == ["1:a"]
-        assert one.stay("worker/p") is None
+        assert one.state("worker/p") is None
         assert not wiring.sent["Census"]
 
     def test_pinned_agent_does_not_move_when_its_host_leaves(self, wiring: Wiring) -> None:
@@ -236,7 +236,7 @@ class TestUnbound:
         calls = [caller.call("worker/a", "x") for _ in range(4)]
         wiring.settle()
         assert sorted(outcome for call in calls for outcome in call.outcomes) == ["1:x", "1:x", "2:x", "2:x"]
-        assert all(site.stay("worker/a") is None for site in sites)
+        assert all(site.state("worker/a") is None for site in sites)
         assert not wiring.sent["Census"]
 
     def test_keyless_message_that_comes_to_a_host_that_leaves_goes_to_another(self, wiring: Wiring) -> None:

@@ -7,7 +7,7 @@ import math
 import pytest
 
 from tests.unit.protocol.agents.wiring import Site, Wiring, keys_at, node_id
-from zmqagents.protocol.agents.call_route import LOOK_AGAIN_S, MAX_HOPS, CallRoute, End, Step, Wait
+from zmqagents.protocol.agents.call_route import MAX_HOPS, RETRY_S, CallRoute, End, Step, Wait
 from zmqagents.protocol.effects import Fate
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 
@@ -64,8 +64,8 @@ def test_call_in_a_redirection_loop_pauses_and_starts_again(wiring: Wiring, call
         steps.append(way.next(0.0))
         assert way.goes_on(node_id(1 + hop % 2), moved_to(2 - hop % 2), 0.0)
     assert steps == [node_id(1), node_id(2)] * 2
-    assert (way.next(0.0), way.hops) == (Wait(LOOK_AGAIN_S), 0)
-    assert way.next(LOOK_AGAIN_S) == node_id(1)
+    assert (way.next(0.0), way.hops) == (Wait(RETRY_S), 0)
+    assert way.next(RETRY_S) == node_id(1)
 
 
 def test_node_that_refused_is_asked_again_after_a_while(wiring: Wiring, caller: Site) -> None:
@@ -73,8 +73,8 @@ def test_node_that_refused_is_asked_again_after_a_while(wiring: Wiring, caller: 
     way = way_from(caller, key)
     assert way.next(1.0) == node_id(1)
     assert way.goes_on(node_id(1), UNKNOWN_THERE, 1.0)
-    assert way.next(1.0) == Wait(1.0 + LOOK_AGAIN_S)
-    assert way.next(1.0 + LOOK_AGAIN_S) == node_id(1)
+    assert way.next(1.0) == Wait(1.0 + RETRY_S)
+    assert way.next(1.0 + RETRY_S) == node_id(1)
 
 
 def test_call_waits_for_a_host_without_counting_the_time_of_answers(caller: Site) -> None:
@@ -83,7 +83,7 @@ def test_call_waits_for_a_host_without_counting_the_time_of_answers(caller: Site
     caller.node.agents.locations.learn("clerk/a", node_id(1))
     assert way.next(14.0) == node_id(1)
     assert way.goes_on(node_id(1), UNKNOWN_THERE, 24.0)
-    assert way.next(24.0) == Wait(24.0 + LOOK_AGAIN_S)
+    assert way.next(24.0) == Wait(24.0 + RETRY_S)
     assert way.next(25.0 - 0.01) == Wait(25.0)
     assert way.next(25.0) is End.NO_HOST
 
@@ -94,8 +94,8 @@ def test_call_keeps_waiting_for_a_connected_peer_whose_record_is_missing(
     monkeypatch.setattr(caller.node.agents, "has_strangers", lambda: True)
     way = way_from(caller, "clerk/a")
     assert way.next(0.0) == Wait(PATIENCE_S)
-    assert way.next(PATIENCE_S) == Wait(PATIENCE_S + LOOK_AGAIN_S)
-    assert way.next(PATIENCE_S + 119.0) == Wait(PATIENCE_S + 119.0 + LOOK_AGAIN_S)
+    assert way.next(PATIENCE_S) == Wait(PATIENCE_S + RETRY_S)
+    assert way.next(PATIENCE_S + 119.0) == Wait(PATIENCE_S + 119.0 + RETRY_S)
     assert way.next(PATIENCE_S + 120.0) is End.NO_HOST
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from tests.unit.protocol.agents.wiring import STEP_S, Agent, Site, Wiring, active_at, key_that_goes, keys_at, node_id
 from zmqagents.protocol.agents import claims
-from zmqagents.protocol.agents.claims import ASK_AGAIN_S, BUSY_S, CUT_OFF_S, RIVAL_AGAIN_S, _chunks
-from zmqagents.protocol.agents.residents import Stay
+from zmqagents.protocol.agents.claims import BUSY_S, CENSUS_RETRY_S, CUT_OFF_S, RIVAL_RETRY_S, _chunks
+from zmqagents.protocol.agents.residents import ActivationState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.bounds import MAX_AGENTS
 from zmqagents.protocol.wire.records import Phase
@@ -51,7 +51,7 @@ class TestCensus:
         wiring.deliver_news((two.node_id, one.node_id))  # ahead of its claim
         call = one.call(key, "b")
         wiring.settle()
-        assert one.stay(key) is Stay.AWAITED
+        assert one.state(key) is ActivationState.AWAITED
         wiring.release(one, two)
         wiring.settle()
         assert active_at(wiring, key) == [2]
@@ -102,7 +102,7 @@ class TestCensus:
             two.call(key)
         wiring.settle()
         [key] = keys_at(one)
-        with mock.patch.object(claims, "LOOKS", 2):
+        with mock.patch.object(claims, "SCAN_BATCH", 2):
             call = one.call(key, "a")
             wiring.settle()
             assert not call.outcomes
@@ -115,7 +115,7 @@ class TestCensus:
         wiring.hold(one, two)
         call = caller.call(key, "a")
         wiring.pass_time(BUSY_S - 1.0)
-        assert one.stay(key) is Stay.AWAITED
+        assert one.state(key) is ActivationState.AWAITED
         assert not call.outcomes
         assert [(silent.nodes, silent.given_up) for silent in one.silences] == [((two.node_id,), False)]
         wiring.release(one, two)
@@ -173,7 +173,7 @@ class TestCensus:
         wiring.wires.clear()
         wiring.reset(one, two)
         wiring.release(one, two)
-        wiring.pass_time(2 * ASK_AGAIN_S + 0.6)
+        wiring.pass_time(2 * CENSUS_RETRY_S + 0.6)
         assert call.outcomes == ["1:a"]
         assert wiring.sent["Census"] >= 2
 
@@ -370,13 +370,13 @@ class TestTwoActivations:
         running = two.call(key, "slow")
         wiring.connect(one, two)
         wiring.pass_time(2.0)
-        assert two.stay(key) is Stay.DRAINING
+        assert two.state(key) is ActivationState.DRAINING
         two.publish("held", key)
         two.slow.clear()
         two.finish(key)
         wiring.pass_time(1.0)
         assert running.outcomes == ["2:slow"]
-        assert two.stay(key) is None
+        assert two.state(key) is None
         assert one.seen(key) == ["a", "held"]
 
     @pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
@@ -388,7 +388,7 @@ class TestTwoActivations:
         home = wiring.join(4, ["worker"])
         [key] = keys_at(home)
         for site in sites:
-            site.node.agents.residents.add(key, Stay.ACTIVE)
+            site.node.agents.residents.add(key, ActivationState.ACTIVE)
             site.node.agents.claims.stale["worker"] = None
         for index in order:
             sites[index].work()
@@ -406,7 +406,7 @@ class TestTwoActivations:
         one.call(key)
         wiring.settle()
         one.node.agents.claims.yielded(two.node_id, f.Yield(key))
-        assert one.stay(key) is Stay.ACTIVE
+        assert one.state(key) is ActivationState.ACTIVE
         wiring.sent.clear()
         two.node.agents.claims.rival(one.node_id, f.Rival(key, node_id(3)))
         wiring.settle()
@@ -418,7 +418,7 @@ class TestTwoActivations:
         two.call(key, "slow")
         wiring.connect(one, two)
         wiring.pass_time(2.0)
-        assert two.stay(key) is Stay.DRAINING
+        assert two.state(key) is ActivationState.DRAINING
         wiring.die(one)
         two.finish(key)
         wiring.pass_time(1.0)
@@ -432,7 +432,7 @@ class TestTwoActivations:
         wiring.hold(one, two)
         for site in (one, two):
             site.agents[key] = Agent([])
-            site.node.agents.residents.add(key, Stay.ACTIVE)
+            site.node.agents.residents.add(key, ActivationState.ACTIVE)
             site.node.agents.claims.stale["worker"] = None
         wiring.settle()
         two.become(Phase.LEAVING)
@@ -445,7 +445,7 @@ class TestTwoActivations:
         two.call(key, "slow")
         wiring.connect(one, two)
         wiring.pass_time(2.0)
-        assert two.stay(key) is Stay.DRAINING
+        assert two.state(key) is ActivationState.DRAINING
         one.become(Phase.LEAVING)
         wiring.settle()
         assert active_at(wiring, key) == [2]
@@ -462,7 +462,7 @@ class TestTwoActivations:
         home = wiring.join(3, ["worker"])
         [key] = keys_at(home)
         for site in wiring.sites.values():
-            site.node.agents.residents.add(key, Stay.ACTIVE)
+            site.node.agents.residents.add(key, ActivationState.ACTIVE)
         home.slow.add(key)
         running = home.call(key, "slow")
         for name in order:
@@ -480,7 +480,7 @@ class TestTwoActivations:
         [key] = keys_at(home)
         wiring.hold(one, two)
         for site in (one, two):
-            site.node.agents.residents.add(key, Stay.ACTIVE)
+            site.node.agents.residents.add(key, ActivationState.ACTIVE)
             site.node.agents.claims.stale["worker"] = None
         wiring.settle()
         assert entry(home, key) == one.node_id
@@ -490,7 +490,7 @@ class TestTwoActivations:
         wiring.settle()
         assert call.outcomes == ["2:a"]
         wiring.sent.clear()
-        wiring.pass_time(2 * RIVAL_AGAIN_S)
+        wiring.pass_time(2 * RIVAL_RETRY_S)
         assert not wiring.sent["Rival"]
 
     def test_lost_yield_and_rival_are_repeated(self, wiring: Wiring) -> None:
@@ -499,7 +499,7 @@ class TestTwoActivations:
         [key] = keys_at(home)
         wiring.hold(one, two)
         for site in (one, two):
-            site.node.agents.residents.add(key, Stay.ACTIVE)
+            site.node.agents.residents.add(key, ActivationState.ACTIVE)
             site.node.agents.claims.stale["worker"] = None
         wiring.settle()
         wiring.wires.clear()

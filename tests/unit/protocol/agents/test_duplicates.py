@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tests.unit.protocol.agents.wiring import Site, Wiring, key_that_goes, node_id
 from tests.unit.protocol.builders import event
 from zmqagents.protocol.agents.duplicates import MAX_COPIES, REMEMBERED_S, Duplicates
-from zmqagents.protocol.agents.residents import Held, Stay
+from zmqagents.protocol.agents.residents import ActivationState, HeldMessage
 from zmqagents.protocol.link.events import Origin, Receipt
 
 
@@ -168,10 +168,10 @@ def test_copies_beyond_the_limit_are_handled() -> None:
     repeats, origin = Duplicates(lambda copy, _: finished.append(copy)), Origin(node_id(1), Receipt(1), 0)
     first, second = Receipt(1), Receipt(1)
     again = replace(event("e"), losses=1)
-    repeats.began(first, event("e"), "worker/a")
+    repeats.started(first, event("e"), "worker/a")
     copies = [repeats.is_copy(again, "worker/a", origin) for _ in range(MAX_COPIES + 1)]
     assert copies == [True] * MAX_COPIES + [False]
-    repeats.began(second, again, "worker/a")
+    repeats.started(second, again, "worker/a")
     repeats.ended(second, "worker/a")
     repeats.ended(first, "worker/a")
     assert finished == [origin] * MAX_COPIES
@@ -185,7 +185,7 @@ def test_events_that_are_done_are_forgotten_by_number_and_by_time() -> None:
 
     for number in range(1, 6):
         receipt = Receipt(1)
-        repeats.began(receipt, event(str(number)), "worker/a")
+        repeats.started(receipt, event(str(number)), "worker/a")
         receipt.finish()
         repeats.tick(1.0)
     assert known() == ["3", "4", "5"]
@@ -197,7 +197,7 @@ def test_events_that_are_done_are_forgotten_by_number_and_by_time() -> None:
 
 def test_event_is_remembered_as_long_as_its_handler_runs() -> None:
     repeats = Duplicates(lambda *_: None)
-    repeats.began(Receipt(1), event("e"), "worker/a")
+    repeats.started(Receipt(1), event("e"), "worker/a")
     for minutes in range(10):
         repeats.tick(minutes * REMEMBERED_S)
     assert repeats.is_copy(replace(event("e"), losses=1), "worker/a", None)
@@ -218,10 +218,10 @@ def test_event_is_forgotten_though_one_of_its_agents_never_got_it(wiring: Wiring
     wiring.settle()
     residents, repeats = host.node.agents.residents, host.node.agents.arrivals.repeats
     receipt = Receipt(2)
-    repeats.began(receipt, event("both", ["worker/a", "worker/b"]), "worker/a")
+    repeats.started(receipt, event("both", ["worker/a", "worker/b"]), "worker/a")
     receipt.finish()
-    awaited = residents.add("worker/b", Stay.AWAITED)
-    residents.hold(awaited, Held(publisher.node_id, receipt, event("both", ["worker/b"]), wiring.now_s))
+    awaited = residents.add("worker/b", ActivationState.AWAITED)
+    residents.hold(awaited, HeldMessage(publisher.node_id, receipt, event("both", ["worker/b"]), wiring.now_s))
     wiring.reset(host, publisher)
     for minutes in (1, 2):
         repeats.tick(wiring.now_s + minutes * REMEMBERED_S)

@@ -10,7 +10,7 @@ from tests.unit.protocol.agents.wiring import QUIET, Site, Wiring, key_that_goes
 from tests.unit.protocol.builders import event
 from zmqagents.protocol.agents.event_order import FREE_HOPS, MAX_LOSSES
 from zmqagents.protocol.agents.locations import NOWHERE
-from zmqagents.protocol.agents.residents import Stay
+from zmqagents.protocol.agents.residents import ActivationState
 from zmqagents.protocol.link.events import EventLimits, Origin, Receipt
 from zmqagents.protocol.wire.bounds import MAX_EVENT_HOPS
 from zmqagents.protocol.wire.frames import Event
@@ -138,7 +138,7 @@ def test_event_comes_behind_those_before_it_when_the_agent_comes_to_its_forwarde
     caller.publish("b", key)
     wiring.hold(caller, two)
     one.finish(key)
-    wiring.settle(lambda: two.stay(key) is Stay.ACTIVE)
+    wiring.settle(lambda: two.state(key) is ActivationState.ACTIVE)
     while wiring.wires[caller.node_id, two.node_id]:
         wiring.deliver((caller.node_id, two.node_id))
     wiring.release(caller, two)
@@ -158,10 +158,10 @@ def test_event_that_comes_back_by_the_same_way_does_not_wait_and_what_follows_it
 
     routes._send = send
     locations.learn("worker/a", one.node_id)
-    routes.send_on(event("e"), Origin(two.node_id, Receipt(1), 0))
+    routes.forward(event("e"), Origin(two.node_id, Receipt(1), 0))
     locations.learn("worker/a", two.node_id)
-    routes.send_on(event("later"), Origin(two.node_id, Receipt(1), 0))
-    routes.send_on(replace(event("e"), hops=2), Origin(two.node_id, Receipt(1), 2))
+    routes.forward(event("later"), Origin(two.node_id, Receipt(1), 0))
+    routes.forward(replace(event("e"), hops=2), Origin(two.node_id, Receipt(1), 2))
     assert sent == [(one.node_id, "e"), (two.node_id, "e")]
     assert routes.waiting == 1
 

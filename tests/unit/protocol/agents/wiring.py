@@ -20,8 +20,8 @@ from msgspec.structs import replace
 from tests.unit.protocol.builders import event, make_record, node_id, request
 from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol import effects as e
-from zmqagents.protocol.agents.call_route import LOOK_AGAIN_S, CallRoute, End, Wait
-from zmqagents.protocol.agents.residents import Stay
+from zmqagents.protocol.agents.call_route import RETRY_S, CallRoute, End, Wait
+from zmqagents.protocol.agents.residents import ActivationState
 from zmqagents.protocol.link.events import Receipt
 from zmqagents.protocol.members.placement import rendezvous_home
 from zmqagents.protocol.node import Node
@@ -74,7 +74,7 @@ class Call:
         """Ask the agent's node, or wait."""
         node, now_s = self.site.node, self.site.wiring.now_s
         step = self._way.next(now_s)
-        self.pauses = isinstance(step, Wait) and step.until_s <= now_s + LOOK_AGAIN_S
+        self.pauses = isinstance(step, Wait) and step.until_s <= now_s + RETRY_S
         self.waits = isinstance(step, Wait) and not self.pauses
         if isinstance(step, End):
             self.outcomes.append(step.name)
@@ -209,10 +209,10 @@ class Site:
         self.node.publish_record(replace(self.node.record, types={name: HostedType("by_key", 1) for name in types}))
         self.work()
 
-    def stay(self, key: AgentKey) -> Stay | None:
+    def state(self, key: AgentKey) -> ActivationState | None:
         """Where the agent stands here."""
         resident = self.node.agents.residents.get(key)
-        return None if resident is None else resident.stay
+        return None if resident is None else resident.state
 
     def seen(self, key: AgentKey) -> list[str]:
         """What the agent here has handled in all its stays."""
@@ -507,7 +507,11 @@ def key_that_goes(before: Site, after: NodeId, agent_type: str = "worker", weigh
 def active_at(wiring: Wiring, key: AgentKey) -> list[int | str]:
     """The names of the sites where the agent is; from one that has sent its state off it has gone."""
     sites = [(site.name, site.node.agents.residents.get(key)) for site in wiring.sites.values()]
-    return [name for name, one in sites if one is not None and one.stay is not Stay.AWAITED and one.bound_for is None]
+    return [
+        name
+        for name, one in sites
+        if one is not None and one.state is not ActivationState.AWAITED and one.bound_for is None
+    ]
 
 
 __all__ = ["Agent", "Call", "Running", "Site", "Wiring", "active_at", "key_that_goes", "keys_at", "node_id"]

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.protocol.agents.wiring import STEP_S, Site, Wiring, active_at, key_that_goes, keys_at, node_id
 from zmqagents.protocol.agents import moves
 from zmqagents.protocol.agents.moves import AT_ONCE, PATIENCE_S, RETRY_S
-from zmqagents.protocol.agents.residents import Stay
+from zmqagents.protocol.agents.residents import ActivationState
 from zmqagents.protocol.members.placement import rendezvous_home
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.records import Phase
@@ -105,7 +105,7 @@ class TestLeaving:
         caller.publish("event", key)
         caller.call(key, "nested")
         wiring.settle()
-        assert one.stay(key) is Stay.DRAINING
+        assert one.state(key) is ActivationState.DRAINING
         assert one.seen(key) == ["first", "slow", "nested"]
         assert not one.node.agents.is_empty
         one.finish(key, 2)
@@ -137,7 +137,7 @@ class TestLeaving:
         one.become(Phase.LEAVING)
         held = [caller.call(key, text) for text in ("a", "b")]
         wiring.settle()
-        assert one.stay(key) is Stay.PACKED
+        assert one.state(key) is ActivationState.PACKED
         one.node.agents.give_up()
         one.work()
         wiring.pass_time(0.1)
@@ -216,7 +216,7 @@ class TestLeaving:
         for text in "abc":
             caller.publish(text, key)
         wiring.settle()
-        assert one.stay(key) is Stay.PACKED
+        assert one.state(key) is ActivationState.PACKED
         assert not call.outcomes
         one.pack(key)
         wiring.settle()
@@ -235,7 +235,7 @@ class TestLeaving:
         one.stuck_packing.update(keys)
         one.become(Phase.LEAVING)
         assert len(one.packing) == AT_ONCE
-        assert [one.stay(key) for key in keys].count(Stay.ACTIVE) == 10
+        assert [one.state(key) for key in keys].count(ActivationState.ACTIVE) == 10
         while one.packing:
             one.pack(one.packing[0])
             wiring.settle()
@@ -250,11 +250,11 @@ class TestLeaving:
         for key in keys:
             one.call(key)
         wiring.settle()
-        with mock.patch.object(moves, "LOOKS", 3):
+        with mock.patch.object(moves, "SCAN_BATCH", 3):
             one.become(Phase.LEAVING)
-            assert Stay.ACTIVE in map(one.stay, keys)
+            assert ActivationState.ACTIVE in map(one.state, keys)
             wiring.pass_time(7 * STEP_S)
-        assert set(map(one.stay, keys)) == {Stay.DRAINING}
+        assert set(map(one.state, keys)) == {ActivationState.DRAINING}
 
     def test_agents_of_the_last_host_stay_and_end_with_it(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site, str]
@@ -263,7 +263,7 @@ class TestLeaving:
         wiring.die(two)
         one.become(Phase.LEAVING)
         wiring.settle()
-        assert one.stay(key) is Stay.ACTIVE
+        assert one.state(key) is ActivationState.ACTIVE
         assert not one.evicted
         call = caller.call(key, "late")
         wiring.settle()
@@ -357,12 +357,12 @@ class TestAdoption:
         one.call(key, "first")
         one.stuck_packing.add(key)
         two = wiring.join(2, ["worker"], policy="rebalance")
-        assert one.stay(key) is Stay.PACKED
+        assert one.state(key) is ActivationState.PACKED
         held = one.call(key, "held")
         wiring.die(two)
         one.pack(key)
         wiring.pass_time(0.1)
-        assert one.stay(key) is Stay.ACTIVE
+        assert one.state(key) is ActivationState.ACTIVE
         assert held.outcomes == ["1:held"]
         assert one.seen(key) == ["first", "held"]
         assert not one.evicted
@@ -371,7 +371,7 @@ class TestAdoption:
         self, wiring: Wiring, meeting: tuple[Site, Site, Site, str]
     ) -> None:
         _, one, two, key = meeting
-        two.node.agents.residents.add(key, Stay.ACTIVE)
+        two.node.agents.residents.add(key, ActivationState.ACTIVE)
         one.become(Phase.LEAVING)
         wiring.settle()
         assert active_at(wiring, key) == [2]
@@ -386,11 +386,11 @@ class TestAdoption:
         two.become(Phase.LEAVING)
         held = caller.call(key, "held")
         wiring.settle()
-        assert two.stay(key) is Stay.PACKED
-        one.node.agents.residents.add(key, Stay.ACTIVE)
+        assert two.state(key) is ActivationState.PACKED
+        one.node.agents.residents.add(key, ActivationState.ACTIVE)
         two.node.agents.claims.yielded(one.node_id, f.Yield(key))
         wiring.settle()
-        assert two.stay(key) is None
+        assert two.state(key) is None
         assert held.outcomes == ["1:held"]
 
     def test_agent_whose_state_is_being_loaded_goes_on_when_its_new_home_leaves(
@@ -400,7 +400,7 @@ class TestAdoption:
         two.stuck_loading.add(key)
         one.become(Phase.LEAVING)
         wiring.settle()
-        assert two.stay(key) is Stay.ARRIVING
+        assert two.state(key) is ActivationState.ARRIVING
         three = wiring.join(3, ["worker"])
         two.become(Phase.LEAVING)
         two.load(key)
@@ -416,10 +416,10 @@ class TestAdoption:
         two.stuck_loading.add(key)
         three.become(Phase.LEAVING)
         wiring.settle()
-        one.node.agents.residents.add(key, Stay.ACTIVE)
+        one.node.agents.residents.add(key, ActivationState.ACTIVE)
         one.node.agents.claims.stale["worker"] = None
         wiring.settle()
-        assert two.stay(key) is Stay.ARRIVING
+        assert two.state(key) is ActivationState.ARRIVING
         two.load(key)
         wiring.pass_time(2.0)
         assert active_at(wiring, key) == [1]

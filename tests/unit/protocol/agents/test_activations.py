@@ -8,40 +8,40 @@ import pytest
 
 from tests.unit.protocol.builders import event, node_id, request
 from zmqagents.errors import LocalProtocolError
-from zmqagents.protocol.agents.residents import Held, Resident, Residents, Stay
+from zmqagents.protocol.agents.residents import ActivationEntry, ActivationState, HeldMessage, Residents
 from zmqagents.protocol.link.events import Receipt
 
 PEER, OTHER = node_id("peer"), node_id("other")
 
 LEGAL = {
-    (Stay.AWAITED, Stay.ACTIVE),
-    (Stay.AWAITED, Stay.ARRIVING),
-    (Stay.ARRIVING, Stay.ACTIVE),
-    (Stay.ACTIVE, Stay.DRAINING),
-    (Stay.DRAINING, Stay.PACKED),
-    (Stay.DRAINING, Stay.ACTIVE),
-    (Stay.PACKED, Stay.ACTIVE),
+    (ActivationState.AWAITED, ActivationState.ACTIVE),
+    (ActivationState.AWAITED, ActivationState.ARRIVING),
+    (ActivationState.ARRIVING, ActivationState.ACTIVE),
+    (ActivationState.ACTIVE, ActivationState.DRAINING),
+    (ActivationState.DRAINING, ActivationState.PACKED),
+    (ActivationState.DRAINING, ActivationState.ACTIVE),
+    (ActivationState.PACKED, ActivationState.ACTIVE),
 }
 
 
-def held(call_id: int, peer: bytes = PEER) -> Held:
-    return Held(peer, None, request(call_id), 0.0)
+def held(call_id: int, peer: bytes = PEER) -> HeldMessage:
+    return HeldMessage(peer, None, request(call_id), 0.0)
 
 
-@pytest.mark.parametrize(("before", "after"), list(itertools.product(Stay, Stay)))
-def test_resident_allows_only_the_transitions_of_the_table(before: Stay, after: Stay) -> None:
-    resident = Resident("worker/a", before)
+@pytest.mark.parametrize(("before", "after"), list(itertools.product(ActivationState, ActivationState)))
+def test_resident_allows_only_the_transitions_of_the_table(before: ActivationState, after: ActivationState) -> None:
+    resident = ActivationEntry("worker/a", before)
     if (before, after) in LEGAL:
         resident.become(after)
-        assert resident.stay is after
+        assert resident.state is after
     else:
         with pytest.raises(LocalProtocolError, match="worker/a can't become"):
             resident.become(after)
 
 
 def test_resident_is_claimed_unless_it_is_awaited_or_was_sent_to_the_asker() -> None:
-    assert not Resident("worker/a", Stay.AWAITED).is_claimed(PEER)
-    resident = Resident("worker/a", Stay.PACKED)
+    assert not ActivationEntry("worker/a", ActivationState.AWAITED).is_claimed(PEER)
+    resident = ActivationEntry("worker/a", ActivationState.PACKED)
     assert resident.is_claimed(PEER)
     resident.bound_for = PEER
     assert not resident.is_claimed(PEER)
@@ -50,7 +50,7 @@ def test_resident_is_claimed_unless_it_is_awaited_or_was_sent_to_the_asker() -> 
 
 def test_agent_is_found_by_its_key_and_its_type_until_it_is_removed() -> None:
     residents = Residents()
-    a, b = residents.add("worker/a", Stay.ACTIVE), residents.add("clerk/b", Stay.ACTIVE)
+    a, b = residents.add("worker/a", ActivationState.ACTIVE), residents.add("clerk/b", ActivationState.ACTIVE)
     assert residents.get("worker/a") is a
     assert residents.of_type("worker") == [a]
     assert set(residents.types) == {"worker", "clerk"}
@@ -64,14 +64,14 @@ def test_agent_is_found_by_its_key_and_its_type_until_it_is_removed() -> None:
 
 def test_adding_a_resident_twice_is_refused() -> None:
     residents = Residents()
-    residents.add("worker/a", Stay.ACTIVE)
+    residents.add("worker/a", ActivationState.ACTIVE)
     with pytest.raises(LocalProtocolError, match="here already"):
-        residents.add("worker/a", Stay.AWAITED)
+        residents.add("worker/a", ActivationState.AWAITED)
 
 
 def test_held_messages_are_taken_in_order_and_once() -> None:
     residents = Residents()
-    resident = residents.add("worker/a", Stay.AWAITED)
+    resident = residents.add("worker/a", ActivationState.AWAITED)
     for call_id in (1, 2, 3):
         residents.hold(resident, held(call_id))
     assert list(residents.held) == ["worker/a"]
@@ -82,8 +82,8 @@ def test_held_messages_are_taken_in_order_and_once() -> None:
 
 def test_dropping_a_held_call_keeps_an_event_of_the_same_number() -> None:
     residents = Residents()
-    resident = residents.add("worker/a", Stay.AWAITED)
-    residents.hold(resident, Held(PEER, Receipt(1), event("e"), 0.0))
+    resident = residents.add("worker/a", ActivationState.AWAITED)
+    residents.hold(resident, HeldMessage(PEER, Receipt(1), event("e"), 0.0))
     residents.hold(resident, held(1))
     assert not residents.drop_call(OTHER, 1)
     assert residents.drop_call(PEER, 1)
@@ -93,14 +93,14 @@ def test_dropping_a_held_call_keeps_an_event_of_the_same_number() -> None:
 
 def test_agent_whose_only_call_was_dropped_holds_nothing() -> None:
     residents = Residents()
-    residents.hold(residents.add("worker/a", Stay.AWAITED), held(1))
+    residents.hold(residents.add("worker/a", ActivationState.AWAITED), held(1))
     assert residents.drop_call(PEER, 1)
     assert not residents.held
 
 
 def test_messages_of_a_peer_are_dropped_when_its_link_is_lost() -> None:
     residents = Residents()
-    both, one = residents.add("worker/a", Stay.AWAITED), residents.add("worker/b", Stay.AWAITED)
+    both, one = residents.add("worker/a", ActivationState.AWAITED), residents.add("worker/b", ActivationState.AWAITED)
     residents.hold(both, held(1))
     residents.hold(both, held(2, OTHER))
     residents.hold(one, held(3))
