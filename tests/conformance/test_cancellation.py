@@ -80,7 +80,7 @@ async def test_cancelled_token_ends_the_call_and_is_seen_by_the_handler(bench: B
     assert agent.cancelled.is_set()
 
 
-async def test_cancelled_token_ends_a_call_within_a_call(bench: Bench, agent: Cancellable) -> None:
+async def test_cancelled_token_ends_a_nested_call(bench: Bench, agent: Cancellable) -> None:
     await Relay.register(bench.host, "relay", lambda: Relay(agent.id))
     await bench.known("relay")
     token = CancellationToken()
@@ -110,7 +110,7 @@ async def test_call_with_a_token_that_is_already_cancelled_is_cancelled(bench: B
     await bench.idle()
 
 
-async def test_cancelling_after_the_answer_changes_nothing(bench: Bench, agent: Cancellable) -> None:
+async def test_cancelling_after_the_response_changes_nothing(bench: Bench, agent: Cancellable) -> None:
     token = CancellationToken()
     reply = await bench.call(Text("hi"), "echo", cancellation_token=token)
     token.cancel()
@@ -143,7 +143,7 @@ async def test_cancelled_task_of_the_caller_ends_its_call(bench: Bench, agent: C
 
 
 @pytest.mark.parametrize("kind", OURS, indirect=True)
-async def test_handler_that_is_cancelled_by_itself_fails_a_caller_that_has_cancelled_nothing(bench: Bench) -> None:
+async def test_self_cancelled_handler_fails_the_call_without_cancelling_the_caller(bench: Bench) -> None:
     """AutoGen documents CancelledError for messages that were cancelled; its runtime raises it here, too."""
     await SelfCancelling.register(bench.host, "giving-up", SelfCancelling)
     await bench.start("giving-up")
@@ -153,7 +153,7 @@ async def test_handler_that_is_cancelled_by_itself_fails_a_caller_that_has_cance
     await bench.idle()
 
 
-async def test_timeout_of_the_handler_itself_reaches_the_caller_as_such(bench: Bench) -> None:
+async def test_timeout_error_raised_by_the_handler_reaches_the_caller_unchanged(bench: Bench) -> None:
     await SelfCancelling.register(bench.host, "giving-up", SelfCancelling)
     await bench.start("giving-up")
     with pytest.raises(asyncio.TimeoutError):
@@ -162,7 +162,7 @@ async def test_timeout_of_the_handler_itself_reaches_the_caller_as_such(bench: B
 
 
 @pytest.mark.parametrize("kind", OURS, indirect=True)
-async def test_event_handler_that_is_cancelled_by_itself_does_not_cancel_who_stops_the_runtime(
+async def test_self_cancelled_event_handler_does_not_cancel_the_task_that_stops_the_runtime(
     new_bench: NewBench,
 ) -> None:
     bench = new_bench(ignore_unhandled_exceptions=False)
@@ -174,7 +174,7 @@ async def test_event_handler_that_is_cancelled_by_itself_does_not_cancel_who_sto
         await bench.idle()
 
 
-async def test_event_is_delivered_though_its_token_is_cancelled_and_shows_it(bench: Bench, log: list[Received]) -> None:
+async def test_event_with_a_cancelled_token_is_delivered_with_that_token(bench: Bench, log: list[Received]) -> None:
     await Recorder.register(bench.host, "rec", lambda: Recorder(log))
     await bench.start("rec")
     token = CancellationToken()

@@ -57,7 +57,7 @@ async def test_closure_gets_the_topics_of_its_subscriptions(bench: Bench) -> Non
     assert got == [("default/default", Text("one")), ("news/k", Text("two")), ("taker:direct/k", Text("four"))]
 
 
-async def test_closure_takes_out_what_agents_of_another_process_publish(bench: Bench) -> None:
+async def test_closure_collects_events_published_in_another_process(bench: Bench) -> None:
     got: list[object] = []
 
     async def relay(agent: ClosureContext, message: Text, ctx: MessageContext) -> None:
@@ -128,7 +128,7 @@ async def test_closure_has_a_description_and_no_state(bench: Bench, policy: Lite
     assert await bench.caller.agent_save_state(agent) == {}
 
 
-async def test_closure_agent_can_only_be_made_by_a_runtime() -> None:
+async def test_closure_agent_can_only_be_created_by_a_runtime() -> None:
     with pytest.raises(RuntimeError, match="must be instantiated within the context of an AgentRuntime"):
         ClosureAgent("by hand", answer)
 

@@ -104,7 +104,7 @@ class Label(str):
     __slots__ = ()
 
 
-async def test_ids_may_be_of_classes_that_are_texts(bench: Bench, log: list[Received]) -> None:
+async def test_ids_may_be_str_subclasses(bench: Bench, log: list[Received]) -> None:
     await NewsRecorder.register(bench.host, "rec", lambda: NewsRecorder(log))
     await bench.start("rec")
     await bench.call(Text("a call"), "rec", message_id=Label("call-1"))
@@ -150,7 +150,7 @@ async def test_handler_context_knows_the_agent_in_the_handler_and_its_tasks(benc
     assert await bench.call(Text("who?"), AgentId("aware", "k")) == Text("aware/k aware/k default/k")
 
 
-async def test_handler_context_of_concurrent_handlers_is_their_own(bench: Bench) -> None:
+async def test_concurrent_handlers_have_separate_handler_contexts(bench: Bench) -> None:
     await Aware.register(bench.host, "aware", Aware)
     await bench.start("aware")
     replies = await asyncio.gather(*(bench.call(Text("who?"), AgentId("aware", key)) for key in "abc"))

@@ -93,7 +93,7 @@ async def test_call_is_logged_when_sent_delivered_and_answered(bench: Bench, cap
     ]
 
 
-async def test_call_is_logged_with_what_was_said(bench: Bench, caplog: Any) -> None:
+async def test_call_is_logged_with_its_payload(bench: Bench, caplog: Any) -> None:
     await Echo.register(bench.host, "echo", Echo)
     await bench.start("echo")
     await bench.call(Text("hi"), "echo")

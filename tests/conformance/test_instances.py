@@ -33,7 +33,7 @@ async def test_instance_is_bound_to_its_id_and_runtime(bench: Bench) -> None:
         await bench.host.register_agent_instance(agent, AgentId("echo", "other"))
 
 
-async def test_instances_of_one_type_are_told_apart_by_key(bench: Bench) -> None:
+async def test_instances_of_one_type_are_distinguished_by_key(bench: Bench) -> None:
     one, two = AgentId("counter", "one"), AgentId("counter", "two")
     await bench.host.register_agent_instance(Counter(), one)
     await bench.host.register_agent_instance(Counter(), two)
@@ -66,7 +66,7 @@ async def test_factory_under_a_type_that_has_an_instance_is_a_value_error(bench:
         await bench.host.register_factory("echo", Echo)
 
 
-async def test_another_key_of_an_instance_type_fails_with_what_to_look_for(bench: Bench) -> None:
+async def test_unregistered_key_of_an_instance_type_fails_with_a_hint(bench: Bench) -> None:
     await bench.host.register_agent_instance(Echo(), AgentId("echo", "mine"))
     await bench.start("echo")
     text = "^Agent factory was invoked for an agent instance that was not registered"
@@ -110,7 +110,7 @@ async def test_underlying_instance_is_the_object_itself_where_it_lives(bench: Be
     assert await bench.host.try_get_underlying_agent_instance(AgentId("echo", "mine"), Echo) is agent
 
 
-async def test_underlying_instance_is_made_by_the_factory_when_missing(bench: Bench) -> None:
+async def test_underlying_instance_is_created_by_the_factory_when_missing(bench: Bench) -> None:
     await Echo.register(bench.host, "echo", Echo)
     agent: Agent = await bench.host.try_get_underlying_agent_instance(AgentId("echo", "key"))
     assert isinstance(agent, Echo)
@@ -139,7 +139,7 @@ async def test_underlying_instance_in_another_process_is_not_accessible(bench: B
         await bench.caller.try_get_underlying_agent_instance(AgentId("echo", "key"))
 
 
-async def test_get_names_the_agent_without_making_it(bench: Bench) -> None:
+async def test_lazy_get_returns_the_id_without_creating_the_agent(bench: Bench) -> None:
     await RoutedAgent.register(bench.host, "unmade", _not_to_be_called)
     await bench.start("unmade")
     assert await bench.caller.get("unmade") == AgentId("unmade", "default")
@@ -148,7 +148,7 @@ async def test_get_names_the_agent_without_making_it(bench: Bench) -> None:
     assert await bench.caller.get(AgentId("unmade", "key")) == AgentId("unmade", "key")
 
 
-async def test_get_makes_the_agent_when_it_may_not_be_lazy(bench: Bench) -> None:
+async def test_eager_get_creates_the_agent(bench: Bench) -> None:
     made: list[str] = []
 
     def make() -> Echo:
@@ -163,7 +163,7 @@ async def test_get_makes_the_agent_when_it_may_not_be_lazy(bench: Bench) -> None
 
 
 @pytest.mark.parametrize("kind", LOCAL, indirect=True)
-async def test_get_of_an_unknown_type_fails_only_when_it_may_not_be_lazy(bench: Bench) -> None:
+async def test_get_of_an_unknown_type_fails_only_when_eager(bench: Bench) -> None:
     assert await bench.caller.get("nobody") == AgentId("nobody", "default")
     with pytest.raises(LookupError, match="nobody"):
         await bench.caller.get("nobody", lazy=False)

@@ -195,7 +195,7 @@ async def test_handler_sees_what_agents_send_to_each_other(new_bench: NewBench) 
     assert steps == [("send", "relay/r"), ("send", "echo/k"), ("response", "echo/k"), ("response", "relay/r")]
 
 
-async def test_response_handler_is_asked_for_none_too_and_not_for_an_error(
+async def test_response_handler_is_called_for_none_but_not_for_an_error(
     new_bench: NewBench, log: list[Received]
 ) -> None:
     intervention = Intervention(response=lambda message: Text("instead of none"))
@@ -248,7 +248,7 @@ async def test_error_of_the_response_handler_reaches_the_caller(new_bench: NewBe
         await bench.call(Text("hi"), "echo")
 
 
-async def test_error_of_the_publish_handler_drops_the_event_and_is_not_the_publishers(new_bench: NewBench) -> None:
+async def test_publish_handler_error_drops_the_event_without_reaching_the_publisher(new_bench: NewBench) -> None:
     intervention = Intervention(publish=when("secret", refused))
     assert await published(new_bench, intervention, texts=["secret", "open"]) == ["open", "last"]
 
@@ -283,7 +283,7 @@ async def test_last_of_several_handlers_decides_and_each_sees_the_original(new_b
     assert [handler.seen[0][1] for handler in (first, second)] == [Text("hi"), Text("hi")]
 
 
-async def test_handlers_after_one_that_drops_are_not_asked(new_bench: NewBench) -> None:
+async def test_handlers_after_a_drop_are_not_called(new_bench: NewBench) -> None:
     first, second = Intervention(send=dropped), Intervention()
     bench = await echo_bench(new_bench, first, second)
     with pytest.raises(MessageDroppedException):

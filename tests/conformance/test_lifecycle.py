@@ -64,12 +64,12 @@ async def test_start_twice_is_a_runtime_error(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("method", ["stop", "stop_when_idle"])
-async def test_stopping_what_does_not_run_is_a_runtime_error(bench: Bench, method: str) -> None:
+async def test_stop_raises_runtime_error_when_not_running(bench: Bench, method: str) -> None:
     with pytest.raises(RuntimeError, match="not started"):
         await within(getattr(bench.host, method)())
 
 
-async def test_stop_when_of_what_does_not_run_is_a_runtime_error(bench: Bench) -> None:
+async def test_stop_when_raises_runtime_error_when_not_running(bench: Bench) -> None:
     with pytest.raises(RuntimeError, match="not started"):
         await within(bench.host.stop_when(lambda: True))
 
@@ -104,7 +104,7 @@ async def test_agent_may_be_registered_while_the_runtime_runs(bench: Bench) -> N
     assert await bench.call(Text("hi"), "echo") == Text("echo/default: hi")
 
 
-async def test_idle_comes_only_after_a_running_handler_has_ended(bench: Bench) -> None:
+async def test_idle_waits_for_a_running_handler(bench: Bench) -> None:
     patient = Patient()
     await patient.register_instance(bench.host, AgentId("patient", "default"))
     await bench.start("patient")
@@ -152,7 +152,7 @@ async def test_event_published_before_start_is_handled_after_it(bench: Bench, lo
     assert [seen.message for seen in log] == [Text("early")]
 
 
-async def test_close_stops_the_runtime_and_closes_the_agents_that_were_made(bench: Bench) -> None:
+async def test_close_stops_the_runtime_and_closes_its_agents(bench: Bench) -> None:
     made: list[Counter] = []
 
     def make() -> Counter:
@@ -169,7 +169,7 @@ async def test_close_stops_the_runtime_and_closes_the_agents_that_were_made(benc
         await within(bench.host.stop())
 
 
-async def test_close_works_on_what_never_ran(bench: Bench) -> None:
+async def test_close_works_before_start(bench: Bench) -> None:
     counter = Counter()
     await counter.register_instance(bench.host, AgentId("counter", "one"))
     await bench.close()
@@ -205,7 +205,7 @@ async def test_failed_factory_for_an_event_is_raised_when_idle_if_not_ignored(ne
         await bench.idle()
 
 
-async def test_failed_call_is_its_callers_alone_even_if_not_ignored(new_bench: NewBench) -> None:
+async def test_failed_call_raises_only_in_its_caller_even_if_not_ignored(new_bench: NewBench) -> None:
     bench = new_bench(ignore_unhandled_exceptions=False)
     await Raising.register(bench.host, "raising", Raising)
     await bench.start("raising")

@@ -76,7 +76,7 @@ def _declare_messages(bench: Bench) -> None:
         bench.host.add_message_serializer(JsonSerializer(Text))
 
 
-async def test_base_agent_takes_messages_by_itself(bench: Bench) -> None:
+async def test_base_agent_handles_messages_without_routing(bench: Bench) -> None:
     await Direct.register(bench.host, "direct", lambda: Direct("takes all"))
     await bench.start("direct")
     assert await bench.call(Text("hi"), AgentId("direct", "k")) == Text("direct/k: hi")

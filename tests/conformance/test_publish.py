@@ -267,7 +267,7 @@ async def test_chain_of_events_ends_before_the_runtime_is_idle(bench: Bench, log
     assert sorted(seen.message.value for seen in log) == [value for value in range(9) for _ in range(2)]
 
 
-async def test_chain_of_events_goes_on_between_two_processes(bench: Bench, log: list[Received]) -> None:
+async def test_chain_of_events_continues_across_two_processes(bench: Bench, log: list[Received]) -> None:
     done = asyncio.Event()
 
     await Chain.register(bench.host, "there", lambda: Chain(log, next_type="default"))
@@ -303,9 +303,7 @@ async def test_failing_subscriber_leaves_the_others_alone(bench: Bench, log: lis
 
 
 @pytest.mark.parametrize("kind", LOCAL, indirect=True)
-async def test_what_a_handler_publishes_comes_after_what_was_published_before(
-    bench: Bench, log: list[Received]
-) -> None:
+async def test_event_published_by_a_handler_follows_earlier_events(bench: Bench, log: list[Received]) -> None:
     await Echo.register(bench.host, "echo", lambda: Echo("says it again"))
     await Waiter.register(bench.host, "waiter", lambda: Waiter("takes its time"))
     await DefaultRecorder.register(bench.host, "rec", lambda: DefaultRecorder(log))

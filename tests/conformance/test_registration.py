@@ -34,7 +34,7 @@ async def test_register_factory_accepts_a_string_or_an_agent_type(bench: Bench) 
     assert await bench.call(Text("hi"), "two") == Text("two/default: hi")
 
 
-async def test_async_factory_makes_the_agent(bench: Bench) -> None:
+async def test_async_factory_creates_the_agent(bench: Bench) -> None:
     async def make() -> Echo:
         return Echo()
 
@@ -70,7 +70,7 @@ async def test_factory_and_constructor_see_runtime_and_id_in_the_instantiation_c
     assert seen == [(bench.host, AgentId("agent", "key"))] * 2
 
 
-async def test_made_agent_knows_its_id_type_and_runtime(bench: Bench) -> None:
+async def test_created_agent_knows_its_id_type_and_runtime(bench: Bench) -> None:
     await Echo.register(bench.host, "echo", Echo)
     agent = await bench.host.try_get_underlying_agent_instance(AgentId("echo", "key"), Echo)
     assert (agent.id, agent.type, agent.runtime) == (AgentId("echo", "key"), "echo", bench.host)
@@ -102,7 +102,7 @@ async def test_factory_of_another_class_fails_the_call_with_both_names(bench: Be
         await bench.call(Text("hi"), "counter")
 
 
-async def test_factory_may_make_a_subclass_of_the_expected_class(bench: Bench) -> None:
+async def test_factory_may_return_a_subclass_of_the_expected_class(bench: Bench) -> None:
     class LoudEcho(Echo):
         pass
 
@@ -162,7 +162,7 @@ async def test_factory_may_have_arguments_with_defaults(bench: Bench) -> None:
     assert await bench.call(Text("hi"), "echo") == Text("echo/default: hi")
 
 
-async def test_async_factory_makes_one_agent_when_calls_arrive_together(bench: Bench) -> None:
+async def test_async_factory_creates_one_agent_for_concurrent_calls(bench: Bench) -> None:
     """The oracle makes one for each call that arrives while the factory runs, and keeps the last."""
     made: list[AgentId] = []
 

@@ -152,7 +152,7 @@ async def test_first_matching_handler_in_alphabetical_order_runs(bench: Bench, c
     assert await bench.call(Text(content), "matching") == Text(handler)
 
 
-async def test_match_function_may_look_at_the_context(bench: Bench) -> None:
+async def test_match_function_may_inspect_the_context(bench: Bench) -> None:
     await Matching.register(bench.host, "matching", Matching)
     await bench.start("matching")
     reply = await bench.call(Text("urgent"), "matching", sender=AgentId("matching", "other"))
@@ -182,7 +182,7 @@ async def test_undeclared_return_type_is_an_error_only_when_strict(bench: Bench)
     assert await bench.call(Number(1), "careless") == Text("not a number")
 
 
-async def test_handler_called_with_another_type_by_hand_cannot_handle_it(bench: Bench) -> None:
+async def test_handler_called_directly_with_another_type_raises_cant_handle(bench: Bench) -> None:
     await Matching.register(bench.host, "matching", Matching)
     agent = await bench.host.try_get_underlying_agent_instance(AgentId("matching", "k"), Matching)
     handler: Any = agent.c_anything

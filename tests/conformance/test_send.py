@@ -200,7 +200,7 @@ async def test_calls_of_one_caller_reach_an_agent_in_order(bench: Bench, log: li
     assert [seen.message.value for seen in log] == list(range(50))
 
 
-async def test_many_calls_in_flight_each_get_their_own_answer(bench: Bench) -> None:
+async def test_many_calls_in_flight_each_get_their_own_response(bench: Bench) -> None:
     await Echo.register(bench.host, "echo", Echo)
     await bench.start("echo")
     replies = await asyncio.gather(*(bench.call(Text(str(n)), AgentId("echo", str(n % 7))) for n in range(100)))

@@ -66,7 +66,7 @@ async def test_agent_state_works_without_a_started_runtime(bench: Bench) -> None
     assert (await bench.host.agent_metadata(ONE))["description"] == "a counter"
 
 
-async def test_runtime_state_holds_every_agent_that_was_made(bench: Bench) -> None:
+async def test_runtime_state_includes_every_created_agent(bench: Bench) -> None:
     await Counter.register(bench.host, "counter", Counter)
     await bench.start("counter")
     await bench.call(Number(1), ONE)
@@ -76,7 +76,7 @@ async def test_runtime_state_holds_every_agent_that_was_made(bench: Bench) -> No
     assert json.loads(json.dumps(state)) == state
 
 
-async def test_runtime_state_goes_into_a_new_runtime(new_bench: NewBench) -> None:
+async def test_runtime_state_loads_into_a_new_runtime(new_bench: NewBench) -> None:
     old, new = new_bench(), new_bench()
     for bench in (old, new):
         await Counter.register(bench.host, "counter", Counter)
@@ -87,7 +87,7 @@ async def test_runtime_state_goes_into_a_new_runtime(new_bench: NewBench) -> Non
     assert [await new.call(Number(10), to) for to in (ONE, TWO)] == [Number(11), Number(12)]
 
 
-async def test_runtime_state_of_a_type_that_is_not_here_is_left_out(bench: Bench) -> None:
+async def test_runtime_state_of_an_unregistered_type_is_skipped(bench: Bench) -> None:
     await Counter.register(bench.host, "counter", Counter)
     await bench.host.load_state({"elsewhere/one": {"total": 1}, "counter/one": {"total": 2}})
     assert await bench.host.save_state() == {"counter/one": {"total": 2}}

@@ -67,7 +67,7 @@ async def test_type_subscription_matches_its_topic_type_only(bench: Bench, recor
     assert await received_from(bench, *topics, log=log) == ["rec/a < news/a"]
 
 
-async def test_prefix_subscription_matches_every_topic_type_that_starts_so(
+async def test_prefix_subscription_matches_every_topic_type_with_the_prefix(
     bench: Bench, recorder: str, log: list[Received]
 ) -> None:
     await bench.host.add_subscription(TypePrefixSubscription("news", recorder))
@@ -83,12 +83,12 @@ async def test_default_subscription_may_name_topic_and_agent_type(
     assert await received_from(bench, *topics, log=log) == ["rec/a < news/a"]
 
 
-async def test_default_subscription_without_an_agent_type_needs_a_registration_around_it(bench: Bench) -> None:
+async def test_default_subscription_without_an_agent_type_needs_an_enclosing_registration(bench: Bench) -> None:
     with pytest.raises(CantHandleException, match=r"within the subscription callback in AgentRuntime\.register"):
         await bench.host.add_subscription(DefaultSubscription())
 
 
-async def test_subscription_class_of_the_user_decides_by_itself(
+async def test_custom_subscription_class_does_its_own_matching(
     bench: Bench, recorder: str, log: list[Received]
 ) -> None:
     await bench.host.add_subscription(TenantSubscription("-orders", recorder))
@@ -99,7 +99,7 @@ async def test_subscription_class_of_the_user_decides_by_itself(
     ]
 
 
-async def test_subscription_added_after_a_topic_was_used_counts_from_then_on(
+async def test_subscription_added_after_a_topic_was_used_applies_to_later_events(
     bench: Bench, recorder: str, log: list[Received]
 ) -> None:
     await bench.start("rec")
@@ -160,7 +160,7 @@ async def test_equal_subscription_is_a_value_error(
         await bench.host.add_subscription(second)
 
 
-async def test_type_and_prefix_subscription_of_one_text_are_not_equal(bench: Bench, recorder: str) -> None:
+async def test_type_and_prefix_subscriptions_with_the_same_string_are_not_equal(bench: Bench, recorder: str) -> None:
     await bench.host.add_subscription(TypeSubscription("news", recorder))
     await bench.host.add_subscription(TypePrefixSubscription("news", recorder))
 

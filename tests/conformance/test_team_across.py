@@ -71,7 +71,7 @@ async def listened(bench: Bench, *speakers: Speaker) -> list[Step]:
     return heard
 
 
-async def test_listener_hears_the_whole_run_in_order(bench: Bench) -> None:
+async def test_listener_receives_the_whole_run_in_order(bench: Bench) -> None:
     assert await listened(bench, Speaker("ann"), Speaker("bob")) == [
         ("task", "user", "begin"),
         ("TextMessage", "ann", "ann 1"),
@@ -80,7 +80,7 @@ async def test_listener_hears_the_whole_run_in_order(bench: Bench) -> None:
     ]
 
 
-async def test_listener_hears_inner_events_and_chunks_as_what_they_are(bench: Bench) -> None:
+async def test_listener_receives_inner_events_and_chunks_with_their_types(bench: Bench) -> None:
     heard = await listened(bench, Thinker("ann"))
     assert [step[::2] for step in heard[1:-1]] == [
         ("ThoughtEvent", "hm"),
@@ -90,7 +90,7 @@ async def test_listener_hears_inner_events_and_chunks_as_what_they_are(bench: Be
     ]
 
 
-async def test_listener_hears_a_structured_message_with_its_content(bench: Bench) -> None:
+async def test_listener_receives_a_structured_message_with_its_content(bench: Bench) -> None:
     verdict = Verdict(passed=False, reasons=["too long"])
     judge = Speaker("judge", lambda speaker: StructuredMessage[Verdict](content=verdict, source=speaker.name))
     heard = await listened(bench, judge)
@@ -98,7 +98,7 @@ async def test_listener_hears_a_structured_message_with_its_content(bench: Bench
     assert Verdict.model_validate_json(heard[1][2]) == verdict
 
 
-async def test_listener_hears_the_error_that_ended_a_run(bench: Bench) -> None:
+async def test_listener_receives_the_error_that_ended_a_run(bench: Bench) -> None:
     heard = await listened(bench, Speaker("ann", fails))
     assert sorted(heard) == [
         ("end", "RoundRobinGroupChatManager", "ann has lost its voice"),

@@ -53,7 +53,7 @@ async def test_join_that_wants_any_branch_runs_when_the_first_one_is_done(bench:
 
 
 @pytest.mark.parametrize(("answer", "next_speaker"), [("yes", "bob"), ("no", "cid")])
-async def test_conditional_edge_is_taken_when_its_text_is_said(bench: Bench, answer: str, next_speaker: str) -> None:
+async def test_conditional_edge_is_taken_when_its_text_appears(bench: Bench, answer: str, next_speaker: str) -> None:
     ann = Speaker("ann", lambda speaker: speaker.text(answer))
     bob, cid = Speaker("bob"), Speaker("cid")
     builder = DiGraphBuilder().add_node(ann).add_node(bob).add_node(cid)

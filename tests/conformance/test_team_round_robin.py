@@ -49,7 +49,7 @@ async def test_participants_speak_in_turn_until_the_limit(bench: Bench) -> None:
     assert result.stop_reason == "Maximum number of messages 4 reached, current message count: 4"
 
 
-async def test_participants_hear_the_task_and_each_other_once(bench: Bench) -> None:
+async def test_participants_receive_the_task_and_each_others_messages_once(bench: Bench) -> None:
     ann, bob = Speaker("ann"), Speaker("bob")
     await bench.start()
     await within(RoundRobinGroupChat([ann, bob], max_turns=4, runtime=bench.host).run(task="begin"))
@@ -75,7 +75,7 @@ async def test_run_ends_when_a_text_is_mentioned(bench: Bench) -> None:
     assert result.stop_reason == "Text 'bob 2' mentioned"
 
 
-async def test_second_run_goes_on_where_the_first_one_ended(bench: Bench) -> None:
+async def test_second_run_continues_where_the_first_ended(bench: Bench) -> None:
     team = RoundRobinGroupChat([Speaker("ann"), Speaker("bob")], max_turns=1, runtime=bench.host)
     await bench.start()
     first = await within(team.run(task="begin"))
@@ -86,7 +86,7 @@ async def test_second_run_goes_on_where_the_first_one_ended(bench: Bench) -> Non
     assert said(third) == [("ann", "ann 2")]
 
 
-async def test_reset_begins_anew(bench: Bench) -> None:
+async def test_reset_restarts_the_conversation(bench: Bench) -> None:
     ann, bob = Speaker("ann"), Speaker("bob")
     team = RoundRobinGroupChat([ann, bob], max_turns=1, runtime=bench.host)
     await bench.start()
@@ -113,7 +113,7 @@ async def test_task_messages_may_be_left_out_of_the_result(bench: Bench) -> None
     assert said(await within(team.run(task="begin", output_task_messages=False))) == [("ann", "ann 1")]
 
 
-async def test_stream_yields_each_message_as_it_is_said_and_the_result_last(bench: Bench) -> None:
+async def test_stream_yields_each_message_immediately_and_the_result_last(bench: Bench) -> None:
     held = Held("bob")
     team = RoundRobinGroupChat([Speaker("ann"), held], max_turns=2, runtime=bench.host)
     await bench.start()
@@ -215,7 +215,7 @@ async def test_error_of_a_participant_ends_the_run_with_its_class_and_text(bench
     await bench.idle()
 
 
-async def test_two_teams_share_a_runtime_without_hearing_each_other(bench: Bench) -> None:
+async def test_two_teams_share_a_runtime_without_interference(bench: Bench) -> None:
     ann, bob = Speaker("ann"), Speaker("bob")
     teams = [RoundRobinGroupChat([speaker], max_turns=3, runtime=bench.host) for speaker in (ann, bob)]
     await bench.start()
@@ -234,7 +234,7 @@ async def test_team_is_a_participant_of_another_team(bench: Bench) -> None:
     assert chair.heard == ["begin", "ann 1", "bob 1"]
 
 
-async def test_run_leaves_nothing_to_do_behind(bench: Bench) -> None:
+async def test_run_leaves_no_pending_work(bench: Bench) -> None:
     team = RoundRobinGroupChat([Speaker("ann")], max_turns=1, runtime=bench.host)
     await bench.start()
     await within(team.run(task="begin"))

@@ -39,7 +39,7 @@ async def test_selector_function_chooses_the_speakers(bench: Bench) -> None:
     assert [source for source, _ in said(await within(team.run(task="begin")))] == ["user", "bob", "cid", "ann"]
 
 
-async def test_model_chooses_the_speakers_and_is_told_who_they_are(bench: Bench) -> None:
+async def test_model_chooses_the_speakers_from_their_descriptions(bench: Bench) -> None:
     model = ReplayModel("bob", "ann")
     team = SelectorGroupChat([Speaker("ann"), Speaker("bob"), Speaker("cid")], model, max_turns=2, runtime=bench.host)
     await bench.start()
@@ -78,7 +78,7 @@ async def test_swarm_follows_the_handoffs(bench: Bench) -> None:
     ]
 
 
-async def test_swarm_hands_off_to_the_user_and_goes_on_from_there(bench: Bench) -> None:
+async def test_swarm_hands_off_to_the_user_and_resumes(bench: Bench) -> None:
     team = Swarm(
         [
             Speaker("ann", lambda speaker: speaker.handoff("user")),
@@ -122,7 +122,7 @@ async def test_assistant_uses_its_tool_and_reflects(bench: Bench) -> None:
     assert "rain in Paris" in str(model.asked[1])
 
 
-async def test_assistant_streams_its_models_words(bench: Bench) -> None:
+async def test_assistant_streams_model_tokens(bench: Bench) -> None:
     assistant = AssistantAgent("ann", ReplayModel("one two three"), model_client_stream=True)
     team = RoundRobinGroupChat([assistant], termination_condition=MaxMessageTermination(2), runtime=bench.host)
     await bench.start()

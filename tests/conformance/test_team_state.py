@@ -46,7 +46,7 @@ def graph(runtime: AgentRuntime) -> Team:
 
 
 @pytest.mark.parametrize("make", [round_robin, selector, swarm, graph])
-async def test_loaded_team_goes_on_where_the_saved_one_stopped(
+async def test_loaded_team_continues_where_the_saved_one_stopped(
     new_bench: NewBench, make: Callable[[AgentRuntime], Team]
 ) -> None:
     old, new = new_bench(), new_bench()

@@ -75,7 +75,7 @@ async def test_tool_error_comes_back_with_its_class_and_fields(
     assert (raised.call_id, raised.content, raised.name) == (error.call_id, error.content, error.name)
 
 
-async def test_caller_loop_tells_the_model_of_results_and_errors(bench: Bench, tools: FunctionTool) -> None:
+async def test_caller_loop_passes_results_and_errors_to_the_model(bench: Bench, tools: FunctionTool) -> None:
     model = ReplayModel(
         [division(dividend=7, divisor=2), FunctionCall(id="2", name="multiply", arguments="{}")],
         "three, and no such tool",

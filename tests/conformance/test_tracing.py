@@ -102,7 +102,7 @@ async def test_spans_have_the_messaging_attributes(traced: Bench, spans: Spans) 
     assert process.kind is SpanKind.CONSUMER
 
 
-async def test_process_span_tells_the_recipient_the_message_and_its_context(traced: Bench, spans: Spans) -> None:
+async def test_process_span_records_the_recipient_message_and_context(traced: Bench, spans: Spans) -> None:
     await traced.call(Text("hi"), AgentId("echo", "k"), message_id="m1")
     await traced.idle()
     process = spans.named("autogen process echo.(k)-A")

@@ -73,7 +73,7 @@ async def test_event_of_an_unlisted_class_reaches_the_handler_as_far_as_it_can_b
 
 
 @pytest.mark.parametrize("kind", LOCAL, indirect=True)
-async def test_call_with_an_unlisted_class_is_passed_as_it_is_within_a_process(
+async def test_call_with_an_unlisted_class_is_passed_unchanged_within_a_process(
     bench: Bench, puzzled: AgentId, unhandled: list[object]
 ) -> None:
     for message in (Unlisted("hi"), object(), "text", 5, None):
@@ -107,13 +107,13 @@ async def test_class_without_any_serializer_is_an_error_at_the_sender_that_names
 
 
 @pytest.mark.parametrize("kind", LOCAL, indirect=True)
-async def test_reply_of_an_unlisted_class_comes_back_within_a_process(bench: Bench) -> None:
+async def test_response_of_an_unlisted_class_comes_back_within_a_process(bench: Bench) -> None:
     await Inscrutable.register(bench.host, "inscrutable", Inscrutable)
     await bench.start("inscrutable")
     assert await bench.call(Text("hi"), "inscrutable") == Unlisted("hi")
 
 
-async def test_reply_comes_back_once_the_caller_has_a_serializer_for_it(bench: Bench) -> None:
+async def test_response_comes_back_once_the_caller_has_a_serializer_for_it(bench: Bench) -> None:
     """That of the answering side is found in the handler's signature."""
     await Inscrutable.register(bench.host, "inscrutable", Inscrutable)
     bench.caller.add_message_serializer(try_get_known_serializers_for_type(Unlisted))

@@ -56,7 +56,7 @@ async def hood(request: pytest.FixtureRequest) -> AsyncIterator[Neighbourhood]:
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_who_was_there_has_been_shown_once_settled(hood: Neighbourhood, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_existing_peers_are_discovered_once_settled(hood: Neighbourhood, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mdns_module, "QUIET_S", PATIENCE_S)
     peers = [hood.advertisement(f"tcp://127.0.0.1:{port}") for port in (1, 2, 3)]
     for peer in peers:
@@ -67,14 +67,14 @@ async def test_who_was_there_has_been_shown_once_settled(hood: Neighbourhood, mo
     assert {peer.node_id for peer in peers} == set(seen.node_ids)
 
 
-async def test_who_comes_later_is_shown(hood: Neighbourhood) -> None:
+async def test_later_peer_is_discovered(hood: Neighbourhood) -> None:
     _discovery, seen = await hood.join(hood.advertisement())
     late = hood.advertisement("tcp://127.0.0.1:7", "tcp://[::1]:8")
     await hood.join(late)
     assert (await seen.node(late)).endpoints == late.endpoints
 
 
-async def test_neither_ourselves_nor_another_cluster_is_shown(hood: Neighbourhood) -> None:
+async def test_own_node_and_other_clusters_are_not_discovered(hood: Neighbourhood) -> None:
     own, peer = hood.advertisement(), hood.advertisement()
     await hood.join(advertisement(random_cluster()))
     _discovery, seen = await hood.join(own)
@@ -84,7 +84,7 @@ async def test_neither_ourselves_nor_another_cluster_is_shown(hood: Neighbourhoo
     assert seen.node_ids == [peer.node_id]
 
 
-async def test_processes_of_another_cluster_are_a_clue(hood: Neighbourhood) -> None:
+async def test_processes_of_another_cluster_are_reported_as_a_clue(hood: Neighbourhood) -> None:
     other = f"{hood.cluster}-2"
     for port in (1, 2):
         await hood.join(advertisement(other, f"tcp://127.0.0.1:{port}"))
@@ -92,7 +92,7 @@ async def test_processes_of_another_cluster_are_a_clue(hood: Neighbourhood) -> N
     await eventually(lambda: f"2 processes were found in cluster {other!r}" in discovery.clues(), "clue")
 
 
-async def test_node_without_endpoints_sees_and_is_not_seen(hood: Neighbourhood) -> None:
+async def test_node_without_endpoints_discovers_but_is_not_discoverable(hood: Neighbourhood) -> None:
     shy = Advertisement(hood.cluster, advertisement("x").node_id, "shy", ())
     peer = hood.advertisement()
     _discovery, seen = await hood.join(peer)
@@ -104,7 +104,7 @@ async def test_node_without_endpoints_sees_and_is_not_seen(hood: Neighbourhood) 
     assert seen.node_ids == [late.node_id]
 
 
-async def test_two_nodes_with_one_name_both_go_on(hood: Neighbourhood) -> None:
+async def test_two_nodes_with_the_same_name_both_keep_working(hood: Neighbourhood) -> None:
     twin = hood.advertisement("tcp://127.0.0.1:1")
     _first, first_seen = await hood.join(twin)
     _second, second_seen = await hood.join(Advertisement(hood.cluster, twin.node_id, "twin", ("tcp://127.0.0.1:2",)))
@@ -115,7 +115,7 @@ async def test_two_nodes_with_one_name_both_go_on(hood: Neighbourhood) -> None:
     await third_seen.node(twin)
 
 
-async def test_who_has_stopped_is_not_shown_to_newcomers_and_sees_none(hood: Neighbourhood) -> None:
+async def test_stopped_node_neither_discovers_nor_is_discovered(hood: Neighbourhood) -> None:
     gone, stays, newcomer = hood.advertisement(), hood.advertisement(), hood.advertisement()
     discovery, gone_seen = await hood.join(gone)
     _other, stays_seen = await hood.join(stays)
@@ -130,7 +130,7 @@ async def test_who_has_stopped_is_not_shown_to_newcomers_and_sees_none(hood: Nei
     assert len(gone_seen.sightings) == shown
 
 
-async def test_who_has_closed_at_once_is_not_shown_to_newcomers(hood: Neighbourhood) -> None:
+async def test_abruptly_closed_node_is_not_discovered_by_newcomers(hood: Neighbourhood) -> None:
     discovery, _seen = await hood.join(hood.advertisement("tcp://127.0.0.1:1"))
     discovery.close_now()
     newcomer, seen = await hood.join(hood.advertisement())

@@ -99,14 +99,14 @@ async def test_new_row_has_no_value(store: Store) -> None:
     assert (row.key, row.value) == ("cart/1", None)
 
 
-async def test_who_claims_a_row_gets_what_was_committed(store: Store, other: Store) -> None:
+async def test_claim_returns_the_committed_value(store: Store, other: Store) -> None:
     old = await keep(store, "cart/1", b"three apples")
     [new] = await other.claim(["cart/1"])
     assert new.value == b"three apples"
     assert new.version > old.version
 
 
-async def test_rows_are_claimed_in_the_order_asked_for(store: Store) -> None:
+async def test_rows_are_claimed_in_the_requested_order(store: Store) -> None:
     await keep(store, "b/1", b"b")
     assert [(row.key, row.value) for row in await store.claim(["c/1", "b/1", "a/1"])] == [
         ("c/1", None),
@@ -140,7 +140,7 @@ async def test_change_without_value_is_checked_and_leaves_the_value(store: Store
 
 
 @pytest.mark.parametrize("value", [b"\0", bytes(range(256)), b"\\x00'", random.Random(1).randbytes(5_000_000)], ids=len)
-async def test_value_comes_back_as_it_was(store: Store, other: Store, value: bytes) -> None:
+async def test_value_round_trips(store: Store, other: Store, value: bytes) -> None:
     await keep(store, "cart/1", value, m1=value, m2=b"")
     assert [row.value for row in await other.claim(["cart/1"])] == [value]
     assert await other.outcomes([("cart/1", "m1"), ("cart/1", "m2")]) == [value, b""]
@@ -169,7 +169,7 @@ async def test_forgotten_row_is_new_with_a_higher_version(store: Store, other: S
     assert new.version > old.version
 
 
-async def test_nothing_asked_for_is_nothing_done(store: Store) -> None:
+async def test_empty_requests_do_nothing(store: Store) -> None:
     await store.forget([])
     assert [await store.claim([]), await store.commit([]), await store.outcomes([])] == [[], [], []]
 
@@ -184,7 +184,7 @@ async def test_outcomes_belong_to_an_agent_and_a_message(store: Store) -> None:
     assert await store.outcomes(asked) == [b"other", b"two", b"one", None, b"one"]
 
 
-async def test_outcome_kept_again_takes_the_place_of_the_first(store: Store) -> None:
+async def test_rewritten_outcome_replaces_the_first(store: Store) -> None:
     await keep(store, "cart/1", None, m1=b"first")
     await keep(store, "cart/1", None, m1=b"second")
     assert await store.outcomes([("cart/1", "m1")]) == [b"second"]
@@ -209,7 +209,7 @@ async def test_rows_are_found_by_prefix_in_pages(store: Store, prefix: str) -> N
     assert found == [key for key in KEYS if key.startswith(prefix)]
 
 
-async def test_identity_is_that_of_the_data(store: Store, other: Store) -> None:
+async def test_identity_belongs_to_the_stored_data(store: Store, other: Store) -> None:
     identities = await asyncio.gather(store.open(), other.open())
     assert identities[0] == identities[1] != ""
     await store.close()
@@ -219,7 +219,7 @@ async def test_identity_is_that_of_the_data(store: Store, other: Store) -> None:
 # Many at once
 
 
-async def test_each_of_many_callers_learns_how_its_own_change_ended(store: Store, other: Store) -> None:
+async def test_concurrent_callers_each_get_the_result_of_their_own_change(store: Store, other: Store) -> None:
     rows = await asyncio.gather(*(store.claim([f"cart/{number}"]) for number in range(200)))
     await other.claim([f"cart/{number}" for number in range(0, 200, 3)])
 
@@ -232,7 +232,7 @@ async def test_each_of_many_callers_learns_how_its_own_change_ended(store: Store
     assert values == {f"cart/{number}": b"%d" % number if number % 3 else None for number in range(200)}
 
 
-async def test_no_increment_is_lost_between_two_that_fight_over_a_row(store: Store, other: Store) -> None:
+async def test_no_increment_is_lost_when_two_writers_contend_for_a_row(store: Store, other: Store) -> None:
     async def increment(store: Store, times: int) -> int:
         refused = 0
         while times:
@@ -249,7 +249,7 @@ async def test_no_increment_is_lost_between_two_that_fight_over_a_row(store: Sto
     assert sum(refused) > 0
 
 
-async def test_rows_claimed_and_changed_in_any_order_make_no_deadlock(store: Store, other: Store) -> None:
+async def test_rows_claimed_and_changed_in_any_order_do_not_deadlock(store: Store, other: Store) -> None:
     keys = [f"cart/{number}" for number in range(50)]
 
     async def work(store: Store, seed: int) -> None:

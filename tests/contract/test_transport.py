@@ -65,7 +65,7 @@ async def b(node: MakeNode) -> Node:
 # Messages
 
 
-async def test_message_passes_over_a_dialled_path_and_the_answer_over_the_accepted_one(a: Node, b: Node) -> None:
+async def test_message_passes_over_a_dialled_path_and_the_response_over_the_accepted_one(a: Node, b: Node) -> None:
     await a.dial(1, b.endpoint)
     assert a.send(1, b"header", b"payload")
     await b.seen.saw("message", a.id, [b"header", b"payload"])
@@ -89,7 +89,7 @@ async def test_messages_keep_their_order(a: Node, b: Node) -> None:
     assert await b.seen.got(len(sent)) == sent
 
 
-async def test_answers_keep_their_order(a: Node, b: Node) -> None:
+async def test_responses_keep_their_order(a: Node, b: Node) -> None:
     await a.dial(1, b.endpoint)
     a.send(1, b"hello")
     await b.seen.got(1)
@@ -116,7 +116,7 @@ async def test_parts_arrive_as_they_were_sent(a: Node, b: Node, parts: list[byte
     assert await a.seen.got(1) == [parts]
 
 
-async def test_large_parts_stay_as_they_are_while_more_come_and_after_the_end(a: Node, b: Node) -> None:
+async def test_large_parts_stay_valid_after_later_messages_and_after_close(a: Node, b: Node) -> None:
     await a.dial(1, b.endpoint)
     larges = [bytes([number]) * (65_536 << number % 3) for number in range(24)]
     for large in larges:
@@ -158,7 +158,7 @@ async def test_messages_that_cross_each_other_all_arrive(a: Node, b: Node) -> No
     assert a.seen.messages == b.seen.messages[1:] == [[b"%d" % left] for left in reversed(range(1_000))]
 
 
-async def test_two_peers_are_told_apart(a: Node, b: Node, node: MakeNode) -> None:
+async def test_two_peers_are_distinguished(a: Node, b: Node, node: MakeNode) -> None:
     c = node("c")
     await a.dial(1, b.endpoint)
     await a.dial(2, c.endpoint)
@@ -209,7 +209,7 @@ async def test_send_is_refused_by_an_unknown_node(a: Node) -> None:
 
 
 @pytest.mark.parametrize("text", [b"", b"short", bytes(16), b"x" * 300])
-async def test_send_is_refused_by_what_is_no_node_id(a: Node, text: bytes) -> None:
+async def test_send_is_refused_for_an_invalid_node_id(a: Node, text: bytes) -> None:
     assert not a.send(text, b"x")
 
 
@@ -255,7 +255,7 @@ async def test_dial_is_refused_when_nobody_listens_there(a: Node, b: Node) -> No
     assert not a.seen.named("up")
 
 
-async def test_path_goes_down_and_is_refused_when_the_peer_goes(a: Node, b: Node) -> None:
+async def test_path_goes_down_and_is_refused_when_the_peer_exits(a: Node, b: Node) -> None:
     await a.dial(1, b.endpoint)
     await b.close()
     await a.seen.saw("refused", 1)
@@ -450,7 +450,7 @@ async def test_gossip_endpoint_goes_down_is_refused_and_comes_back(a: Node, b: N
     await eventually(heard, "gossip of the heir")
 
 
-async def test_two_publishers_are_told_apart(a: Node, b: Node, node: MakeNode) -> None:
+async def test_two_publishers_are_distinguished(a: Node, b: Node, node: MakeNode) -> None:
     c = node("c")
     await a.follow(b)
     await a.follow(c)
@@ -465,7 +465,7 @@ async def test_two_publishers_are_told_apart(a: Node, b: Node, node: MakeNode) -
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
-async def test_node_is_reached_where_it_listens(node: MakeNode, address: str) -> None:
+async def test_node_is_reachable_at_its_listening_address(node: MakeNode, address: str) -> None:
     a, b = node("a"), node("b", replace(FAST, listen=(address,)))
     await a.dial(1, b.endpoint)
     await a.follow(b)
@@ -510,7 +510,7 @@ async def test_port_in_use_is_a_config_error_that_says_what_to_change(b: Node, n
         node("a", replace(FAST, gossip_port=port_of(b.gossip_endpoint)))
 
 
-async def test_failed_bind_keeps_no_port(b: Node, node: MakeNode) -> None:
+async def test_failed_bind_releases_its_ports(b: Node, node: MakeNode) -> None:
     gone = node("gone")
     await gone.close()
     free = port_of(gone.endpoint)
@@ -536,7 +536,7 @@ async def test_node_that_listens_on_a_wildcard_is_reached_at_every_address(
 
 
 @pytest.mark.parametrize("listen", [(), ("localhost",), ("224.0.0.251",), ("127.0.0.1", "")])
-async def test_address_that_nobody_could_dial_is_a_config_error(node: MakeNode, listen: tuple[str, ...]) -> None:
+async def test_undiallable_address_is_a_config_error(node: MakeNode, listen: tuple[str, ...]) -> None:
     with pytest.raises(ConfigError, match="listen"):
         node("a", replace(FAST, listen=listen))
 
@@ -564,7 +564,7 @@ async def test_part_over_the_limit_drops_its_connection_and_nothing_else(node: M
     assert c.seen.events == [("up", 1)]
 
 
-async def test_answer_over_the_limit_drops_its_connection_which_comes_back(node: MakeNode) -> None:
+async def test_response_over_the_limit_drops_its_connection_which_comes_back(node: MakeNode) -> None:
     options = replace(FAST, max_part_bytes=100_000)
     a, b = node("a", options), node("b", options)
     await a.dial(1, b.endpoint)
@@ -576,7 +576,7 @@ async def test_answer_over_the_limit_drops_its_connection_which_comes_back(node:
     await b.seen.got(2)
 
 
-async def test_message_of_too_many_parts_is_stray(a: Node, b: Node) -> None:
+async def test_message_with_too_many_parts_is_reported_as_invalid(a: Node, b: Node) -> None:
     await a.dial(1, b.endpoint)
     a.send(1, *[b""] * (MAX_PARTS + 1))
     a.send(1, *[b""] * MAX_PARTS)
@@ -601,7 +601,7 @@ async def test_transport_that_was_never_bound_can_be_closed(make_transport: Make
     await make_transport().close()
 
 
-async def test_what_is_queued_goes_out_before_the_end(a: Node, b: Node) -> None:
+async def test_queued_messages_are_flushed_on_close(a: Node, b: Node) -> None:
     await a.dial(1, b.endpoint)
     for number in range(100):
         assert a.send(1, b"%d" % number, bytes(10_000))
@@ -609,7 +609,7 @@ async def test_what_is_queued_goes_out_before_the_end(a: Node, b: Node) -> None:
     assert [parts[0] for parts in await b.seen.got(100)] == [b"%d" % number for number in range(100)]
 
 
-async def test_last_answers_of_a_peer_that_goes_arrive(a: Node, b: Node) -> None:
+async def test_last_responses_of_a_closing_peer_arrive(a: Node, b: Node) -> None:
     await a.dial(1, b.endpoint)
     a.send(1, b"hello")
     await b.seen.got(1)
@@ -620,7 +620,7 @@ async def test_last_answers_of_a_peer_that_goes_arrive(a: Node, b: Node) -> None
     assert [parts[0] for parts in await a.seen.got(100)] == [b"%d" % number for number in range(100)]
 
 
-async def test_gossip_goes_out_before_the_end(a: Node, b: Node) -> None:
+async def test_gossip_is_flushed_on_close(a: Node, b: Node) -> None:
     await a.follow(b)
     b.transport.publish([b"zmqagents/1", b"left"])
     await b.close()
@@ -645,7 +645,7 @@ async def test_no_callback_follows_close(node: MakeNode) -> None:
     assert a.seen.events == before
 
 
-async def test_closed_transport_takes_nothing_and_raises_nothing(a: Node, b: Node) -> None:
+async def test_closed_transport_refuses_sends_without_raising(a: Node, b: Node) -> None:
     await a.dial(1, b.endpoint)
     await a.close()
     assert not a.send(1, b"x")
@@ -657,7 +657,7 @@ async def test_closed_transport_takes_nothing_and_raises_nothing(a: Node, b: Nod
     a.transport.publish([b"zmqagents/1", b"x"])
 
 
-async def test_what_is_queued_goes_out_though_nobody_waits_for_the_end(a: Node, b: Node) -> None:
+async def test_queued_messages_are_flushed_even_if_close_is_not_awaited(a: Node, b: Node) -> None:
     await a.dial(1, b.endpoint)
     assert a.send(1, b"x")
     a.transport.close_now()
@@ -674,7 +674,7 @@ async def test_transport_can_be_closed_from_a_callback(a: Node, b: Node) -> None
     await closing[0]
 
 
-async def test_nothing_is_left_after_close(make_transport: MakeTransport) -> None:
+async def test_close_leaks_nothing(make_transport: MakeTransport) -> None:
     first = Node(make_transport, "first")  # whatever the process starts once is there from now on
     await first.close()
     descriptors, tasks, threads = _descriptors(), asyncio.all_tasks(), set(threading.enumerate())

@@ -42,7 +42,7 @@ async def test_services_of_the_compose_file_work_together(site: Site) -> None:
     await within(site.stop())
 
 
-async def test_workers_that_were_killed_are_followed_by_others_that_know_what_they_knew(site: Site) -> None:
+async def test_replacements_of_killed_workers_recover_their_state(site: Site) -> None:
     containers = list(manifest_containers(DEPLOY / "kubernetes" / "brokerless.yaml"))
     await site.start_store()
     for times in (1, 2):

@@ -118,7 +118,7 @@ def test_image_runs_as_a_numbered_user_other_than_root(built: Image) -> None:
     assert re.fullmatch(r"[1-9]\d*:[1-9]\d*", built.last("USER"))
 
 
-def test_image_of_the_forwarder_has_the_versions_that_the_package_asks_for() -> None:
+def test_forwarder_image_has_the_versions_that_the_package_requires() -> None:
     metadata = configparser.ConfigParser()
     metadata.read(ROOT / "setup.cfg")
     [installs] = [rest for word, rest in image("forwarder").instructions if word == "RUN"]
@@ -142,7 +142,7 @@ def test_key_beside_the_compose_file_is_not_committed() -> None:
 
 
 @each_container
-def test_container_has_settings_that_its_program_reads_and_takes(container: Container, tmp_path: Path) -> None:
+def test_container_settings_are_read_and_accepted_by_its_program(container: Container, tmp_path: Path) -> None:
     _, read = settings_of(container, tmp_path / "cluster.key")
     assert set(container.environment) - FOREIGN_VARIABLES <= read
 
@@ -161,7 +161,7 @@ def test_container_reads_the_key_where_it_is_mounted(container: Container) -> No
 
 
 @each_container
-def test_container_has_longer_to_end_than_it_drains(container: Container, tmp_path: Path) -> None:
+def test_container_grace_period_exceeds_its_drain_timeout(container: Container, tmp_path: Path) -> None:
     settings, _ = settings_of(container, tmp_path / "cluster.key")
     drain_s = DRAIN_S if isinstance(settings, RuntimeConfig) else DEFAULT_DRAIN_S
     if container.probes:  # a caller that has asked has nothing to drain
@@ -176,7 +176,7 @@ def test_container_listens_at_the_ports_that_it_declares(container: Container) -
 
 
 @each_container
-def test_container_is_probed_where_it_answers(container: Container) -> None:
+def test_container_probes_target_its_health_endpoint(container: Container) -> None:
     for probe in container.probes:
         asked = replace(container, command=probe.command).ports_of_arguments() if probe.command else {probe.port}
         assert len(asked) == 1
@@ -186,7 +186,7 @@ def test_container_is_probed_where_it_answers(container: Container) -> None:
 # -- the store for states ------------------------------------------------------------------------------------------
 
 
-def test_workers_keep_states_in_the_store_of_their_file_and_callers_none() -> None:
+def test_workers_use_the_configured_store_and_callers_use_none() -> None:
     [service] = [service for name, service in services().items() if name == "state"]
     [port] = [port["port"] for port in service["spec"]["ports"]]
     assert "state" in compose()["services"]
@@ -251,7 +251,7 @@ def test_pod_mounts_the_key_for_its_user_alone(file: Path, item: dict[str, Any])
 
 
 @each_pod
-def test_pod_asks_for_the_secret_that_the_guide_makes(file: Path, item: dict[str, Any]) -> None:
+def test_pod_references_the_secret_that_the_guide_creates(file: Path, item: dict[str, Any]) -> None:
     [made] = re.findall(r"kubectl create secret generic (\S+) --from-file=(?:\S*/)?(\S+)", GUIDE)
     [volume] = item["spec"]["template"]["spec"]["volumes"]
     [container] = [one for one in manifest_containers(file) if one.name == item["metadata"]["name"]]
@@ -259,7 +259,7 @@ def test_pod_asks_for_the_secret_that_the_guide_makes(file: Path, item: dict[str
 
 
 @each_pod
-def test_pod_gets_no_settings_from_the_names_of_services(file: Path, item: dict[str, Any]) -> None:
+def test_pod_gets_no_environment_variables_from_service_links(file: Path, item: dict[str, Any]) -> None:
     assert item["spec"]["template"]["spec"]["enableServiceLinks"] is False
 
 
@@ -270,14 +270,14 @@ def test_pod_is_labelled_with_its_own_name(file: Path, item: dict[str, Any]) -> 
 
 
 @each_pod
-def test_pods_are_those_that_their_deployment_selects(file: Path, item: dict[str, Any]) -> None:
+def test_pod_labels_match_the_deployment_selector(file: Path, item: dict[str, Any]) -> None:
     if item["kind"] == "Deployment":
         assert item["spec"]["selector"]["matchLabels"].items() <= item["spec"]["template"]["metadata"]["labels"].items()
         assert item["spec"]["replicas"] >= 2
 
 
 @pytest.mark.parametrize("container", [one for one in CONTAINERS if one.file in MANIFESTS], ids=str)
-def test_pods_dial_a_name_that_stands_for_all_pods_behind_it(container: Container) -> None:
+def test_pods_dial_a_name_that_resolves_to_all_backing_pods(container: Container) -> None:
     assert container.dialled() or container.is_forwarder
     for name, port in container.dialled():
         service = services()[name]

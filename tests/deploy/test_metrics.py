@@ -88,7 +88,7 @@ async def exposition(cluster: Cluster, store: str) -> str:
     return str(text)
 
 
-async def test_dashboard_and_alerts_name_what_a_process_gives(tmp_path: Path) -> None:
+async def test_dashboard_and_alerts_use_only_exported_metrics(tmp_path: Path) -> None:
     async with new_cluster() as cluster:
         families = list(text_string_to_metric_families(await exposition(cluster, f"sqlite:///{tmp_path}/state.db")))
     samples = [sample for family in families for sample in family.samples]
@@ -106,6 +106,6 @@ def test_names_and_labels_are_found_in_queries() -> None:
     assert labels_in(query) == {"instance", "le", "kind", "error"}
 
 
-def test_panels_of_the_dashboard_have_numbers_of_their_own() -> None:
+def test_dashboard_panels_have_unique_ids() -> None:
     panels = json.loads(Path(DEPLOY / "grafana.json").read_text())["panels"]
     assert len({panel["id"] for panel in panels}) == len(panels)

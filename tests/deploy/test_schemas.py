@@ -33,7 +33,7 @@ def test_manifest_is_valid_in_kubernetes(file: Path, version: str) -> None:
 
 
 @pytest.mark.soak
-def test_judge_of_manifests_refuses_a_field_that_does_not_exist(tmp_path: Path) -> None:
+def test_manifest_validator_rejects_an_unknown_field(tmp_path: Path) -> None:
     wrong = tmp_path / "wrong.yaml"
     wrong.write_text(MANIFESTS[-1].read_text().replace("replicas:", "replica:"))
     assert judge_manifest(wrong, NEWEST).returncode != 0
@@ -45,7 +45,7 @@ def test_compose_file_is_valid() -> None:
 
 
 @pytest.mark.soak
-def test_judge_of_compose_files_refuses_a_key_that_does_not_exist(tmp_path: Path) -> None:
+def test_compose_validator_rejects_an_unknown_key(tmp_path: Path) -> None:
     wrong = tmp_path / "docker-compose.yml"
     wrong.write_text(COMPOSE.read_text().replace("replicas:", "replica:"))
     assert judge(sys.executable, *_COMPOSE_SCHEMA, wrong).returncode != 0

@@ -36,7 +36,7 @@ class Failing(RoutedAgent):
         raise KeyError("no such key")
 
 
-async def test_each_calls_the_other(cluster: Cluster, start_actor: StartActor) -> None:
+async def test_python_and_dotnet_call_each_other(cluster: Cluster, start_actor: StartActor) -> None:
     python = await cluster.host(Echo)
     actor = await start_actor(cluster=cluster.name, seeds=endpoint_of(python), type="sharp")
 
@@ -71,7 +71,7 @@ async def test_large_messages_pass_both_ways(cluster: Cluster, start_actor: Star
     assert await actor.ask("call", agent="echo/a", content="0123456789abcdef", times=MIB // 4) == 4 * MIB
 
 
-async def test_caller_who_gives_up_stops_the_handler_in_the_other_language(
+async def test_cancelling_caller_stops_the_handler_in_the_other_language(
     cluster: Cluster, start_actor: StartActor
 ) -> None:
     python = await cluster.host(Patient)
@@ -130,9 +130,7 @@ async def test_exception_of_a_handler_arrives_with_its_text_and_trace(
     assert "on_text" in failed["trace"]
 
 
-async def test_message_that_does_not_fit_is_refused_with_the_name_of_its_field(
-    cluster: Cluster, start_actor: StartActor
-) -> None:
+async def test_mismatched_message_is_refused_with_the_field_name(cluster: Cluster, start_actor: StartActor) -> None:
     python = await cluster.host(Echo)
     await start_actor(cluster=cluster.name, seeds=endpoint_of(python), type="sharp")
 

@@ -105,7 +105,7 @@ def test_collector_gets_its_analysis_whoever_starts_first(stage: Stage, program:
 
 
 @pytest.mark.parametrize("program", ["dotnet run", *soak("mono ")])
-async def test_program_leaves_the_cluster_when_it_is_asked_to_end(
+async def test_program_leaves_the_cluster_when_asked_to_stop(
     stage: Stage, program: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "zmqagents")

@@ -18,7 +18,7 @@ pytestmark = MARKS
 
 
 @pytest.mark.parametrize("runtime", RUNTIMES)
-async def test_own_tests_of_the_library_pass(runtime: str, tmp_path_factory: pytest.TempPathFactory) -> None:
+async def test_dotnet_unit_tests_pass(runtime: str, tmp_path_factory: pytest.TempPathFactory) -> None:
     program = built(HERE / "unit" / "UnitTests.csproj", shared(tmp_path_factory), runtime)
     command = [*program, str(ROOT / "tests" / "vectors")]
     tests = await asyncio.create_subprocess_exec(*command, env=clean_environment(), stdout=PIPE, stderr=STDOUT)

@@ -51,9 +51,7 @@ async def test_processes_find_each_other_by_mdns(cluster: Cluster, start_actor: 
     assert await actor.ask("call", agent="echo/a", content="hi") == {"content": "hi"}
 
 
-async def test_messages_sent_to_it_by_mistake_find_their_agent_elsewhere(
-    cluster: Cluster, start_actor: StartActor
-) -> None:
+async def test_misrouted_messages_reach_their_agent_elsewhere(cluster: Cluster, start_actor: StartActor) -> None:
     python = await cluster.host()
     await Counter.register(python, "sharp", Counter)
     await python.add_subscription(TypeSubscription("news", "sharp"))
@@ -78,7 +76,7 @@ async def test_process_with_the_key_is_admitted(cluster: Cluster, start_actor: S
     assert await actor.ask("call", agent="echo/a", content="too") == {"content": "too"}
 
 
-async def test_wrong_key_is_told_on_both_sides(
+async def test_wrong_key_is_reported_on_both_sides(
     cluster: Cluster, start_actor: StartActor, caplog: pytest.LogCaptureFixture
 ) -> None:
     python = await cluster.host(cluster_key=make_key())
@@ -89,7 +87,7 @@ async def test_wrong_key_is_told_on_both_sides(
     assert not python.peers()
 
 
-async def test_process_with_two_keys_talks_to_those_that_have_either(cluster: Cluster, start_actor: StartActor) -> None:
+async def test_process_with_two_keys_talks_to_peers_with_either(cluster: Cluster, start_actor: StartActor) -> None:
     old, new = make_key(), make_key()
     python = await cluster.host(Echo, cluster_key=old)
     both = {"cluster_key": new, "other_cluster_key": old}
@@ -129,7 +127,7 @@ async def test_processes_behind_a_forwarder_reach_each_other(start_actor: StartA
                 await within(call)
 
 
-async def test_dotnet_processes_alone_find_out_who_is_gone(start_actor: StartActor) -> None:
+async def test_dotnet_only_cluster_detects_failures(start_actor: StartActor) -> None:
     name = new_name()
     host = await start_actor(cluster=name, type="sharp")
     caller = await start_actor(cluster=name, seeds=host.endpoint)
@@ -163,7 +161,7 @@ async def test_process_that_leaves_is_gone_at_once_after_its_handlers_have_ended
     await eventually(lambda: not python.peers())
 
 
-async def test_agent_goes_to_the_next_process_with_what_it_knows(cluster: Cluster, start_actor: StartActor) -> None:
+async def test_agent_migrates_to_the_next_process_with_its_state(cluster: Cluster, start_actor: StartActor) -> None:
     python = await cluster.host()
     first = await start_actor(cluster=cluster.name, seeds=endpoint_of(python), type="counter")
     second = await start_actor(cluster=cluster.name, seeds=endpoint_of(python), type="counter")
@@ -176,9 +174,7 @@ async def test_agent_goes_to_the_next_process_with_what_it_knows(cluster: Cluste
     await second.log("what counter/default knew ends with this process")
 
 
-async def test_calls_that_come_after_their_agent_has_gone_are_sent_on(
-    cluster: Cluster, start_actor: StartActor
-) -> None:
+async def test_calls_are_redirected_after_their_agent_has_migrated(cluster: Cluster, start_actor: StartActor) -> None:
     python = await cluster.host(SlowReader)
     first = await start_actor(cluster=cluster.name, seeds=endpoint_of(python), type="sharp")
     assert await within(python.send_message(Number(5), agent("sharp"))) == Number(5)
@@ -217,7 +213,9 @@ async def test_agent_that_is_never_idle_leaves_without_a_failed_call(cluster: Cl
     await second.report("pauses")
 
 
-async def test_missing_library_is_named_with_the_package_that_has_it(start_actor: StartActor, tmp_path: Path) -> None:
+async def test_missing_library_error_names_the_package_that_provides_it(
+    start_actor: StartActor, tmp_path: Path
+) -> None:
     (tmp_path / "libzmq.so.5").touch()  # found first, and no library
     actor = await start_actor(waits=False, environment={"LD_LIBRARY_PATH": str(tmp_path)})
 

@@ -80,7 +80,7 @@ async def test_remote_agent_is_an_agent_with_the_description_of_its_own(
     assert response.messages[0].author_name == "Research Agent"
 
 
-async def test_streamed_answer_comes_in_words_and_then_as_a_whole(
+async def test_response_streams_as_tokens_followed_by_the_full_result(
     pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime],
 ) -> None:
     await host(pair[0], agent("poet", *ANSWERS))
@@ -91,7 +91,7 @@ async def test_streamed_answer_comes_in_words_and_then_as_a_whole(
 
 
 @pytest.mark.parametrize("streamed", [False, True])
-async def test_session_is_as_with_a_local_agent(
+async def test_session_behaves_as_with_a_local_agent(
     pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime], *, streamed: bool
 ) -> None:
     there, here = agent("poet", *ANSWERS), agent("poet", *ANSWERS)
@@ -110,7 +110,7 @@ async def test_session_is_as_with_a_local_agent(
     assert [[message.text for message in asked(one)[1][0]] for one in (there, here)] == [texts(sessions[0])[:3]] * 2
 
 
-async def test_turn_carries_only_what_is_new(
+async def test_turn_carries_only_new_messages(
     pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await host(pair[0], agent("poet", *ANSWERS))
@@ -132,7 +132,7 @@ async def test_turn_carries_only_what_is_new(
     assert len(texts(session)) == 506
 
 
-async def test_what_the_host_notes_in_old_messages_comes_back_alone(
+async def test_host_annotations_on_old_messages_return_without_the_messages(
     pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime],
 ) -> None:
     class Notes(HistoryProvider):
@@ -157,7 +157,7 @@ async def test_what_the_host_notes_in_old_messages_comes_back_alone(
     assert (len(kept), kept[0].additional_properties) == (6, {"turns": 3})
 
 
-async def test_restored_session_goes_on_from_where_it_was(pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime]) -> None:
+async def test_restored_session_continues_where_it_stopped(pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime]) -> None:
     poet = agent("poet", *ANSWERS)
     await host(pair[0], poet)
     remote = RemoteAgent(pair[1], "poet")
@@ -212,7 +212,7 @@ def seller(sold: list[str], name: str = "seller") -> Agent[Any]:
     return agent(name, call, "It is sold.", tools=[sell])
 
 
-async def test_tool_that_needs_approval_runs_there_once_it_is_approved_here(
+async def test_remote_tool_runs_after_local_approval(
     pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime],
 ) -> None:
     sold: list[str] = []
@@ -281,7 +281,7 @@ async def run_workflow(workflow: Any, *, streamed: bool) -> list[str]:
 
 @pytest.mark.parametrize("streamed", [False, True])
 @pytest.mark.parametrize("build", [sequential, concurrent, group_chat])
-async def test_workflow_says_with_remote_agents_what_it_says_with_local_ones(
+async def test_workflow_output_is_the_same_with_remote_and_local_agents(
     pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime], build: Callable[[list[Any]], Any], *, streamed: bool
 ) -> None:
     names = ("ann", "bob")
@@ -300,7 +300,7 @@ async def test_workflow_says_with_remote_agents_what_it_says_with_local_ones(
     assert all(heard)
 
 
-async def test_workflow_goes_on_from_a_checkpoint(pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime], tmp_path: Any) -> None:
+async def test_workflow_resumes_from_a_checkpoint(pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime], tmp_path: Any) -> None:
     await host(pair[0], agent("ann", "Ann was here."))
     bob = agent("bob", "Bob was here.")
     await host(pair[0], bob)
@@ -361,12 +361,14 @@ async def test_exceptions_of_the_framework_keep_their_class(pair: tuple[ZmqAgent
         await within(RemoteAgent(pair[1], "broken").run("Hello?"))
 
 
-async def test_hosted_agent_answers_a_text_of_any_caller(pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime]) -> None:
+async def test_hosted_agent_responds_to_plain_text_from_any_caller(
+    pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime],
+) -> None:
     await host(pair[0], agent("poet", *ANSWERS))
     assert await within(pair[1].send_message("Write a poem.", AgentId("poet", "default"))) == "Roses are red."
 
 
-async def test_dead_ends_say_what_to_do(cluster: Cluster) -> None:
+async def test_misuse_gives_errors_that_say_what_to_do(cluster: Cluster) -> None:
     there, here = await cluster.pair(Echo, discovery_timeout_s=0.1)
     await host(there, agent("Research Agent", "-"))
     with pytest.raises(ValueError, match="already exists"):

@@ -45,7 +45,7 @@ async def test_state_of_a_remote_agent_is_saved_and_loaded(pair: tuple[ZmqAgentR
     assert await within(caller.send_message(Number(1), agent("counter", "two"))) == Number(8)
 
 
-async def test_get_makes_a_remote_agent_unless_it_is_lazy(pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime]) -> None:
+async def test_get_creates_a_remote_agent_unless_lazy(pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime]) -> None:
     host, caller = pair
     assert await within(caller.get("counter", "lazy")) == AgentId("counter", "lazy")
     assert await within(caller.get("counter", "eager", lazy=False)) == AgentId("counter", "eager")
@@ -61,7 +61,7 @@ async def test_remote_agent_is_not_accessible_as_an_object(pair: tuple[ZmqAgentR
     assert isinstance(await within(host.try_get_underlying_agent_instance(agent("counter", "k"), Counter)), Counter)
 
 
-async def test_state_of_the_runtime_is_that_of_its_own_agents(pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime]) -> None:
+async def test_runtime_state_contains_only_local_agents(pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime]) -> None:
     host, caller = pair
     await Counter.register(caller, "own", Counter)
     await within(caller.send_message(Number(1), agent("own")))
@@ -70,7 +70,7 @@ async def test_state_of_the_runtime_is_that_of_its_own_agents(pair: tuple[ZmqAge
     assert await within(host.save_state()) == {"counter/default": {"total": 2}}
 
 
-async def test_states_of_agents_that_live_elsewhere_are_left_out_when_they_are_loaded(
+async def test_load_state_skips_agents_hosted_elsewhere(
     pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime],
 ) -> None:
     host, caller = pair
@@ -80,7 +80,7 @@ async def test_states_of_agents_that_live_elsewhere_are_left_out_when_they_are_l
     assert await within(caller.send_message(Number(1), agent("counter"))) == Number(6)
 
 
-async def test_state_that_is_no_json_is_an_error_that_says_so(pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime]) -> None:
+async def test_non_json_state_gives_a_clear_error(pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime]) -> None:
     _, caller = pair
     with pytest.raises(SerializationError, match=r"secretive/default.*not JSON serializable"):
         await within(caller.agent_save_state(agent("secretive")))

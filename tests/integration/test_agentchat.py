@@ -101,7 +101,7 @@ async def streamed(stream: AsyncGenerator[BaseAgentEvent | BaseChatMessage | Tas
 
 
 @pytest.mark.parametrize("kind", TEAMS)
-async def test_team_says_word_for_word_what_it_says_with_local_agents(pair: Pair, kind: str) -> None:
+async def test_team_transcript_is_the_same_as_with_local_agents(pair: Pair, kind: str) -> None:
     there, here = pair
     for name in NAMES:
         await host(there, assistant(name))
@@ -117,7 +117,7 @@ async def test_swarm_hands_over_between_processes(pair: Pair) -> None:
     assert [source for source, _ in said(result)] == ["user", "ann", "bob", "ann"]
 
 
-async def test_words_come_as_the_model_writes_them(pair: Pair) -> None:
+async def test_tokens_stream_as_the_model_produces_them(pair: Pair) -> None:
     there, here = pair
     await host(there, assistant("ann"))
     chunks = [
@@ -138,7 +138,7 @@ async def test_conversations_of_two_teams_do_not_mix(pair: Pair) -> None:
             assert (await within(agent.run(task="go on"))).messages[-1].to_text() == f"ann {turn}"
 
 
-async def test_conversations_go_on_at_once_if_each_has_an_agent_of_its_own(pair: Pair) -> None:
+async def test_conversations_with_separate_agents_run_concurrently(pair: Pair) -> None:
     there, here = pair
     there_are: list[str] = []
     both = asyncio.Event()
@@ -156,7 +156,7 @@ async def test_conversations_go_on_at_once_if_each_has_an_agent_of_its_own(pair:
     assert [result.messages[-1].to_text() for result in results] == ["ann 1", "ann 1"]
 
 
-async def test_state_of_a_team_brings_its_remote_agents_along(pair: Pair) -> None:
+async def test_team_state_includes_its_remote_agents(pair: Pair) -> None:
     there, here = pair
     await host(there, Speaker("ann"))
     team = RoundRobinGroupChat(await remote(here, "ann"), max_turns=2)
@@ -230,7 +230,7 @@ async def test_error_of_the_agent_ends_the_run(pair: Pair) -> None:
         await within(RoundRobinGroupChat(await remote(here, "ann"), max_turns=1).run(task="begin"))
 
 
-async def test_agent_that_waits_for_itself_is_told_so(pair: Pair) -> None:
+async def test_agent_that_waits_for_itself_gets_an_error(pair: Pair) -> None:
     there, here = pair
 
     class Asking(Speaker):
@@ -243,7 +243,7 @@ async def test_agent_that_waits_for_itself_is_told_so(pair: Pair) -> None:
         await within(RemoteAgent(here, "ann").run(task="begin"))
 
 
-async def test_hosted_team_that_runs_by_itself_says_so(pair: Pair) -> None:
+async def test_hosted_team_that_is_already_running_gives_a_clear_error(pair: Pair) -> None:
     there, here = pair
     team = RoundRobinGroupChat([Speaker("ann")], name="desk", max_turns=1)
     await host(there, team)
@@ -297,7 +297,7 @@ class Notes(Speaker):
         self.heard = state["heard"]
 
 
-async def test_conversations_keep_apart_whatever_the_agent_gives_as_its_state(cluster: Cluster, tmp_path: Path) -> None:
+async def test_conversations_stay_isolated_whatever_save_state_returns(cluster: Cluster, tmp_path: Path) -> None:
     here = await cluster.host()
     agents = [RemoteAgent(here, "notes") for _ in range(8)]
     for turn in (1, 2, 3):
@@ -309,7 +309,7 @@ async def test_conversations_keep_apart_whatever_the_agent_gives_as_its_state(cl
         await within(there.close())
 
 
-async def test_hosted_agent_answers_a_text_of_any_caller(pair: Pair) -> None:
+async def test_hosted_agent_responds_to_plain_text_from_any_caller(pair: Pair) -> None:
     there, here = pair
     await host(there, Speaker("ann"))
     answers = [await within(here.send_message("go on", AgentId("ann", key))) for key in ("one", "one", "two")]

@@ -122,7 +122,7 @@ async def test_calls_events_and_agent_operations_go_through_a_forwarder(lab: Lab
         )
 
 
-async def test_processes_that_can_reach_each_other_go_direct(lab: Lab, cluster: Cluster) -> None:
+async def test_processes_that_can_reach_each_other_connect_directly(lab: Lab, cluster: Cluster) -> None:
     forwarder = await lab.program()
     await host(cluster, forwarder, classes=(Echo,))
     caller = await host(cluster, forwarder)
@@ -159,7 +159,7 @@ async def test_no_call_fails_when_one_forwarder_is_killed_and_comes_back_and_the
 
 
 @pytest.mark.usefixtures("nat")
-async def test_no_call_fails_when_a_forwarder_is_told_to_end(lab: Lab, cluster: Cluster) -> None:
+async def test_no_call_fails_when_a_forwarder_shuts_down(lab: Lab, cluster: Cluster) -> None:
     forwarders = [await lab.program(), await lab.program()]
     await host(cluster, *forwarders, classes=(Tally,))
     caller = await host(cluster, *forwarders)
@@ -173,7 +173,7 @@ async def test_no_call_fails_when_a_forwarder_is_told_to_end(lab: Lab, cluster: 
 
 
 @pytest.mark.usefixtures("nat")
-async def test_forwarder_that_is_not_there_at_the_start_is_used_once_it_is(
+async def test_forwarder_that_is_down_at_start_is_used_once_it_is_up(
     lab: Lab, cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     forwarder = await lab.program()
@@ -189,7 +189,7 @@ async def test_forwarder_that_is_not_there_at_the_start_is_used_once_it_is(
 
 
 @pytest.mark.usefixtures("nat")
-async def test_one_missing_forwarder_of_two_holds_up_no_start(
+async def test_one_missing_forwarder_of_two_does_not_delay_start(
     lab: Lab, cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     gone, forwarder = await lab.program(), await lab.program()
@@ -201,7 +201,7 @@ async def test_one_missing_forwarder_of_two_holds_up_no_start(
 
 
 @pytest.mark.usefixtures("nat")
-async def test_forwarder_with_another_key_lets_nobody_in(lab: Lab, cluster: Cluster) -> None:
+async def test_forwarder_with_another_key_admits_nobody(lab: Lab, cluster: Cluster) -> None:
     key, other = make_key(), make_key()
     forwarder = await lab.program(environment={**clean_environment(), "ZMQAGENTS_CLUSTER_KEY": key})
     worker = await host(cluster, forwarder, classes=(Echo,), cluster_key=key)
@@ -212,7 +212,7 @@ async def test_forwarder_with_another_key_lets_nobody_in(lab: Lab, cluster: Clus
 
 
 @pytest.mark.usefixtures("nat")
-async def test_runtime_that_stops_is_gone_for_the_others(lab: Lab, cluster: Cluster) -> None:
+async def test_stopped_runtime_disappears_from_its_peers(lab: Lab, cluster: Cluster) -> None:
     forwarder = await lab.program()
     worker = await host(cluster, forwarder, classes=(Echo,))
     caller = await host(cluster, forwarder)

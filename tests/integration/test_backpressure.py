@@ -19,7 +19,7 @@ EVENT_WINDOW, CALL_WINDOW = 8_192, 16_384  # SPEC.md section 5
 LINK_WINDOW = 1_024
 
 
-async def test_publisher_waits_for_handlers_of_a_full_window_and_is_told_who_is_slow(cluster: Cluster) -> None:
+async def test_publisher_blocks_on_a_full_window_and_the_error_names_the_slow_peer(cluster: Cluster) -> None:
     host, publisher = await cluster.pair(Patient, send_timeout_s=2.0)
     await host.add_subscription(TypeSubscription("news", "patient"))
     await eventually(lambda: node_of(publisher).directory.agent_types("news"))
@@ -36,7 +36,7 @@ async def test_publisher_waits_for_handlers_of_a_full_window_and_is_told_who_is_
     await within(publisher.stop_when_idle())
 
 
-async def test_caller_waits_for_the_answers_of_a_full_window_and_is_told_who_is_slow(cluster: Cluster) -> None:
+async def test_caller_blocks_on_a_full_window_and_the_error_names_the_slow_peer(cluster: Cluster) -> None:
     host, caller = await cluster.pair(Patient, send_timeout_s=0.2, cancel_grace_s=60.0)
     calls: list[asyncio.Future[Text]] = []
     while len(calls) < CALL_WINDOW:
@@ -54,7 +54,7 @@ async def test_caller_waits_for_the_answers_of_a_full_window_and_is_told_who_is_
     assert await within(caller.send_message(Text("again"), agent("patient"))) == Text("again")
 
 
-async def test_large_call_that_waits_for_room_ends_at_its_deadline(cluster: Cluster) -> None:
+async def test_large_call_waiting_for_capacity_ends_at_its_deadline(cluster: Cluster) -> None:
     host, caller = await cluster.pair(Patient)
     large = Text("x" * (16 << 20))
     calls = [asyncio.ensure_future(caller.send_message(large, agent("patient"))) for _ in range(4)]
@@ -67,7 +67,7 @@ async def test_large_call_that_waits_for_room_ends_at_its_deadline(cluster: Clus
     await within(asyncio.gather(*calls))
 
 
-async def test_caller_of_a_process_that_stands_still_is_told_so_and_nothing_is_sent(
+async def test_calls_beyond_the_window_of_a_stalled_process_fail_without_being_sent(
     cluster: Cluster, launch: Launch
 ) -> None:
     caller = await cluster.host(discovery="mdns", send_timeout_s=0.2)

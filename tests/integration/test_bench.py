@@ -48,7 +48,7 @@ def listing(folder: Path) -> set[Path]:
 
 @pytest.mark.timeout(QUICK_DEADLINE_S + 20)
 @pytest.mark.soak
-def test_quick_run_has_every_row_with_figures_and_writes_nothing_but_what_is_named(tmp_path: Path) -> None:
+def test_quick_run_measures_every_row_and_writes_only_the_named_files(tmp_path: Path) -> None:
     before = listing(ROOT / "tools")
 
     shown = bench("--quick", "--json", str(tmp_path / "run.json"), deadline_s=QUICK_DEADLINE_S)
@@ -89,7 +89,7 @@ def test_row_is_measured_and_compared_with_its_goal(tmp_path):
     assert goal["achieved"] > 0
 
 
-def test_profile_shows_where_the_time_of_both_sides_goes(tmp_path: Path) -> None:
+def test_profile_breaks_down_the_time_on_both_sides(tmp_path: Path) -> None:
     bench("profile", "--seconds", "0.5", "--json", str(tmp_path / "profile.json"))
 
     found = json.loads((tmp_path / "profile.json").read_text())["profiles"]["zmqagents"]
@@ -127,7 +127,7 @@ def measuring() -> Iterator[tuple[subprocess.Popen[str], Sequence[psutil.Process
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, *soak(signal.SIGTERM)])
-def test_bench_leaves_no_process_behind_when_it_is_asked_to_end(
+def test_bench_leaves_no_process_behind_when_terminated(
     measuring: tuple[subprocess.Popen[str], Sequence[psutil.Process]], number: signal.Signals
 ) -> None:
     conductor, children = measuring

@@ -86,7 +86,7 @@ async def test_errors_reach_the_calling_thread(connect, tmp_path):
         connect(clutser="shop")
 
 
-async def test_stream_yields_parts_and_then_the_answer(connect):
+async def test_stream_yields_parts_and_then_the_response(connect):
     def read(client):
         with client.stream("a b c", CLERK) as parts:
             assert next(iter(parts)) == "a"

@@ -59,14 +59,14 @@ async def scene(cluster: Cluster, launch: Launch) -> Scene:
     return Scene(cluster, launch, caller, helper)
 
 
-async def test_agent_that_is_to_move_to_a_process_that_joins_is_called_back(scene: Scene) -> None:
+async def test_agent_migrating_to_a_joining_process_accepts_callbacks(scene: Scene) -> None:
     [first] = await scene.host("w1", policy="rebalance")
     async with scene.asking():
         [second] = await scene.host("w2", policy="rebalance")
     assert set((await within(places(scene.caller, KEYS))).values()) == {first.pid, second.pid}
 
 
-async def test_agent_of_a_process_that_leaves_is_called_back(scene: Scene) -> None:
+async def test_agent_of_a_leaving_process_accepts_callbacks(scene: Scene) -> None:
     first, second = await scene.host("w1", "w2")
     async with scene.asking():
         leaving = asyncio.ensure_future(first.stop())
@@ -77,7 +77,7 @@ async def test_agent_of_a_process_that_leaves_is_called_back(scene: Scene) -> No
     assert load.highest == dict.fromkeys(KEYS, 2)
 
 
-async def test_agent_that_no_other_process_can_take_is_called_back_while_its_own_leaves(scene: Scene) -> None:
+async def test_agent_without_another_host_accepts_callbacks_while_its_process_leaves(scene: Scene) -> None:
     [only] = await scene.host("w1")
     async with scene.asking():
         leaving = asyncio.ensure_future(only.stop())

@@ -41,7 +41,7 @@ async def small_calls_and_events_pass(host: Program, caller: Program) -> None:
     assert len(await ask(host, "heard", count=100)) == 100
 
 
-async def test_small_calls_and_events_pass_while_large_calls_are_handled_and_others_wait_for_room(
+async def test_small_calls_and_events_pass_while_large_calls_run_or_wait_for_capacity(
     cluster: Cluster, launch: Launch
 ) -> None:
     host, caller = await host_and_caller(cluster, launch)
@@ -53,7 +53,7 @@ async def test_small_calls_and_events_pass_while_large_calls_are_handled_and_oth
     assert await told(caller, "call_at_once", DEADLINE_S) == {str(8 * MIB): 10}
 
 
-async def test_ten_thousand_calls_are_handled_at_once_and_events_and_others_pass(
+async def test_ten_thousand_concurrent_handlers_do_not_block_events_and_other_calls(
     cluster: Cluster, launch: Launch
 ) -> None:
     host, caller = await host_and_caller(cluster, launch)
@@ -64,13 +64,13 @@ async def test_ten_thousand_calls_are_handled_at_once_and_events_and_others_pass
     assert await told(caller, "call_at_once", DEADLINE_S) == {"1": 10_000}
 
 
-async def test_handler_of_a_very_large_call_asks_back_and_is_asked_again(cluster: Cluster, launch: Launch) -> None:
+async def test_handler_of_a_very_large_call_calls_back_and_is_called_again(cluster: Cluster, launch: Launch) -> None:
     left, _ = await partners(cluster, launch)
     answers = await ask(left, "call_at_once", agent_type="right", count=3, size=33 * MIB, deadline_s=DEADLINE_S)
     assert answers == {"0": 3}
 
 
-async def test_nine_thousand_calls_each_way_whose_handlers_all_ask_back_are_answered(
+async def test_nine_thousand_calls_each_way_complete_when_every_handler_calls_back(
     cluster: Cluster, launch: Launch
 ) -> None:
     left, right = await partners(cluster, launch)

@@ -85,7 +85,7 @@ async def ended(patient: Patient) -> float:
 # -- cancelling ------------------------------------------------------------------------------------------------------
 
 
-async def test_cancelled_token_reaches_the_remote_handlers_token_at_once_and_its_task_after_the_grace(
+async def test_cancellation_reaches_the_remote_token_at_once_and_the_task_after_the_grace_period(
     remote: Scene,
 ) -> None:
     token = CancellationToken()
@@ -100,7 +100,7 @@ async def test_cancelled_token_reaches_the_remote_handlers_token_at_once_and_its
     assert await ended(patient) - cancelled_s > GRACE_S / 2
 
 
-async def test_handler_that_heeds_its_token_is_left_to_end_by_itself(remote: Scene) -> None:
+async def test_handler_that_honours_its_token_is_not_cancelled(remote: Scene) -> None:
     token = CancellationToken()
     call = asyncio.ensure_future(remote.caller.send_message(Text("?"), agent("patient"), cancellation_token=token))
     patient = await remote.patient()
@@ -128,7 +128,7 @@ async def test_wait_for_of_the_caller_ends_the_handler(scene: Scene) -> None:
     await ended(await scene.patient())
 
 
-async def test_cancelled_call_within_a_call_ends_both_handlers(remote: Scene) -> None:
+async def test_cancelled_nested_call_ends_both_handlers(remote: Scene) -> None:
     call = asyncio.ensure_future(remote.caller.send_message(Text("?"), agent("relay")))
     patient = await remote.patient()
     call.cancel()
@@ -147,24 +147,24 @@ async def test_call_past_its_timeout_is_a_timeout_error_and_its_handler_ends(sce
     await ended(await scene.patient())
 
 
-async def test_call_past_the_timeout_around_it_is_a_timeout_error(scene: Scene) -> None:
+async def test_call_past_its_enclosing_timeout_is_a_timeout_error(scene: Scene) -> None:
     with call_timeout(TIMEOUT_S), pytest.raises(CallTimeoutError):
         await within(scene.caller.send_message(Text("?"), agent("patient")))
     await ended(await scene.patient())
 
 
-async def test_earliest_of_several_timeouts_holds(remote: Scene) -> None:
+async def test_earliest_of_several_timeouts_applies(remote: Scene) -> None:
     with call_timeout(TIMEOUT_S), call_timeout(3_600), pytest.raises(CallTimeoutError):
         await within(remote.caller.send_message(Text("?"), agent("patient"), timeout_s=3_600))
 
 
-async def test_default_timeout_of_the_runtime_holds_for_calls_without_their_own(cluster: Cluster) -> None:
+async def test_default_timeout_applies_to_calls_without_their_own(cluster: Cluster) -> None:
     _, caller = await cluster.pair(Patient, call_timeout_s=TIMEOUT_S)
     with pytest.raises(CallTimeoutError):
         await within(caller.send_message(Text("?"), agent("patient")))
 
 
-async def test_call_within_a_call_inherits_the_deadline_across_processes(remote: Scene, cluster: Cluster) -> None:
+async def test_nested_call_inherits_the_deadline_across_processes(remote: Scene, cluster: Cluster) -> None:
     third = await cluster.host()
     with pytest.raises(CallTimeoutError):
         await within(third.send_message(Text("?"), agent("relay"), timeout_s=TIMEOUT_S))
@@ -174,7 +174,7 @@ async def test_call_within_a_call_inherits_the_deadline_across_processes(remote:
     await ended(await remote.patient())
 
 
-async def test_call_within_a_local_call_inherits_its_deadline(cluster: Cluster) -> None:
+async def test_nested_local_call_inherits_its_deadline(cluster: Cluster) -> None:
     await cluster.host(Patient)
     middle = await cluster.host(Relay)
     with pytest.raises(CallTimeoutError):
@@ -183,7 +183,7 @@ async def test_call_within_a_local_call_inherits_its_deadline(cluster: Cluster) 
     await eventually(lambda: relay.outcome is not None)
 
 
-async def test_deadline_of_a_call_does_not_bind_what_an_event_sets_off(scene: Scene) -> None:
+async def test_call_deadline_does_not_apply_to_work_triggered_by_an_event(scene: Scene) -> None:
     await scene.host.add_subscription(TypeSubscription("news", "detached"))
     await eventually(lambda: node_of(scene.caller).directory.agent_types("news"))
     with call_timeout(TIMEOUT_S):
@@ -196,7 +196,7 @@ async def test_deadline_of_a_call_does_not_bind_what_an_event_sets_off(scene: Sc
     await eventually(lambda: detached.answer == Text("because of an event"))
 
 
-async def test_deadline_around_start_does_not_bind_what_comes_in(cluster: Cluster) -> None:
+async def test_deadline_around_start_does_not_apply_to_incoming_messages(cluster: Cluster) -> None:
     host = cluster.make()
     await Patient.register(host, "patient", Patient)
     await Relay.register(host, "relay", Relay)
@@ -211,7 +211,7 @@ async def test_deadline_around_start_does_not_bind_what_comes_in(cluster: Cluste
     assert await within(call) == Text("?")
 
 
-async def test_answer_after_the_deadline_is_dropped_and_counted(remote: Scene) -> None:
+async def test_response_after_the_deadline_is_dropped_and_counted(remote: Scene) -> None:
     with pytest.raises(CallTimeoutError):
         await within(remote.caller.send_message(Text("?"), agent("patient"), timeout_s=TIMEOUT_S))
     patient = await remote.patient()

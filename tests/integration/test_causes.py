@@ -53,7 +53,7 @@ async def test_other_key_is_named(cluster: Cluster) -> None:
     assert "another cluster key" in await cause(caller, "another cluster key")
 
 
-async def test_who_waits_long_for_a_host_is_told_so_once(
+async def test_long_wait_for_a_host_is_logged_once(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("zmqagents.runtime.calls.routes.WARN_AFTER_S", 0.05)
@@ -79,7 +79,7 @@ async def test_seed_that_refuses_is_named(cluster: Cluster) -> None:
     assert silent in await cause(caller, silent)
 
 
-async def test_seed_that_is_another_program_is_told_as_one(cluster: Cluster) -> None:
+async def test_seed_that_is_another_program_is_reported_as_such(cluster: Cluster) -> None:
     async with other_program() as endpoint:
         caller = await cluster.host(seeds=[endpoint], discovery_timeout_s=0.1)
         text = await cause(caller, "accepts connections")
@@ -106,7 +106,7 @@ async def test_forwarder_of_another_cluster_is_named(cluster: Cluster) -> None:
         assert lab.name in text
 
 
-async def test_what_a_peer_has_written_does_not_steer_the_terminal(cluster: Cluster) -> None:
+async def test_peer_supplied_text_cannot_control_the_terminal(cluster: Cluster) -> None:
     caller = await cluster.host(discovery_timeout_s=0.0)
     running = caller._lifecycle.running
     assert running is not None
@@ -114,13 +114,13 @@ async def test_what_a_peer_has_written_does_not_steer_the_terminal(cluster: Clus
     assert r"it said: \x1b[2J" in await cause(caller, "it said")
 
 
-async def test_wait_for_agents_that_is_in_vain_says_why(cluster: Cluster) -> None:
+async def test_failed_wait_for_agents_explains_why(cluster: Cluster) -> None:
     runtime = await cluster.host(seeds=[NOBODY])
     with pytest.raises(TimeoutError, match=re.escape(f"no response from the seed {NOBODY}")):
         await within(runtime.wait_for_agents("echo", 1, 0.1))
 
 
-async def test_deadline_that_passes_before_anybody_hosts_the_type_is_a_timeout_with_its_time(cluster: Cluster) -> None:
+async def test_deadline_before_any_host_appears_is_a_timeout_with_its_duration(cluster: Cluster) -> None:
     caller = await cluster.host(seeds=[NOBODY], discovery_timeout_s=NEVER_S)
     began_s = asyncio.get_running_loop().time()
     with pytest.raises(CallTimeoutError, match=r"within 0\.3 s: no process .* hosts agent type 'echo'") as ended:
@@ -129,7 +129,7 @@ async def test_deadline_that_passes_before_anybody_hosts_the_type_is_a_timeout_w
     assert NOBODY in str(ended.value)
 
 
-async def test_deadline_that_passes_while_a_call_is_sent_on_is_a_timeout_with_its_time(cluster: Cluster) -> None:
+async def test_deadline_during_a_redirect_is_a_timeout_with_its_duration(cluster: Cluster) -> None:
     host, caller = await cluster.pair()
     await eventually(lambda: caller.peers()[0].connected)
     node_of(caller).agents.locations.learn("echo/default", node_of(host).node_id)  # as if it had been there

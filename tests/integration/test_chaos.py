@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("options", ["--seconds 4", *soak("--seconds 30 --gentle", "--seconds 30", *PIPELINES)])
-def test_every_promise_is_kept(options: str) -> None:
+def test_every_guarantee_holds(options: str) -> None:
     done = subprocess.run(
         [*COMMAND, "--seed", "1", *options.split()], cwd=ROOT, capture_output=True, text=True, check=False
     )

@@ -31,7 +31,7 @@ def findings_of(done: Ended) -> dict[str, dict[str, Any]]:
     return {finding["check"]: finding for finding in done.document["findings"]}
 
 
-async def test_peers_lists_two_processes_that_mdns_shows(launch: Launch) -> None:
+async def test_peers_lists_two_processes_discovered_by_mdns(launch: Launch) -> None:
     cluster = new_name()
     started = await actors.start(launch, cluster, "worker-1", "worker-2", kinds={"tally": "tally"})
     plain, document = await asyncio.gather(
@@ -75,7 +75,7 @@ async def test_peers_of_an_empty_cluster_is_an_empty_list_and_no_failure() -> No
     assert document.document["peers"] == []
 
 
-async def test_peers_gets_in_with_a_key_file_and_not_without(cluster: Cluster, tmp_path: Path) -> None:
+async def test_peers_is_admitted_only_with_a_key_file(cluster: Cluster, tmp_path: Path) -> None:
     key = make_key()
     file = tmp_path / "cluster.key"
     file.write_text(f"{key}\n")
@@ -88,7 +88,7 @@ async def test_peers_gets_in_with_a_key_file_and_not_without(cluster: Cluster, t
     assert key not in inside.stdout + inside.stderr + outside.stdout + outside.stderr
 
 
-async def test_key_file_of_the_command_line_counts_beside_a_broken_one_in_the_environment(tmp_path: Path) -> None:
+async def test_key_file_option_overrides_a_broken_one_in_the_environment(tmp_path: Path) -> None:
     file = tmp_path / "cluster.key"
     file.write_text(make_key())
     sent = ["peers", "--cluster", new_name(), "--discovery", "none", "--wait", "0"]
@@ -152,7 +152,7 @@ async def test_doctor_fails_for_a_key_file_without_a_key_and_does_not_show_it(tm
     assert "not-a-long-secret" not in plain.stdout + plain.stderr + document.stdout + document.stderr
 
 
-async def test_doctor_fails_for_a_port_that_another_program_has() -> None:
+async def test_doctor_fails_for_a_port_used_by_another_program() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         sent = ["doctor", "--cluster", new_name(), "--discovery", "none", "--wait", "0", "--json"]
@@ -164,7 +164,7 @@ async def test_doctor_fails_for_a_port_that_another_program_has() -> None:
     assert "ZMQAGENTS_PORT" in ports["advice"]
 
 
-async def test_doctor_takes_the_port_of_a_process_of_the_cluster_for_its_own(cluster: Cluster) -> None:
+async def test_doctor_accepts_a_port_used_by_a_cluster_member(cluster: Cluster) -> None:
     host = await cluster.host(Echo)
     port = endpoint_of(host).rpartition(":")[2]
     done = await run("doctor", *at(cluster, endpoint_of(host)), *LOOK, "--json", ZMQAGENTS_PORT=port)
@@ -172,7 +172,7 @@ async def test_doctor_takes_the_port_of_a_process_of_the_cluster_for_its_own(clu
     assert "node-1, which is in the cluster" in findings_of(done)["ports"]["seen"]
 
 
-async def test_doctor_tells_of_processes_with_another_key(cluster: Cluster, tmp_path: Path) -> None:
+async def test_doctor_reports_processes_with_another_key(cluster: Cluster, tmp_path: Path) -> None:
     host = await cluster.host(Echo, cluster_key=make_key())
     file = tmp_path / "cluster.key"
     file.write_text(make_key())
@@ -187,7 +187,7 @@ async def test_doctor_tells_of_processes_with_another_key(cluster: Cluster, tmp_
     assert "another cluster key" in findings["kept out"]["seen"]
 
 
-async def test_doctor_tells_of_two_policies_for_one_type(cluster: Cluster) -> None:
+async def test_doctor_reports_two_policies_for_one_type(cluster: Cluster) -> None:
     host = await cluster.host(Echo, placements={"echo": "random"})
     await cluster.host(Echo)
     done = await run("doctor", *at(cluster, endpoint_of(host)), *LOOK, "--json")
@@ -199,7 +199,7 @@ async def test_doctor_tells_of_two_policies_for_one_type(cluster: Cluster) -> No
     ("option", "value", "check"),
     [("--interface", "eth99", "interfaces"), ("--listen", "192.0.2.77", "settings")],
 )
-async def test_doctor_fails_for_a_setting_that_this_host_can_not_have(option: str, value: str, check: str) -> None:
+async def test_doctor_fails_for_a_setting_that_this_host_cannot_satisfy(option: str, value: str, check: str) -> None:
     done = await run("doctor", "--cluster", new_name(), option, value, "--wait", "0", "--json")
     assert done.status == 1
     assert findings_of(done)[check]["status"] == "fail"

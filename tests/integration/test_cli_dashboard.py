@@ -28,7 +28,7 @@ async def status(address: str, **headers: str) -> int:
     return await asyncio.to_thread(get)
 
 
-async def test_page_is_only_for_those_who_have_its_address() -> None:
+async def test_page_requires_its_token_and_an_allowed_host() -> None:
     async with command("dashboard", "--cluster", new_name(), "--listen", "loopback") as process:
         assert process.stdout is not None
         address = (await within(process.stdout.readline())).decode().strip()
@@ -39,7 +39,7 @@ async def test_page_is_only_for_those_who_have_its_address() -> None:
         assert await status(address, Host="evil.example") == 421
 
 
-async def test_page_for_others_is_at_each_printed_address_and_allowed_host() -> None:
+async def test_shared_page_is_served_at_each_printed_address_and_allowed_host() -> None:
     arguments = ("--host", "0.0.0.0", "--allowed-host", "Shop.example", "--cluster", new_name(), "--listen", "loopback")
     async with command("dashboard", *arguments) as process:
         assert process.stdout is not None
@@ -51,7 +51,7 @@ async def test_page_for_others_is_at_each_printed_address_and_allowed_host() -> 
         assert await status(addresses[-1], Host="evil.example") == 421
 
 
-async def test_host_that_is_not_of_this_machine_is_named_as_the_reason() -> None:
+async def test_non_local_host_is_named_as_the_cause() -> None:
     ended = await run("dashboard", "--host", "nosuchhost.invalid")
     assert ended.status == 1
     assert "--host takes an address or a name of this machine" in ended.stderr

@@ -29,7 +29,7 @@ async def line_with(process: asyncio.subprocess.Process, pattern: str) -> re.Mat
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
-async def test_gateway_tells_who_comes_and_goes_and_ends_cleanly_under_load(number: signal.Signals) -> None:
+async def test_gateway_logs_joins_and_departures_and_exits_cleanly_under_load(number: signal.Signals) -> None:
     arguments = ("--bind", "127.0.0.1:0", "--cluster", new_name(), "--listen", "loopback")
     async with command("gateway", *arguments) as process:
         address = (await line_with(process, r"can connect to (\S+);"))[1]
@@ -70,7 +70,7 @@ async def test_gateway_beyond_loopback_without_protection_says_what_to_set() -> 
     assert "ZMQAGENTS_GATEWAY_TOKEN" in ended.stderr
 
 
-async def test_second_gateway_at_a_port_says_that_it_is_taken() -> None:
+async def test_second_gateway_reports_that_the_port_is_in_use() -> None:
     arguments = ("--cluster", new_name(), "--listen", "loopback")
     async with command("gateway", "--bind", "127.0.0.1:0", *arguments) as process:
         address = (await line_with(process, r"can connect to (\S+);"))[1]

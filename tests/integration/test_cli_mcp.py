@@ -108,7 +108,7 @@ def text_of(result: types.CallToolResult) -> str:
     return content.text
 
 
-async def test_tools_are_the_messages_that_agents_answer(cluster: Cluster) -> None:
+async def test_tools_are_the_messages_that_agents_handle(cluster: Cluster) -> None:
     host = await cluster.host(Translator, Counter)
     async with client_of(host) as client:
         tools = {tool.name: tool for tool in (await client.list_tools()).tools}
@@ -120,7 +120,7 @@ async def test_tools_are_the_messages_that_agents_answer(cluster: Cluster) -> No
     assert schema["properties"]["agent_key"]["default"] == "default"
 
 
-async def test_tool_calls_the_agent_and_gives_its_answer(cluster: Cluster) -> None:
+async def test_tool_calls_the_agent_and_gives_its_response(cluster: Cluster) -> None:
     host = await cluster.host(Translator, Counter)
     async with client_of(host) as client:
         translated = await client.call_tool("translator-Text", {"content": "cheese"})

@@ -55,7 +55,7 @@ def at(runtime: ZmqAgentRuntime) -> list[str]:
     return ["--cluster", runtime.config.cluster, "--seed", endpoint_of(runtime), "--discovery", "none"]
 
 
-async def test_call_prints_the_reply_as_json(cluster: Cluster) -> None:
+async def test_call_prints_the_response_as_json(cluster: Cluster) -> None:
     host = await cluster.host(Echo)
     done = await run("call", "echo/one", '{"content": "grüße"}', "--message-type", "Text", *at(host))
     assert (done.status, done.stdout, done.stderr) == (0, '{"content": "gr\\u00fc\\u00dfe"}\n', "")
@@ -79,7 +79,7 @@ async def test_call_reads_a_message_from_standard_input_and_its_cluster_from_the
     }
 
 
-async def test_call_that_visits_takes_neither_port_nor_label_of_the_environment(cluster: Cluster) -> None:
+async def test_call_ignores_the_port_and_label_in_the_environment(cluster: Cluster) -> None:
     host = await cluster.host(Echo)
     port = endpoint_of(host).rpartition(":")[2]
     sent = ["call", "echo", '{"content": "x"}', "--message-type", "Text", *at(host)]
@@ -122,7 +122,7 @@ async def test_call_shows_a_remote_exception_and_its_traceback_when_asked(
     assert "on_text" in error["remote_traceback"]
 
 
-async def test_call_fails_when_its_time_is_up(cluster: Cluster) -> None:
+async def test_call_fails_on_timeout(cluster: Cluster) -> None:
     host = await cluster.host(Patient)
     sent = ["call", "patient", '{"content": ""}', "--message-type", "Text", "--timeout", "0.2", "--json"]
     done = await run(*sent, *at(host))
@@ -148,7 +148,7 @@ async def test_call_that_is_interrupted_cancels_the_handler_leaves_and_says_so(
     await eventually(lambda: not host.peers())
 
 
-async def test_call_with_a_type_that_its_home_does_not_read_says_what_it_reads(cluster: Cluster) -> None:
+async def test_call_with_an_unsupported_message_type_lists_the_supported_ones(cluster: Cluster) -> None:
     host = await cluster.host(Echo)
     done = await run("call", "echo", "{}", "--message-type", "Txt", *at(host))
     assert done.status == 1
@@ -158,14 +158,14 @@ async def test_call_with_a_type_that_its_home_does_not_read_says_what_it_reads(c
     )
 
 
-async def test_call_with_another_json_than_the_class_wants_says_what_is_missing(cluster: Cluster) -> None:
+async def test_call_with_mismatched_json_names_the_missing_field(cluster: Cluster) -> None:
     host = await cluster.host(Echo)
     done = await run("call", "echo", '{"contents": ""}', "--message-type", "Text", *at(host))
     assert done.status == 1
     assert "`content`" in done.stderr
 
 
-async def test_call_prints_a_reply_that_is_not_json_in_base64(cluster: Cluster) -> None:
+async def test_call_prints_a_response_that_is_not_json_in_base64(cluster: Cluster) -> None:
     host = cluster.make()
     host.add_message_serializer(MsgpackSerializer(Packed))
     await Packer.register(host, "packer", Packer)
@@ -242,7 +242,7 @@ async def test_publish_waits_for_a_subscriber_that_comes(cluster: Cluster) -> No
     assert instance_of(host, "counter/default").total == 1
 
 
-async def test_publish_does_not_wait_longer_than_it_is_told_for_handlers(cluster: Cluster) -> None:
+async def test_publish_waits_for_handlers_no_longer_than_its_timeout(cluster: Cluster) -> None:
     host = await cluster.host(Patient)
     await host.add_subscription(TypeSubscription("texts", "patient"))
     sent = ["publish", "texts", '{"content": ""}', "--message-type", "Text", "--timeout", "0.1", "--json"]

@@ -38,7 +38,7 @@ async def add(runtime: ZmqAgentRuntime, number: int) -> int:
     return answer.value
 
 
-async def test_running_agent_goes_on_with_the_state_that_was_imported(cluster: Cluster, store: str) -> None:
+async def test_running_agent_continues_with_the_imported_state(cluster: Cluster, store: str) -> None:
     host = await cluster.host(Counter, state=store)
     assert await add(host, 1) == 1
     line = json.dumps({"agent": "counter/default", "state": {"total": 40}})
@@ -47,7 +47,7 @@ async def test_running_agent_goes_on_with_the_state_that_was_imported(cluster: C
     assert await add(host, 2) == 42
 
 
-async def test_running_agent_begins_anew_once_it_was_forgotten(cluster: Cluster, store: str) -> None:
+async def test_running_agent_starts_fresh_after_forget(cluster: Cluster, store: str) -> None:
     host = await cluster.host(Counter, state=store)
     assert await add(host, 5) == 5
     await within(host.remind(COUNTER, Number(1), in_s=3_600, name="hourly"))
@@ -67,7 +67,7 @@ async def test_import_that_waits_for_its_input_is_ended_by_ctrl_c(store: str, tm
         assert (await ended(process)).stderr == "interrupted\n"
 
 
-async def test_export_ends_quietly_when_nobody_reads_on(store: str) -> None:
+async def test_export_exits_quietly_on_a_broken_pipe(store: str) -> None:
     lines = "".join(f'{{"agent": "a/{n}", "state": {{"text": "{"x" * 1_000}"}}}}\n' for n in range(1_000))
     done = await run("state", "import", "-", "--state", store, text=lines)
     assert done.status == 0, done.stderr

@@ -221,7 +221,7 @@ async def test_children_share_the_slots_of_the_parents_that_await_them(scene):
     assert succeeded(await scene.finish(*calls))
 
 
-async def test_pools_that_wait_for_each_other_go_on(scene):
+async def test_pools_that_wait_for_each_other_make_progress(scene):
     for agent_type in "ab":
         await scene.host(agent_type, per_process=1)
     calls = [scene.call("a/1", "x", "b/2"), scene.call("b/1", "y", "a/2")]
@@ -229,7 +229,7 @@ async def test_pools_that_wait_for_each_other_go_on(scene):
     assert succeeded(await scene.finish(*calls))
 
 
-async def test_parent_goes_on_when_its_child_queues_behind_a_message_that_needs_its_slot(scene):
+async def test_parent_progresses_when_its_child_queues_behind_a_message_that_needs_its_slot(scene):
     await scene.host("a", per_agent=1, per_process=1)
     calls = [scene.call("a/1", "x", "a/2"), scene.call("a/2", "y")]
     await scene.reaches(started=1, queued=1)

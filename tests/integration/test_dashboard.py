@@ -64,7 +64,7 @@ async def research(launch: Launch, cluster: Cluster, *roles: str) -> dict[str, P
     return started
 
 
-async def test_page_tells_what_goes_wrong(cluster: Cluster, launch: Launch, page: Page) -> None:
+async def test_page_reports_problems(cluster: Cluster, launch: Launch, page: Page) -> None:
     await expect(page.get_by_text("No processes in cluster")).to_be_visible(timeout=SHOWN_MS)
     programs = await research(launch, cluster, "edge", "brain", "field-1", "field-2", "store")
     for agent_type in ("gateway", "planner", "researcher", "browser", "memory", "ledger"):
@@ -99,7 +99,7 @@ async def test_page_finds_an_agent_without_creating_it(cluster: Cluster, launch:
         await expect(page.locator("output")).to_contain_text(answer, timeout=SHOWN_MS)
 
 
-async def test_page_that_nobody_sees_stops_looking_until_it_is_shown_again(page: Page) -> None:
+async def test_hidden_page_stops_polling_until_it_is_visible_again(page: Page) -> None:
     async def show(*, hidden: bool) -> None:
         await page.evaluate(
             """(hidden) => {

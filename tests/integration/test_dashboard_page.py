@@ -72,7 +72,7 @@ def calls(count: int, error: str = "", place: int = 5, to: str = "browser") -> R
     return Row(to, "Fetch", "call", "planner", error, count=count, buckets=[0] * place + [count])
 
 
-async def test_failed_calls_count_once_whoever_sees_them(show: Show) -> None:
+async def test_failed_calls_count_once_whichever_process_reports_them(show: Show) -> None:
     handled = [calls(60), calls(30, "CancelledError")]
     called = [calls(60, place=13), calls(40, "CallTimeoutError", place=13), calls(10, "AgentNotFound", to="nobody")]
     page = await show([look(0, figures(0, [])), look(5, figures(5, handled, called=called))])
@@ -81,7 +81,7 @@ async def test_failed_calls_count_once_whoever_sees_them(show: Show) -> None:
     await expect(page.get_by_role("status")).to_contain_text("nobody fails 100 % of its messages: AgentNotFound")
 
 
-async def test_blocked_process_does_nothing_until_it_answers(show: Show) -> None:
+async def test_blocked_process_shows_no_activity_until_it_responds(show: Show) -> None:
     working = [look(second, figures(second, [calls(50 * second)])) for second in range(6)]
     blocked = [look(5 + late, Seen("field", "field", "up", "direct", late_s=late)) for late in range(1, 7)]
     page = await show([*working, *blocked])
@@ -95,7 +95,7 @@ async def test_blocked_process_does_nothing_until_it_answers(show: Show) -> None
     await expect(page.get_by_role("status")).to_contain_text("Nothing needs attention")
 
 
-async def test_curves_begin_two_minutes_ago_however_often_the_dashboard_looks(show: Show) -> None:
+async def test_charts_cover_two_minutes_at_any_polling_interval(show: Show) -> None:
     page = await show(look(second, figures(second, [calls(50 * min(second, 100))])) for second in range(0, 250, 2))
     await page.locator("[data-name=calls] .u-over").hover(position={"x": 1, "y": 5})
     await expect(page.locator("[data-name=calls]")).to_contain_text(re.compile(r"Calls\s*0 per second"))
@@ -108,7 +108,7 @@ async def test_cluster_that_died_is_remembered(show: Show) -> None:
     await expect(page.get_by_text("No processes in cluster shop")).to_be_visible()
 
 
-async def test_long_names_and_many_findings_leave_everything_in_its_place(show: Show) -> None:
+async def test_long_names_and_many_findings_do_not_break_the_layout(show: Show) -> None:
     async def top(page: Page) -> float:
         return float(await page.evaluate("document.querySelector('main').getBoundingClientRect().top"))
 

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.integration
 STANDS_STILL_MS = 5_000  # far longer than it takes to give two calls up, on a busy machine too
 
 
-async def test_call_given_up_while_its_process_stood_still_is_not_handled(cluster: Cluster, launch: Launch) -> None:
+async def test_call_abandoned_while_its_host_was_stalled_is_not_handled(cluster: Cluster, launch: Launch) -> None:
     caller = await cluster.host(discovery="mdns")
     member = await launch("member", cluster=cluster.name, instance_id="stands still", agents=["busy", "slow"])
     await member.report("started")

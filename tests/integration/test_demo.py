@@ -51,7 +51,7 @@ def children_once_said(demo: subprocess.Popen[str], said: str) -> list[psutil.Pr
     raise AssertionError(output)
 
 
-def test_demo_shows_discovery_calls_an_event_and_a_kill_and_ends_well(demo: subprocess.Popen[str]) -> None:
+def test_demo_shows_discovery_calls_an_event_and_a_kill_and_succeeds(demo: subprocess.Popen[str]) -> None:
     output, _ = demo.communicate(timeout=DEADLINE_S)
 
     assert demo.returncode == 0, output
@@ -65,7 +65,7 @@ def test_demo_shows_discovery_calls_an_event_and_a_kill_and_ends_well(demo: subp
 
 @pytest.mark.parametrize("said", ["joined", *soak("started   coordinator")])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_demo_leaves_no_process_behind_when_it_is_asked_to_end(
+def test_demo_leaves_no_process_behind_when_terminated(
     demo: subprocess.Popen[str], number: signal.Signals, said: str
 ) -> None:
     children = children_once_said(demo, said)

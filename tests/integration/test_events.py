@@ -168,7 +168,7 @@ async def test_event_reaches_an_agent_once_though_two_processes_subscribe_it(sce
     await scene.heard(("recorder/default", "hi"))
 
 
-async def test_prefix_subscription_matches_what_begins_with_it(scene: Scene) -> None:
+async def test_prefix_subscription_matches_topics_with_the_prefix(scene: Scene) -> None:
     await scene.subscribe(TypePrefixSubscription("ne", "recorder"))
     await scene.publish(Text("yes"), "news")
     await scene.publish(Text("no"), "views")
@@ -192,7 +192,7 @@ async def test_direct_topic_of_a_remote_agent_reaches_it(cluster: Cluster) -> No
     assert log == [("recorder/k", "hi")]
 
 
-async def test_subscription_of_a_users_own_class_is_evaluated_by_its_owner_once_a_topic(scene: Scene) -> None:
+async def test_custom_subscription_is_evaluated_by_its_owner_once_per_topic(scene: Scene) -> None:
     OnlyEven.asked = 0
     await scene.subscribe(OnlyEven("recorder"))
     for number in (1, 2, 2, 2):
@@ -211,7 +211,7 @@ async def test_owner_is_asked_again_once_its_subscriptions_have_changed(scene: S
     await scene.heard(*[("recorder/even", 2)] * 2)
 
 
-async def test_subscription_whose_class_raises_does_not_keep_the_event_from_others(
+async def test_subscription_that_raises_does_not_block_other_subscribers(
     scene: Scene, caplog: pytest.LogCaptureFixture
 ) -> None:
     await scene.subscribe(OnlyEven("recorder"))
@@ -221,7 +221,7 @@ async def test_subscription_whose_class_raises_does_not_keep_the_event_from_othe
     assert "even-recorder" in caplog.text
 
 
-async def test_publisher_does_not_hear_itself_wherever_it_was_told_to_publish(cluster: Cluster) -> None:
+async def test_publisher_does_not_receive_its_own_event_from_any_process(cluster: Cluster) -> None:
     log: list[tuple[str, object]] = []
     host, caller = await cluster.pair(Publisher)
     await Recorder.register(caller, "recorder", lambda: Recorder(log))
@@ -282,9 +282,7 @@ async def test_events_that_nobody_is_subscribed_to_are_dead_letters_and_logged_o
     assert [record.levelname for record in logged] == ["INFO", "INFO"]
 
 
-async def test_hook_for_dead_letters_that_raises_disturbs_nobody(
-    cluster: Cluster, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_dead_letter_hook_that_raises_does_no_harm(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     def hook(letter: DeadLetter) -> None:
         raise ValueError("the hook's own fault")
 
@@ -293,7 +291,7 @@ async def test_hook_for_dead_letters_that_raises_disturbs_nobody(
     assert "the hook's own fault" in caplog.text
 
 
-async def test_recipients_are_found_anew_when_a_subscriber_has_come_or_a_host_has_gone(cluster: Cluster) -> None:
+async def test_recipients_are_resolved_again_when_a_subscriber_joins_or_a_host_leaves(cluster: Cluster) -> None:
     logs: dict[str, list[tuple[str, object]]] = {"early": [], "late": [], "next home": []}
 
     async def listener(agent_type: str, log: str) -> ZmqAgentRuntime:

@@ -68,7 +68,7 @@ def test_group_chat_shows_what_writer_and_editor_say_in_their_processes(stage: S
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="Agent Framework needs Python 3.11")
-def test_group_chat_moves_to_the_other_framework_one_by_one(stage: Stage) -> None:
+def test_group_chat_migrates_to_the_other_framework_one_agent_at_a_time(stage: Stage) -> None:
     hosts = [stage.start("group_chat.writer"), stage.start("workflow.editor")]
     old, new = (stage.start(f"{folder}.chat").finish() for folder in ("group_chat", "workflow"))
     assert {line for line in old if line} == shown("Run a group chat across processes")
@@ -78,7 +78,7 @@ def test_group_chat_moves_to_the_other_framework_one_by_one(stage: Stage) -> Non
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="LangGraph and Pydantic AI need Python 3.11")
-def test_poets_of_three_frameworks_are_agents_like_any(stage: Stage) -> None:
+def test_poets_of_three_frameworks_behave_as_ordinary_agents(stage: Stage) -> None:
     names = ("langgraph", "pydantic_ai", "openai_agents")
     hosts = {name: stage.start(f"other_frameworks.with_{name}") for name in names}
     assert set(stage.start("other_frameworks.reader").finish()) == shown("Put another framework behind an agent")
@@ -86,7 +86,7 @@ def test_poets_of_three_frameworks_are_agents_like_any(stage: Stage) -> None:
         assert host.stop() == [f"{name}: started"]
 
 
-def test_subscriber_hears_each_source_in_order_though_it_starts_last(stage: Stage) -> None:
+def test_subscriber_receives_each_source_in_order_though_it_starts_last(stage: Stage) -> None:
     publisher = stage.start("publisher_and_subscriber.publisher")
     subscriber = stage.start("publisher_and_subscriber.subscriber")
     subscriber.wait_for("subscriber: started")
@@ -121,7 +121,7 @@ def test_three_workers_share_the_keys_and_each_key_stays_with_one(stage: Stage) 
         assert worker.stop() == [f"{name}: started", f"{name}: stopped"]
 
 
-def test_remote_handler_is_told_to_stop_when_its_caller_gives_up(stage: Stage) -> None:
+def test_remote_handler_is_cancelled_when_its_caller_gives_up(stage: Stage) -> None:
     worker = stage.start("timeout_and_cancellation.worker")
     worker.wait_for("worker: started")
 
@@ -161,7 +161,7 @@ def test_warehouse_reads_orders_of_the_old_version_and_of_the_new_one(stage: Sta
     assert shown("Change a message class while programs run") == set(warehouse.lines)
 
 
-def test_protobuf_messages_go_there_and_back(stage: Stage) -> None:
+def test_protobuf_messages_round_trip(stage: Stage) -> None:
     station = stage.start("protobuf.station")
     station.wait_for("station: started")
 
@@ -171,7 +171,7 @@ def test_protobuf_messages_go_there_and_back(stage: Stage) -> None:
     assert station.stop() == ["station: started", "station: 3 readings of roof"]
 
 
-def test_watcher_hears_the_whole_conversation_of_a_team_elsewhere(stage: Stage) -> None:
+def test_watcher_receives_the_whole_conversation_of_a_remote_team(stage: Stage) -> None:
     watcher = stage.start("agentchat_team.watcher")
     watcher.wait_for("watcher: started")
 
@@ -191,7 +191,7 @@ def test_watcher_hears_the_whole_conversation_of_a_team_elsewhere(stage: Stage) 
     assert shown("Run an AgentChat team, and watch it") == set(watcher.lines)
 
 
-def test_notebook_goes_on_in_a_new_process_after_the_old_one_was_killed(stage: Stage) -> None:
+def test_notebook_continues_in_a_new_process_after_the_old_one_was_killed(stage: Stage) -> None:
     worker = stage.start("kept_state.worker")
     assert stage.start("kept_state.writer", "buy", "tea").finish() == ["writer: the notebook has ['buy tea']"]
     worker.kill()

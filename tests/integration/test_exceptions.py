@@ -208,7 +208,7 @@ async def test_remote_traceback_holds_the_cause(cluster: Cluster) -> None:
         ("cancelled", RemoteCallError, "asyncio.exceptions.CancelledError"),
     ],
 )
-async def test_exception_that_is_hard_to_carry_still_ends_its_call(
+async def test_exception_that_is_hard_to_serialize_still_ends_its_call(
     cluster: Cluster, what: str, cls: type[BaseException], text: str
 ) -> None:
     _, caller = await cluster.pair(Raiser)
@@ -217,7 +217,7 @@ async def test_exception_that_is_hard_to_carry_still_ends_its_call(
     assert text in str(error)
 
 
-async def test_exception_of_an_agent_operation_reaches_who_asked(cluster: Cluster) -> None:
+async def test_exception_of_an_agent_operation_reaches_the_requester(cluster: Cluster) -> None:
     _, caller = await cluster.pair(Raiser)
     with pytest.raises(OSError, match="the disk is gone") as failed:
         await within(caller.agent_save_state(agent("raiser")))
@@ -242,7 +242,7 @@ async def test_exception_of_a_factory_reaches_every_caller_and_the_next_call_tri
     assert isinstance(await raised(caller, "value"), ValueError)
 
 
-async def test_exception_that_steers_programs_or_is_forged_is_a_remote_call_error_and_disturbs_neither_process(
+async def test_control_flow_or_forged_exception_becomes_a_harmless_remote_call_error(
     cluster: Cluster, launch: Launch
 ) -> None:
     names = {

@@ -30,7 +30,9 @@ async def watch(actor: Program, until: asyncio.Future[object], others: set[str],
 
 
 @pytest.mark.soak
-async def test_process_that_computes_for_12_s_answers_and_nobody_is_given_up(cluster: Cluster, launch: Launch) -> None:
+async def test_process_that_computes_for_12_s_responds_and_nobody_is_declared_dead(
+    cluster: Cluster, launch: Launch
+) -> None:
     (busy,), (idle,), (caller,) = await asyncio.gather(
         start(launch, cluster.name, "busy", count=False, kinds={"spinner": "spinner"}),
         start(launch, cluster.name, "idle", count=False, kinds={"tally": "tally"}),
@@ -87,7 +89,7 @@ async def test_handlers_of_calls_whose_deadline_has_passed_while_their_process_w
 
 
 @pytest.mark.parametrize("found_by", ["seeds", *soak("mdns")])
-async def test_agents_of_a_busy_process_are_not_made_again_by_one_that_joins_meanwhile(
+async def test_agents_of_a_busy_process_are_not_duplicated_by_a_joining_process(
     cluster: Cluster, launch: Launch, tmp_path: Path, found_by: str
 ) -> None:
     [busy] = await start(launch, cluster.name, "busy", kinds={"tally": "tally"})

@@ -19,7 +19,7 @@ from zmqagents import BackpressureError
 pytestmark = pytest.mark.integration
 
 
-async def test_frozen_process_is_given_up_and_is_called_again_after_it_goes_on(
+async def test_frozen_process_is_declared_dead_and_is_callable_after_it_resumes(
     cluster: Cluster, launch: Launch
 ) -> None:
     caller, witness = await start(launch, cluster.name, "caller", "witness")
@@ -49,7 +49,7 @@ async def test_frozen_process_is_given_up_and_is_called_again_after_it_goes_on(
         assert {pid for pid, _ in added["answers"].values()} == {target.pid}
 
 
-async def test_publisher_is_told_who_has_taken_nothing_for_its_send_timeout_and_others_are_served(
+async def test_send_timeout_names_the_stalled_subscriber_and_others_are_served(
     cluster: Cluster, launch: Launch
 ) -> None:
     publisher = await cluster.host(discovery="mdns", send_timeout_s=0.4)

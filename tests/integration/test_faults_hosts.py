@@ -95,7 +95,7 @@ async def retried(caller: ZmqAgentRuntime, keys: list[str]) -> dict[str, int]:
 
 
 @pytest.mark.soak
-async def test_rolling_restart_under_load_fails_no_call_and_forgets_none(cluster: Cluster, launch: Launch) -> None:
+async def test_rolling_restart_under_load_fails_no_call_and_loses_no_state(cluster: Cluster, launch: Launch) -> None:
     names = ["w1", "w2", "w3"]
     keys = KEYS[:100]
     caller, started = await workers(cluster, launch, *names)

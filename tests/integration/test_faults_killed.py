@@ -41,9 +41,7 @@ async def test_calls_of_three_processes_end_when_their_target_is_killed(cluster:
     assert min(known_s) > killed_s
 
 
-async def test_process_with_the_same_label_takes_the_place_of_its_frozen_old_life_at_once(
-    cluster: Cluster, launch: Launch
-) -> None:
+async def test_restarted_process_supersedes_its_frozen_incarnation_at_once(cluster: Cluster, launch: Launch) -> None:
     # With PINGs so rare the frozen process itself would not be noticed before the test fails.
     caller = await cluster.host(discovery="mdns", zmtp_heartbeat_s=DEADLINE_S)
     [old] = await start(launch, cluster.name, "worker-1", count=False, kinds={"sleeper": "sleeper"})
@@ -65,7 +63,7 @@ async def test_process_with_the_same_label_takes_the_place_of_its_frozen_old_lif
     assert await within(caller.send_message(Number(0), agent("sleeper"))) == Number(new.pid)
 
 
-async def test_calls_of_idempotent_handlers_are_made_again_elsewhere_when_their_process_is_killed(
+async def test_idempotent_calls_are_retried_elsewhere_when_their_process_is_killed(
     cluster: Cluster, launch: Launch
 ) -> None:
     keys = [str(number) for number in range(24)]

@@ -42,7 +42,7 @@ async def seen(viewer: ZmqAgentRuntime, runs_behind: int | None = None) -> Stats
     return await within(viewer.figures(peer, runs_behind=runs_behind))
 
 
-async def test_other_process_tells_what_its_agents_have_handled(cluster: Cluster) -> None:
+async def test_remote_process_reports_what_its_agents_have_handled(cluster: Cluster) -> None:
     _, caller = await cluster.pair(Echo)
     for _ in range(7):
         await within(caller.send_message(Text("hi"), agent("echo")))
@@ -69,7 +69,7 @@ async def test_handler_that_calls_another_is_its_sender(cluster: Cluster) -> Non
     assert figures.called == [], "it was a call within the process"
 
 
-async def test_handlers_at_work_and_calls_without_answer_are_told(cluster: Cluster) -> None:
+async def test_running_handlers_and_pending_calls_are_reported(cluster: Cluster) -> None:
     host, caller = await cluster.pair(Patient)
     await within(host.get("patient", lazy=False))
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
@@ -81,7 +81,7 @@ async def test_handlers_at_work_and_calls_without_answer_are_told(cluster: Clust
     assert [row.running for row in (await seen(caller)).handled] == [0]
 
 
-async def test_call_that_reaches_nobody_is_told_by_its_caller(cluster: Cluster) -> None:
+async def test_undeliverable_call_is_reported_by_its_caller(cluster: Cluster) -> None:
     caller = await cluster.host(discovery_timeout_s=0.3)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), AgentId("nobody", "x")))
     await eventually(lambda: caller._registry.counts.seeking)
@@ -94,7 +94,7 @@ async def test_call_that_reaches_nobody_is_told_by_its_caller(cluster: Cluster) 
     assert figures.waiting == []
 
 
-async def test_events_are_told_by_who_publishes_and_who_handles_them(cluster: Cluster) -> None:
+async def test_events_are_reported_by_publisher_and_subscriber(cluster: Cluster) -> None:
     host, publisher = await cluster.pair(Echo)
     await host.add_subscription(TypeSubscription("news", "echo"))
     await eventually(lambda: publisher._lifecycle.require_running().node.directory.agent_types("news"))
@@ -109,7 +109,7 @@ async def test_events_are_told_by_who_publishes_and_who_handles_them(cluster: Cl
     ]
 
 
-async def test_runs_of_one_chain_of_calls_have_the_same_mark(cluster: Cluster) -> None:
+async def test_runs_of_one_call_chain_share_a_chain_id(cluster: Cluster) -> None:
     host = await cluster.host(Echo)
     relay = await cluster.host(Relay)
     await eventually(lambda: joined_peers(host) == 1)
@@ -122,7 +122,7 @@ async def test_runs_of_one_chain_of_calls_have_the_same_mark(cluster: Cluster) -
     assert outer.chain == inner.chain != ""
 
 
-async def test_process_that_only_looks_is_marked_as_a_guest(cluster: Cluster) -> None:
+async def test_observing_process_is_marked_as_a_guest(cluster: Cluster) -> None:
     host = await cluster.host(Echo)
     await cluster.host(guest=True)
     await eventually(host.peers)
@@ -140,7 +140,7 @@ async def read(runtime: ZmqAgentRuntime) -> str:
     return await asyncio.to_thread(get)
 
 
-async def test_blocked_event_loop_is_the_only_metric_while_it_is(
+async def test_blocked_event_loop_is_the_only_metric_while_blocked(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = await cluster.host(metrics="127.0.0.1:0")
@@ -152,7 +152,7 @@ async def test_blocked_event_loop_is_the_only_metric_while_it_is(
     assert "rpc_" not in text
 
 
-async def test_thread_that_asks_a_blocked_event_loop_gets_a_timeout(cluster: Cluster) -> None:
+async def test_thread_that_queries_a_blocked_event_loop_times_out(cluster: Cluster) -> None:
     host = await cluster.host()
     own = host._lifecycle.require_running().stats
     with ThreadPoolExecutor(1) as pool:
@@ -169,7 +169,7 @@ async def test_last_metrics_can_be_read_after_the_stop_while_the_event_loop_wait
     assert "rpc.server.call.duration" in {metric.name for metric in scope.metrics}
 
 
-async def test_taken_port_for_metrics_keeps_nobody_from_working(
+async def test_metrics_port_in_use_does_not_stop_the_runtime(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:

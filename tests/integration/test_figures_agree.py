@@ -46,7 +46,7 @@ def told(rows: Iterable[Row]) -> dict[str, int]:
     return found
 
 
-async def test_three_processes_of_unlike_load(launch: Launch, cluster: Cluster) -> None:
+async def test_statistics_agree_across_three_unevenly_loaded_processes(launch: Launch, cluster: Cluster) -> None:
     caller = await cluster.host(guest=True)
     common = {"cluster": cluster.name, "discovery": "none", "seeds": [endpoint_of(caller)]}
     following = {"first": "second", "second": "", "third": ""}

@@ -22,9 +22,7 @@ MOST_LINES = 30
 
 
 @pytest.mark.parametrize("key", [make_key(), *soak(None)], ids=["key", "no key"])
-async def test_random_bytes_over_a_thousand_connections_leave_members_their_calls(
-    launch: Launch, key: str | None
-) -> None:
+async def test_random_bytes_on_a_thousand_connections_do_not_disrupt_calls(launch: Launch, key: str | None) -> None:
     cluster = new_name()
     settings: dict[str, Any] = {"cluster_key": key, "discovery": "none", "listen": "loopback", "count": False}
     [worker] = await start(launch, cluster, "worker", kinds={"tally": "tally"}, **settings)

@@ -10,7 +10,7 @@ from tests.integration.processes import Launch
 pytestmark = pytest.mark.integration
 
 
-async def test_runtime_of_the_parent_refuses_to_work_in_a_forked_child_which_may_make_its_own(launch: Launch) -> None:
+async def test_forked_child_cannot_use_the_parents_runtime_but_can_create_its_own(launch: Launch) -> None:
     forker = await launch("forker", cluster=new_name())
     outcomes = (await forker.report("child"))["outcomes"]
     assert outcomes == dict.fromkeys(outcomes, "ForkedProcessError")
@@ -21,7 +21,7 @@ async def test_runtime_of_the_parent_refuses_to_work_in_a_forked_child_which_may
     assert await forker.exit_code() == 0
 
 
-async def test_forked_child_that_leaves_the_parents_runtime_ends_without_a_word(launch: Launch) -> None:
+async def test_forked_child_that_exits_the_parents_runtime_ends_silently(launch: Launch) -> None:
     unwinder = await launch("unwinder", cluster=new_name())
     assert (await unwinder.report("child ended"))["code"] == 0
     assert await unwinder.exit_code() == 0

@@ -46,7 +46,7 @@ def relay_of(forwarder: Forwarder) -> Relay:
 
 
 @pytest.mark.parametrize("key", [None, KEY], ids=["no key", "key"])
-async def test_nodes_see_each_other_and_what_they_write_goes_on_as_it_is(lab: Lab, key: str | None) -> None:
+async def test_nodes_see_each_other_and_their_messages_are_relayed_unchanged(lab: Lab, key: str | None) -> None:
     forwarder = await lab.forwarder(cluster_key=key)
     a, b = await lab.attached(forwarder, key=key), await lab.attached(forwarder, key=key)
     await a.until(lambda: b.node_id in a.roster)
@@ -60,7 +60,7 @@ async def test_nodes_see_each_other_and_what_they_write_goes_on_as_it_is(lab: La
     assert waiting(forwarder)[0] == 0
 
 
-async def test_message_of_many_large_parts_goes_on(lab: Lab) -> None:
+async def test_message_of_many_large_parts_is_relayed(lab: Lab) -> None:
     forwarder = await lab.forwarder()
     a, b = await lab.attached(forwarder), await lab.attached(forwarder)
     frames: list[f.Frame] = [f.Reply(n, "T", "b", os.urandom(20_000 + n)) for n in range(200)]
@@ -71,7 +71,7 @@ async def test_message_of_many_large_parts_goes_on(lab: Lab) -> None:
     await eventually(lambda: waiting(forwarder) == (0, 0))
 
 
-async def test_envelope_in_the_name_of_another_goes_nowhere(lab: Lab) -> None:
+async def test_envelope_with_a_forged_source_is_dropped(lab: Lab) -> None:
     forwarder = await lab.forwarder()
     a, b, c = [await lab.attached(forwarder) for _ in range(3)]
     parts = encode_envelope(f.Envelope(c.node_id, b.node_id, 1, 1, 0, 0, [f.Cancel(1)]))
@@ -82,7 +82,7 @@ async def test_envelope_in_the_name_of_another_goes_nowhere(lab: Lab) -> None:
     assert relay_of(forwarder).counters.strays == 1
 
 
-async def test_sender_is_told_that_a_destination_is_not_attached(lab: Lab) -> None:
+async def test_sender_is_notified_that_a_destination_is_not_attached(lab: Lab) -> None:
     forwarder = await lab.forwarder()
     a = await lab.attached(forwarder)
     stranger = lab.node(forwarder)
@@ -91,7 +91,7 @@ async def test_sender_is_told_that_a_destination_is_not_attached(lab: Lab) -> No
     assert relay_of(forwarder).counters.dropped == {"not attached": 1}
 
 
-async def test_gossip_goes_to_those_who_listen(lab: Lab) -> None:
+async def test_gossip_is_relayed_to_its_listeners(lab: Lab) -> None:
     forwarder = await lab.forwarder()
     a, b, c = [await lab.attached(forwarder) for _ in range(3)]
     b.tell(f.Listen(True, [a.node_id], []))
@@ -104,7 +104,7 @@ async def test_gossip_goes_to_those_who_listen(lab: Lab) -> None:
     assert c.got == []
 
 
-async def test_node_of_another_cluster_is_told_so(lab: Lab) -> None:
+async def test_node_of_another_cluster_is_refused_with_the_reason(lab: Lab) -> None:
     forwarder = await lab.forwarder()
     stranger = lab.node(forwarder)
     stranger.tell(f.Attach(1, 1, "another", 1))
@@ -113,7 +113,7 @@ async def test_node_of_another_cluster_is_told_so(lab: Lab) -> None:
     assert lab.name in stranger.byes[0].text
 
 
-async def test_node_beyond_the_most_is_told_so_until_one_leaves(lab: Lab) -> None:
+async def test_node_over_the_limit_is_refused_until_another_leaves(lab: Lab) -> None:
     forwarder = await lab.forwarder(max_peers=2)
     a, b = await lab.attached(forwarder), await lab.attached(forwarder)
     c = lab.node(forwarder)
@@ -143,7 +143,7 @@ async def test_killed_process_is_gone_for_the_others(lab: Lab, launch: Launch) -
     await a.until(lambda: a.roster == {a.node_id})
 
 
-async def test_stopped_process_is_gone_when_zmtp_hears_nothing_of_it(lab: Lab, launch: Launch) -> None:
+async def test_stopped_process_is_dropped_when_zmtp_heartbeats_time_out(lab: Lab, launch: Launch) -> None:
     forwarder = await lab.forwarder()
     a = await lab.attached(forwarder)
     program = await launch("raw_nodes", endpoint=forwarder.endpoints[0], cluster=lab.name, count=1)
@@ -163,7 +163,7 @@ async def test_process_that_reads_nothing_for_a_while_stays_attached(lab: Lab) -
     assert busy.node_id in a.roster
 
 
-async def test_process_that_says_nothing_is_attached_again_when_its_connection_was_lost_for_a_moment(lab: Lab) -> None:
+async def test_idle_process_is_reattached_after_a_brief_disconnection(lab: Lab) -> None:
     forwarder = await lab.forwarder()
     a = await lab.attached(forwarder)
     async with new_line() as line:
@@ -176,7 +176,7 @@ async def test_process_that_says_nothing_is_attached_again_when_its_connection_w
         await a.until(lambda: busy.node_id in a.roster)
 
 
-async def test_slow_reader_holds_up_nobody_and_costs_a_bounded_amount(lab: Lab) -> None:
+async def test_slow_reader_blocks_nobody_and_uses_bounded_memory(lab: Lab) -> None:
     forwarder = await lab.forwarder()
     a, b, slow = [await lab.attached(forwarder) for _ in range(3)]
     heard = len(slow.rosters)
@@ -219,7 +219,7 @@ async def test_small_messages_for_a_slow_reader_are_bounded_too(lab: Lab) -> Non
     assert size_bytes < 33 << 20
 
 
-async def test_what_waits_for_a_node_goes_with_it(lab: Lab) -> None:
+async def test_backlog_of_a_node_is_dropped_when_it_leaves(lab: Lab) -> None:
     forwarder = await lab.forwarder()
     a, slow = await lab.attached(forwarder), await lab.attached(forwarder)
     for number in range(1, 161):  # more than it has room for, with what is on its way
@@ -233,7 +233,7 @@ async def test_what_waits_for_a_node_goes_with_it(lab: Lab) -> None:
 @pytest.mark.parametrize(
     ("theirs", "said"), [(OTHER_KEY, "another cluster key"), (None, "has no cluster key")], ids=["another", "none"]
 )
-async def test_node_with_another_key_or_none_is_not_let_in_and_one_line_says_so(
+async def test_node_with_a_wrong_or_missing_key_is_refused_and_logged_once(
     lab: Lab, caplog: pytest.LogCaptureFixture, theirs: str | None, said: str
 ) -> None:
     caplog.set_level(logging.INFO, logger="zmqagents.forwarder")
@@ -273,7 +273,7 @@ async def test_forwarder_listens_at_several_addresses(lab: Lab) -> None:
     await a.until(lambda: b.node_id in a.roster)
 
 
-async def test_stop_sends_the_nodes_away_and_relays_until_they_have_gone(lab: Lab) -> None:
+async def test_stop_dismisses_the_nodes_and_relays_until_they_have_left(lab: Lab) -> None:
     forwarder = await lab.forwarder(drain_s=3_600)
     a, b = await lab.attached(forwarder), await lab.attached(forwarder)
     stopping = asyncio.ensure_future(forwarder.stop())

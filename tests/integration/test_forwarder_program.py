@@ -33,7 +33,7 @@ async def lab() -> AsyncIterator[Lab]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_signal_sends_the_nodes_away_and_ends_it_with_0(lab: Lab, number: signal.Signals) -> None:
+async def test_signal_dismisses_the_nodes_and_exits_with_0(lab: Lab, number: signal.Signals) -> None:
     program = await lab.program(*HEALTH, "--drain", "3600")
     a, b = await lab.attached(program), await lab.attached(program)
     assert (await get(program.health, "/healthz"))[0] == 200
@@ -70,7 +70,7 @@ async def test_log_is_one_json_object_a_line_when_asked_for(lab: Lab) -> None:
     assert lines[0]["time"].endswith("Z")
 
 
-async def test_key_comes_by_file_or_environment_and_shows_nowhere(lab: Lab, tmp_path: Path) -> None:
+async def test_key_comes_from_file_or_environment_and_is_never_shown(lab: Lab, tmp_path: Path) -> None:
     file = tmp_path / "cluster.key"
     file.write_text(f"{KEY}\n{OTHER_KEY}\n", encoding="utf-8")
     by_file = await lab.program("--key-file", str(file), "--log-level", "debug", bind="tcp://0.0.0.0:0")
@@ -84,7 +84,7 @@ async def test_key_comes_by_file_or_environment_and_shows_nowhere(lab: Lab, tmp_
         assert KEY not in " ".join(psutil.Process(program.pid).cmdline())
 
 
-async def test_node_without_the_key_costs_one_line(lab: Lab) -> None:
+async def test_node_without_the_key_is_logged_once(lab: Lab) -> None:
     program = await lab.program(environment={**clean_environment(), "ZMQAGENTS_CLUSTER_KEY": KEY})
     lab.node(program, key=OTHER_KEY)
     await program.log("no connection with 127.0.0.1: a connection from it was refused: it has another cluster key")
@@ -121,7 +121,7 @@ async def test_health_endpoint_answers_probes_and_prometheus(lab: Lab) -> None:
     ],
     ids=["garbage", "HTTP/0.9", "long", "nothing"],
 )
-async def test_health_endpoint_refuses_what_is_no_request(lab: Lab, request_bytes: bytes, answer: bytes) -> None:
+async def test_health_endpoint_refuses_an_invalid_request(lab: Lab, request_bytes: bytes, answer: bytes) -> None:
     forwarder = await lab.forwarder(health="127.0.0.1:0")
     host, _, port = forwarder.health_address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
@@ -132,7 +132,7 @@ async def test_health_endpoint_refuses_what_is_no_request(lab: Lab, request_byte
     writer.close()
 
 
-async def test_health_endpoint_answers_though_others_keep_all_its_connections(lab: Lab) -> None:
+async def test_health_endpoint_responds_while_idle_clients_hold_all_its_connections(lab: Lab) -> None:
     forwarder = await lab.forwarder(health="127.0.0.1:0")
     host, _, port = forwarder.health_address.rpartition(":")
     silent = [await asyncio.open_connection(host, int(port)) for _ in range(64)]
@@ -143,7 +143,7 @@ async def test_health_endpoint_answers_though_others_keep_all_its_connections(la
         writer.close()
 
 
-async def test_program_says_what_is_wrong_and_ends(lab: Lab) -> None:
+async def test_program_reports_the_error_and_exits(lab: Lab) -> None:
     program = await lab.program(*HEALTH)
     for arguments, status, text in (
         (["--bind", program.endpoint], 1, "the port is taken"),
@@ -185,7 +185,7 @@ async def test_thousand_idle_nodes_cost_little(lab: Lab, launch: Launch) -> None
 
 @pytest.mark.soak
 @pytest.mark.parametrize("key", [KEY, None], ids=["key", "no key"])
-async def test_random_bytes_over_a_thousand_connections_leave_members_their_relay(
+async def test_random_bytes_on_a_thousand_connections_do_not_disrupt_relaying(
     lab: Lab, launch: Launch, key: str | None
 ) -> None:
     environment = {**clean_environment(), **({"ZMQAGENTS_CLUSTER_KEY": key} if key else {})}

@@ -107,7 +107,7 @@ async def test_workers_and_processes_call_each_others_agents_by_key(cluster: Clu
     assert {type_ for peer in process.peers() for type_ in peer.agent_types} == {"named"}
 
 
-async def test_answers_reach_their_callers_though_all_workers_number_their_calls_alike(
+async def test_responses_reach_their_callers_though_workers_use_the_same_request_ids(
     cluster: Cluster, gateway: GatewayOfTest
 ) -> None:
     await gateway.start()
@@ -147,7 +147,7 @@ async def test_call_that_a_worker_never_answers_ends_with_an_error_that_says_why
         await within(worker.send_message(Text("hi"), agent("mute")))
 
 
-async def test_cancelled_call_ends_at_once_and_its_late_answer_harms_nobody(
+async def test_cancelled_call_ends_at_once_and_its_late_response_is_harmless(
     cluster: Cluster, gateway: GatewayOfTest
 ) -> None:
     process = await cluster.host()
@@ -258,7 +258,7 @@ async def test_events_published_before_the_gateway_is_stopped_are_handled(
     await eventually(lambda: instance_of(process, f"counter/{NEWS.source}").total == 1_000)
 
 
-async def test_worker_whose_last_events_take_all_the_time_leaves_nevertheless(
+async def test_worker_leaves_even_if_its_last_events_use_the_whole_drain_time(
     cluster: Cluster, gateway: GatewayOfTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gateway_worker, "STOP_S", 0.0)
@@ -270,7 +270,7 @@ async def test_worker_whose_last_events_take_all_the_time_leaves_nevertheless(
     await eventually(lambda: not process.peers())
 
 
-async def test_call_of_a_worker_may_end_while_the_gateway_stops_and_no_newcomer_is_taken(
+async def test_worker_call_may_finish_while_the_stopping_gateway_refuses_new_workers(
     cluster: Cluster, gateway: GatewayOfTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gateway_worker, "STOP_S", DEADLINE_S)

@@ -118,7 +118,7 @@ async def test_dotnet_worker_is_sent_nothing_that_would_end_its_connection(
 # -- who comes back ----------------------------------------------------------------------------------------------------
 
 
-async def test_worker_that_was_cut_off_keeps_what_it_had_registered(cluster: Cluster, gateway: GatewayOfTest) -> None:
+async def test_disconnected_worker_keeps_its_registrations(cluster: Cluster, gateway: GatewayOfTest) -> None:
     process = await cluster.host()
     await gateway.start()
     async with new_line() as line:
@@ -133,7 +133,7 @@ async def test_worker_that_was_cut_off_keeps_what_it_had_registered(cluster: Clu
             await stop_worker(worker)
 
 
-async def test_newer_connection_with_a_client_id_takes_the_place_of_the_older(
+async def test_newer_connection_with_the_same_client_id_replaces_the_older(
     cluster: Cluster, gateway: GatewayOfTest
 ) -> None:
     process = await cluster.host()
@@ -170,7 +170,7 @@ async def test_worker_shares_a_type_with_processes_and_places_it_as_they_do(
     assert await within(worker.send_message(Text("hi"), agent("echo"))) == Text("hi")
 
 
-async def test_worker_cannot_share_agents_that_take_their_states_along(
+async def test_worker_cannot_share_a_type_whose_agents_migrate_with_state(
     cluster: Cluster, gateway: GatewayOfTest
 ) -> None:
     await cluster.host(Counter, placements={"counter": "rebalance"})
@@ -183,7 +183,9 @@ async def test_worker_cannot_share_agents_that_take_their_states_along(
 # -- who is none -------------------------------------------------------------------------------------------------------
 
 
-async def test_client_that_sends_garbage_is_told_so_and_harms_nobody(cluster: Cluster, gateway: GatewayOfTest) -> None:
+async def test_client_that_sends_garbage_gets_an_error_and_affects_no_other(
+    cluster: Cluster, gateway: GatewayOfTest
+) -> None:
     await gateway.start()
     worker = await gateway.worker(Echo)
     async with opened(Client(gateway.address)) as client:
@@ -209,7 +211,7 @@ async def test_client_that_sends_garbage_is_told_so_and_harms_nobody(cluster: Cl
     ],
     ids=["RegisterAgent", "AddSubscription", "RemoveSubscription"],
 )
-async def test_wrong_registration_is_refused(
+async def test_invalid_registration_is_refused(
     cluster: Cluster, gateway: GatewayOfTest, request: pytest.FixtureRequest, request_: Message, text: str
 ) -> None:
     await gateway.start()
@@ -239,7 +241,7 @@ async def test_client_that_never_reads_slows_its_callers_alone(
     assert set(map(type, outcomes)) == {BackpressureError, PeerLost}
 
 
-async def test_every_call_ends_that_comes_while_the_gateway_stops(cluster: Cluster, gateway: GatewayOfTest) -> None:
+async def test_every_call_that_arrives_while_the_gateway_stops_ends(cluster: Cluster, gateway: GatewayOfTest) -> None:
     await cluster.host(Echo)
     await gateway.start()
     text = pb2.Payload(data_type="Text", data_content_type="application/json", data=b'{"content": "hi"}')
@@ -273,7 +275,7 @@ async def test_every_call_ends_that_comes_while_the_gateway_stops(cluster: Clust
 # -- who may -----------------------------------------------------------------------------------------------------------
 
 
-async def test_gateway_with_a_token_takes_those_alone_who_send_it(cluster: Cluster, gateway: GatewayOfTest) -> None:
+async def test_gateway_with_a_token_admits_only_clients_that_send_it(cluster: Cluster, gateway: GatewayOfTest) -> None:
     await gateway.start(token=TOKEN)
     worker = await gateway.worker(Echo, extra_grpc_config=[("grpc.secondary_user_agent", TOKEN)])
     assert await within(worker.send_message(Text("hi"), agent("echo"))) == Text("hi")
@@ -310,7 +312,7 @@ async def test_client_without_an_id_is_refused(cluster: Cluster, gateway: Gatewa
         assert text.startswith("client-id metadata not found")
 
 
-async def test_gateway_takes_as_many_workers_as_it_was_told(cluster: Cluster, gateway: GatewayOfTest) -> None:
+async def test_gateway_enforces_its_worker_limit(cluster: Cluster, gateway: GatewayOfTest) -> None:
     await gateway.start(max_workers=1)
     await gateway.worker()
     async with opened(Client(gateway.address)) as surplus:

@@ -56,13 +56,13 @@ async def test_handler_that_blocks_is_reported_once_with_its_line(
     assert re.match(rf"Researcher\.on_number \(researcher, Number\) blocked .* s at test_held_loop\.py:{line}", told[0])
 
 
-async def test_handler_that_waits_as_it_should_is_not_reported(cluster: Cluster) -> None:
+async def test_handler_that_awaits_is_not_reported(cluster: Cluster) -> None:
     host = await cluster.host(Researcher)
     await within(host.send_message(Text("hi"), agent("researcher")))
     assert all(held.handler != "Researcher.on_text" for held in (await host.figures()).held)
 
 
-async def test_watching_thread_ends_with_the_runtime(cluster: Cluster) -> None:
+async def test_watchdog_thread_ends_with_the_runtime(cluster: Cluster) -> None:
     host = await cluster.host(Researcher)
     await within(host.send_message(Number(0), agent("researcher")))
     thread = host._registry.counts.held._thread
@@ -71,7 +71,7 @@ async def test_watching_thread_ends_with_the_runtime(cluster: Cluster) -> None:
     await eventually(lambda: not thread.is_alive())
 
 
-def test_watching_thread_ends_with_the_event_loop_also_if_nobody_has_stopped_the_runtime(
+def test_watchdog_thread_ends_with_the_event_loop_even_without_a_stop(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def main() -> Thread:

@@ -69,7 +69,7 @@ async def test_agents_are_spread_over_the_processes(cluster: Cluster) -> None:
     assert min(shares.values()) > 10
 
 
-async def test_event_reaches_each_agent_once_and_not_once_a_process(cluster: Cluster) -> None:
+async def test_event_reaches_each_agent_once_not_once_per_process(cluster: Cluster) -> None:
     runtimes, heard = await hosts(cluster, 3)
     for key in KEYS:
         await within(runtimes[0].publish_message(Text("hi"), TopicId("news", key)))
@@ -79,7 +79,7 @@ async def test_event_reaches_each_agent_once_and_not_once_a_process(cluster: Clu
     assert heard == Counter({f"{key} hi": 1 for key in KEYS})
 
 
-async def test_agents_of_a_process_that_left_live_on_in_the_others(cluster: Cluster) -> None:
+async def test_agents_of_a_departed_process_are_reactivated_on_the_others(cluster: Cluster) -> None:
     runtimes, _ = await hosts(cluster, 3)
     before = await homes(runtimes[1])
     await within(runtimes[0].stop())
@@ -102,7 +102,7 @@ async def test_agent_operations_go_to_the_agents_home(cluster: Cluster) -> None:
                 await within(runtimes[0].try_get_underlying_agent_instance(agent("home", key), Home))
 
 
-async def test_pinned_agent_lives_where_it_is_pinned_whoever_hosts_what(cluster: Cluster) -> None:
+async def test_pinned_agent_stays_on_its_process_whoever_else_hosts_the_type(cluster: Cluster) -> None:
     runtimes, heard = await hosts(cluster, 2)
     await Home("pinned", heard).register_instance(runtimes[1], agent("pinned", "one"))
     for runtime in runtimes:

@@ -80,7 +80,7 @@ def dropped(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 @pytest.mark.parametrize("kind", ["truncated", "random", "nested", "oversized"])
-async def test_illegal_input_of_a_stranger_is_dropped_and_counted_and_logged_once(
+async def test_invalid_input_from_an_unidentified_peer_is_dropped_counted_and_logged_once(
     host: ZmqAgentRuntime, mallory: Mallory, caplog: pytest.LogCaptureFixture, kind: str
 ) -> None:
     inputs = {
@@ -97,7 +97,7 @@ async def test_illegal_input_of_a_stranger_is_dropped_and_counted_and_logged_onc
     assert len(host.peers()) == 1
 
 
-async def test_stranger_is_named_by_its_node_id(
+async def test_unidentified_peer_is_logged_by_its_node_id(
     host: ZmqAgentRuntime, mallory: Mallory, caplog: pytest.LogCaptureFixture
 ) -> None:
     mallory.send([b"garbage"])
@@ -120,7 +120,7 @@ async def test_message_from_a_connection_without_a_node_id_is_dropped(host: ZmqA
     assert len(host.peers()) == 1
 
 
-async def test_message_under_another_name_than_the_connections_is_dropped(
+async def test_message_whose_source_differs_from_its_connection_is_dropped(
     host: ZmqAgentRuntime, pair: tuple[ZmqAgentRuntime, ZmqAgentRuntime], mallory: Mallory
 ) -> None:
     victim = node_of(pair[1]).node_id
@@ -166,9 +166,7 @@ SENSELESS: tuple[f.Frame, ...] = (
 )
 
 
-async def test_frames_of_a_member_that_are_legal_but_senseless_disturb_nobody(
-    host: ZmqAgentRuntime, mallory: Mallory
-) -> None:
+async def test_valid_but_meaningless_frames_from_a_member_are_harmless(host: ZmqAgentRuntime, mallory: Mallory) -> None:
     await mallory.greet()
     for number, frame in enumerate(SENSELESS, start=1):
         mallory.send(mallory.envelope(frame, first=number))
@@ -192,7 +190,7 @@ async def test_illegal_gossip_of_a_member_is_dropped_and_counted(
     assert any("unknown sender: gossip" in line for line in lines)
 
 
-async def test_part_over_the_limit_costs_its_sender_the_connection_and_nobody_else_anything(cluster: Cluster) -> None:
+async def test_oversized_part_drops_only_the_senders_connection(cluster: Cluster) -> None:
     host, caller = await cluster.pair(Echo, max_message_bytes=100_000)
     with contextlib.closing(Mallory(host)) as mallory:
         await mallory.greet()
@@ -213,7 +211,7 @@ GARBAGE = (
 
 
 @pytest.mark.parametrize("port", ["data", "gossip"])
-async def test_bytes_that_are_no_zeromq_disturb_nobody(host: ZmqAgentRuntime, port: str) -> None:
+async def test_non_zeromq_bytes_are_harmless(host: ZmqAgentRuntime, port: str) -> None:
     endpoint = endpoint_of(host) if port == "data" else gossip_endpoint_of(host)
     address = ("127.0.0.1", int(endpoint.rpartition(":")[2]))
     with contextlib.ExitStack() as stack:
@@ -224,7 +222,7 @@ async def test_bytes_that_are_no_zeromq_disturb_nobody(host: ZmqAgentRuntime, po
     assert len(host.peers()) == 1
 
 
-async def test_connections_that_say_nothing_disturb_nobody(host: ZmqAgentRuntime, cluster: Cluster) -> None:
+async def test_silent_connections_are_harmless(host: ZmqAgentRuntime, cluster: Cluster) -> None:
     address = ("127.0.0.1", int(endpoint_of(host).rpartition(":")[2]))
     with contextlib.ExitStack() as stack:
         for _ in range(100):
@@ -233,7 +231,7 @@ async def test_connections_that_say_nothing_disturb_nobody(host: ZmqAgentRuntime
         assert await within(newcomer.send_message(Text("hi"), agent("echo"))) == Text("hi")
 
 
-async def test_events_go_on_while_a_member_floods(
+async def test_events_continue_while_a_member_floods(
     cluster: Cluster, host: ZmqAgentRuntime, mallory: Mallory, caplog: pytest.LogCaptureFixture
 ) -> None:
     await mallory.greet()

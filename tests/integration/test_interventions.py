@@ -120,7 +120,9 @@ async def test_incoming_response_is_changed(cluster):
 
 
 @pytest.mark.parametrize(("setting", "warnings"), [(None, 1), (False, 0)])
-async def test_messages_that_pass_unseen_are_logged_once_while_the_setting_is_unset(cluster, caplog, setting, warnings):
+async def test_messages_that_bypass_handlers_are_logged_once_while_the_setting_is_unset(
+    cluster, caplog, setting, warnings
+):
     _, caller = await guarded(cluster, handler := Tenfold(), intervene_incoming=setting)
     await caller.publish_message(Number(1), TOPIC)
     assert await caller.send_message(Number(1), agent("counter")) == Number(2)
@@ -128,6 +130,6 @@ async def test_messages_that_pass_unseen_are_logged_once_while_the_setting_is_un
     assert caplog.text.count("intervene_incoming=True") == warnings
 
 
-async def test_setting_that_is_no_boolean_is_refused(cluster):
+async def test_setting_that_is_not_a_boolean_is_refused(cluster):
     with pytest.raises(ConfigError, match="intervene_incoming='no': write True or False"):
         cluster.make(intervene_incoming="no")

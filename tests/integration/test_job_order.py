@@ -71,7 +71,7 @@ async def test_new_jobs_do_not_overtake_those_that_a_stopping_host_returns(clust
     assert [await within(numbers_of(caller, key, 50)) for key in keys] == [list(range(50))] * len(keys)
 
 
-async def test_what_a_former_home_stores_runs_without_a_sweep(cluster, tmp_path, monkeypatch):
+async def test_job_stored_by_a_former_home_runs_without_a_sweep(cluster, tmp_path, monkeypatch):
     monkeypatch.setattr("zmqagents.runtime.durable.service.SWEEP_S", NEVER_S)
     hosts = [await cluster.host(Serial, state=f"sqlite://{tmp_path}/jobs.db") for _ in range(2)]
     caller = await cluster.host()

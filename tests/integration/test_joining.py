@@ -33,7 +33,7 @@ class Listener(RoutedAgent):
         self._heard.append(message.content)
 
 
-async def test_three_processes_that_start_one_after_the_other_reach_each_other(launch: Launch) -> None:
+async def test_three_processes_started_in_sequence_reach_each_other(launch: Launch) -> None:
     cluster = new_name()
     members = []
     for name in ("first", "second", "third"):
@@ -68,7 +68,7 @@ async def test_first_call_after_start_finds_its_agent_without_waiting(cluster: C
     assert await within(caller.send_message(Text("hi"), agent("echo"))) == Text("hi")
 
 
-async def test_message_sent_before_start_leaves_with_it(cluster: Cluster) -> None:
+async def test_message_sent_before_start_is_delivered_on_start(cluster: Cluster) -> None:
     heard: list[str] = []
     host = cluster.make()
     await Echo.register(host, "echo", Echo)
@@ -153,7 +153,7 @@ async def test_waiting_for_agents_counts_processes_that_pin_one(cluster: Cluster
         await within(caller.wait_for_agents("pinned", 2, 0.05))
 
 
-async def test_waiting_for_agents_in_vain_is_a_timeout_error_with_what_there_is(cluster: Cluster) -> None:
+async def test_unsuccessful_wait_for_agents_times_out_with_what_was_found(cluster: Cluster) -> None:
     host = await cluster.host(Echo)
     with pytest.raises(
         TimeoutError, match=rf"^1 processes of cluster '{cluster.name}' host agent type 'echo' after 0.05 s"
@@ -161,7 +161,7 @@ async def test_waiting_for_agents_in_vain_is_a_timeout_error_with_what_there_is(
         await within(host.wait_for_agents("echo", 3, 0.05))
 
 
-async def test_peers_tell_who_is_there_what_it_hosts_and_who_showed_it(cluster: Cluster) -> None:
+async def test_peers_lists_each_member_its_types_and_how_it_was_discovered(cluster: Cluster) -> None:
     host = await cluster.host(Echo, instance_id="host")
     await Echo().register_instance(host, agent("pinned", "one"))
     caller = await cluster.host()
@@ -174,7 +174,7 @@ async def test_peers_tell_who_is_there_what_it_hosts_and_who_showed_it(cluster: 
     await eventually(lambda: [other.source for other in host.peers()] == ["greeting"])
 
 
-async def test_process_that_was_busy_as_it_joined_is_no_full_member_before_it_knows_the_others(
+async def test_process_that_was_busy_while_joining_is_not_active_before_it_knows_the_others(
     cluster: Cluster, launch: Launch, unused_tcp_port: int
 ) -> None:
     settings = {"cluster": cluster.name, "discovery": "none", "listen": "loopback", "port": unused_tcp_port}
@@ -191,7 +191,7 @@ async def test_process_that_was_busy_as_it_joined_is_no_full_member_before_it_kn
     assert node_of(newcomer).is_synchronised()
 
 
-async def test_process_that_has_left_is_no_peer_any_more(cluster: Cluster) -> None:
+async def test_departed_process_is_no_longer_a_peer(cluster: Cluster) -> None:
     host, caller = await cluster.pair(Echo)
     await within(host.stop())
     await eventually(lambda: not caller.peers())

@@ -31,7 +31,7 @@ async def test_each_call_counts_once_while_its_hosts_are_killed_and_frozen(
     await within(count_through_faults(cluster, launch, url, faults=3, server=server), 2 * DEADLINE_S)
 
 
-async def test_states_and_reminders_go_on_after_all_processes_were_killed(
+async def test_states_and_reminders_survive_killing_all_processes(
     cluster: Cluster, launch: Launch, tmp_path: Path
 ) -> None:
     tally = agent("tally")

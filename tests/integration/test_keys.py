@@ -68,7 +68,7 @@ async def test_processes_with_one_key_call_each_other(cluster: Cluster, lines: l
     ],
     ids=["another key", "none", "one where there is none"],
 )
-async def test_process_with_another_key_or_none_is_kept_out_with_a_line_on_each_side_and_starts(
+async def test_process_with_a_wrong_or_missing_key_starts_but_is_refused_and_logged_on_both_sides(
     cluster: Cluster,
     lines: list[str],
     there: str | None,
@@ -101,7 +101,7 @@ async def test_one_key_in_two_clusters_does_not_join_them(cluster: Cluster) -> N
     assert host.peers() == []
 
 
-async def test_key_is_changed_in_a_cluster_that_works_without_a_failed_call(cluster: Cluster, lines: list[str]) -> None:
+async def test_key_rotation_in_a_running_cluster_fails_no_call(cluster: Cluster, lines: list[str]) -> None:
     steps: list[dict[str, str | None]] = [
         {"cluster_key": KEY},
         {"cluster_key": KEY, "other_cluster_key": OTHER_KEY},
@@ -143,7 +143,7 @@ async def test_key_is_changed_in_a_cluster_that_works_without_a_failed_call(clus
     assert lines == []
 
 
-async def test_key_shows_nowhere_when_a_start_fails(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+async def test_key_is_not_shown_when_start_fails(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     taken = await cluster.host(cluster_key=KEY)
     port = int(endpoint_of(taken).rpartition(":")[2])
@@ -158,7 +158,7 @@ async def test_key_shows_nowhere_when_a_start_fails(cluster: Cluster, caplog: py
     assert not [secret for secret in [KEY.encode(), OTHER_KEY.encode(), *secrets] if secret in pickled]
 
 
-async def test_key_is_not_in_what_others_are_told(cluster: Cluster) -> None:
+async def test_key_is_not_advertised_to_peers(cluster: Cluster) -> None:
     runtime = await cluster.host(cluster_key=KEY)
     record = node_of(runtime).record
     told = repr(write_txt(Advertisement(record.cluster, record.node_id, record.instance_id, record.endpoints)))
@@ -192,7 +192,7 @@ async def test_key_file_that_others_can_read_is_a_warning_at_the_start(
 
 
 @pytest.mark.parametrize(("others", "level"), [(False, logging.INFO), (True, logging.WARNING)])
-async def test_start_without_a_key_says_once_that_local_users_get_in_and_warns_if_there_are_any(
+async def test_start_without_a_key_logs_local_access_once_and_warns_if_other_users_exist(
     cluster: Cluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, others: bool, level: int
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -207,7 +207,7 @@ async def test_start_without_a_key_says_once_that_local_users_get_in_and_warns_i
     ("user", "known", "counts"),
     [(1_234, True, True), (1_234, False, False), (33, True, False), (os.getuid(), True, False)],
 )
-def test_other_people_are_users_with_a_name_whose_programs_run(
+def test_other_users_are_named_accounts_with_running_processes(
     monkeypatch: pytest.MonkeyPatch, user: int, known: bool, counts: bool
 ) -> None:
     def name_of(uid: int) -> str:

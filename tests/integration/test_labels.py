@@ -25,7 +25,7 @@ async def test_runtimes_of_one_process_live_side_by_side(cluster: Cluster, caplo
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-async def test_process_that_starts_again_under_its_name_takes_the_place_of_its_former_life_at_once(
+async def test_process_restarted_with_the_same_name_supersedes_its_previous_incarnation_at_once(
     cluster: Cluster, launch: Launch, caplog: pytest.LogCaptureFixture
 ) -> None:
     watcher = await cluster.host(discovery="mdns")

@@ -51,7 +51,7 @@ class Keeper(RoutedAgent):
         self.state = state
 
 
-async def test_text_about_the_bound_passes_both_ways_as_json(cluster: Cluster) -> None:
+async def test_text_near_the_size_threshold_passes_both_ways_as_json(cluster: Cluster) -> None:
     _, caller = await cluster.pair(Echo)
     for size in ABOUT_THE_BOUND:
         assert await within(caller.send_message(text(size), agent("echo"))) == text(size)
@@ -89,7 +89,7 @@ async def test_large_state_is_loaded_and_saved(cluster: Cluster) -> None:
     assert await within(caller.agent_save_state(agent("keeper"))) == state
 
 
-async def test_large_messages_that_were_lost_are_sent_again_as_they_were(
+async def test_lost_large_messages_are_retransmitted_unchanged(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host, caller = await cluster.pair(Echo)
@@ -101,7 +101,7 @@ async def test_large_messages_that_were_lost_are_sent_again_as_they_were(
     assert [node_of(runtime).counters.resets for runtime in (host, caller)] == [0, 0]
 
 
-async def test_small_calls_pass_while_100_mib_are_on_their_way(cluster: Cluster, launch: Launch) -> None:
+async def test_small_calls_pass_while_100_mib_are_in_flight(cluster: Cluster, launch: Launch) -> None:
     kinds: tuple[dict[str, str], ...] = ({"holder": "holder", "tally": "tally"}, {"other": "tally"}, {})
     names = ("host", "third", "sender")
     started = [

@@ -69,7 +69,7 @@ async def counted(caller: ZmqAgentRuntime, number: int) -> set[int]:
     return {pid for (pid,) in load.places.values()}
 
 
-async def test_busy_agents_keep_no_idle_one_from_leaving(cluster: Cluster, launch: Launch) -> None:
+async def test_busy_agents_do_not_delay_the_migration_of_idle_ones(cluster: Cluster, launch: Launch) -> None:
     caller, full = await full_process(cluster, launch)
     busy = [caller.send_message(Number(60_000), agent("sleeper", str(number))) for number in range(BUSY)]
     calls = asyncio.gather(*busy, return_exceptions=True)
@@ -81,13 +81,13 @@ async def test_busy_agents_keep_no_idle_one_from_leaving(cluster: Cluster, launc
     assert await counted(caller, 2) == {heir.pid}
 
 
-async def test_states_that_end_with_their_process_are_counted_in_its_log(cluster: Cluster, launch: Launch) -> None:
+async def test_states_lost_with_their_process_are_counted_in_its_log(cluster: Cluster, launch: Launch) -> None:
     _, full = await full_process(cluster, launch)
     await full.stop()
     assert "the states of 1,000 agents end with this process, as no other hosts their types" in full.stderr
 
 
-async def test_states_that_no_store_would_keep_end_without_a_word(
+async def test_states_that_no_store_would_persist_are_dropped_silently(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -99,7 +99,7 @@ async def test_states_that_no_store_would_keep_end_without_a_word(
         assert ("the states of 1 agent end with this process" in caplog.text) is is_told
 
 
-async def test_calls_held_while_a_state_is_saved_in_vain_are_answered_by_the_next_home(
+async def test_calls_held_during_a_failed_save_state_are_answered_by_the_next_home(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     host, caller = await cluster.pair(Unsaved, drain_timeout_s=0.3)
@@ -113,7 +113,7 @@ async def test_calls_held_while_a_state_is_saved_in_vain_are_answered_by_the_nex
     assert "1 calls of save_state() still ran after drain_timeout_s=0.3" in caplog.text
 
 
-async def test_agent_whose_state_cannot_be_loaded_begins_anew_and_the_log_says_so_once(
+async def test_agent_whose_state_cannot_be_loaded_starts_fresh_and_is_logged_once(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     host, caller = await cluster.pair(Upgraded)
@@ -128,7 +128,7 @@ async def test_agent_whose_state_cannot_be_loaded_begins_anew_and_the_log_says_s
     assert caplog.text.count("the state of upgraded/default is lost") == 1
 
 
-async def test_calls_that_wait_for_a_factory_in_vain_are_answered_by_the_next_home(
+async def test_calls_waiting_for_a_hung_factory_are_answered_by_the_next_home(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     begun = asyncio.Event()
@@ -149,7 +149,7 @@ async def test_calls_that_wait_for_a_factory_in_vain_are_answered_by_the_next_ho
     assert "1 agent factories still ran after drain_timeout_s=0.1" in caplog.text
 
 
-async def test_event_that_was_sent_on_runs_once_though_its_handler_outlasts_who_sent_it_on(cluster: Cluster) -> None:
+async def test_forwarded_event_runs_once_though_its_handler_outlasts_the_forwarding_node(cluster: Cluster) -> None:
     begun: list[str] = []
     let_go = {"call": asyncio.Event(), "event": asyncio.Event(), "next": asyncio.Event()}
 
@@ -227,7 +227,7 @@ async def test_handlers_of_hosts_that_leave_together_share_an_agent(cluster: Clu
     await within(stops)
 
 
-async def test_event_of_a_process_that_leaves_goes_on_to_the_next_home_if_its_subscriber_is_killed(
+async def test_event_of_a_leaving_process_goes_to_the_next_home_if_its_subscriber_is_killed(
     cluster: Cluster, launch: Launch
 ) -> None:
     subscriber = await launch("member", cluster=cluster.name, agents=["listener"])

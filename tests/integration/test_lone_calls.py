@@ -111,7 +111,7 @@ async def test_handlers_of_lone_calls_run_in_tasks_of_their_own(pair: Pair) -> N
     assert len(set(map(id, pair.handler.tasks))) == len(pair.handler.tasks)
 
 
-async def test_handler_of_a_lone_call_sees_nothing_of_the_one_before_nor_of_the_caller(pair: Pair) -> None:
+async def test_handler_of_a_lone_call_shares_no_context_with_the_previous_one_or_the_caller(pair: Pair) -> None:
     left.set("the caller's")
     for _ in range(3):
         await pair.call()
@@ -119,7 +119,7 @@ async def test_handler_of_a_lone_call_sees_nothing_of_the_one_before_nor_of_the_
     assert left.get() == "the caller's"
 
 
-async def test_caller_goes_on_in_its_own_task_and_context(pair: Pair) -> None:
+async def test_caller_resumes_in_its_own_task_and_context(pair: Pair) -> None:
     async def calls(number: int) -> None:
         mine = asyncio.current_task()
         left.set(str(number))
@@ -148,7 +148,7 @@ async def test_lone_call_that_is_cancelled_ends_its_handler_too(pair: Pair) -> N
     assert await pair.call() == Text("hi")
 
 
-async def test_lone_call_that_is_taken_back_before_its_handler_has_begun_is_not_handled(pair: Pair) -> None:
+async def test_lone_call_cancelled_before_its_handler_starts_is_not_handled(pair: Pair) -> None:
     asked, go_on = asyncio.Event(), asyncio.Event()
 
     async def make() -> Handler:
@@ -185,7 +185,7 @@ async def test_lone_call_ends_at_its_deadline(pair: Pair) -> None:
     await eventually(lambda: pair.handler.endings == ["CancelledError"])
 
 
-async def test_handler_of_a_lone_call_that_blocks_the_loop_is_answered_for(pair: Pair) -> None:
+async def test_lone_call_whose_handler_blocks_the_loop_completes_and_both_stay_members(pair: Pair) -> None:
     await within(pair.call_repeatedly("block"))
     assert len(pair.caller.peers()) == len(pair.host.peers()) == 1
 
@@ -208,7 +208,7 @@ def _has_all(heard: list[str], told: list[str]) -> bool:
     return sorted(heard) == sorted(told)
 
 
-async def test_stop_ends_a_lone_call_under_way(cluster: Cluster) -> None:
+async def test_stop_ends_a_lone_call_in_flight(cluster: Cluster) -> None:
     pair = Pair(*await cluster.pair(Handler, drain_timeout_s=0.1))
     call = asyncio.ensure_future(pair.call("wait"))
     await eventually(lambda: "handler/default" in pair.host._registry.catalog.instances and pair.handler.tasks)

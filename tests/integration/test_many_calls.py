@@ -15,7 +15,7 @@ pytestmark = pytest.mark.integration
 CALLS = 5_000  # of each of the two callers
 
 
-async def test_every_reply_reaches_its_own_caller_and_its_own_call(launch: Launch) -> None:
+async def test_every_response_reaches_its_own_caller_and_its_own_call(launch: Launch) -> None:
     cluster = new_name()
     worker, *callers = await asyncio.gather(
         launch("worker", cluster=cluster),

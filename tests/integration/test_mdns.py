@@ -176,7 +176,7 @@ async def test_several_processes_share_the_port_and_all_see_all() -> None:
         await asyncio.gather(a.stop(), b.stop(), c.stop())
 
 
-async def test_newcomer_is_answered_at_once_by_who_has_just_answered_another(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_responder_answers_a_newcomer_at_once_after_answering_another(monkeypatch: pytest.MonkeyPatch) -> None:
     # RFC 6762 section 6: what was multicast within the last second is not multicast again, so browsing finds it late.
     monkeypatch.setattr(MdnsFinder, "_on_change", lambda *_, **__: None)
     monkeypatch.setattr(mdns_module, "ANSWERS_S", DEADLINE_S)
@@ -189,7 +189,7 @@ async def test_newcomer_is_answered_at_once_by_who_has_just_answered_another(mon
         await first.stop()
 
 
-async def test_killed_process_is_not_shown_to_a_newcomer() -> None:
+async def test_killed_process_is_not_discovered_by_a_newcomer() -> None:
     cluster = random_cluster()
     async with joined(advertisement(cluster, "tcp://127.0.0.1:1000")) as (_discovery, seen):
         async with node(cluster, "tcp://127.0.0.1:1001") as doomed:
@@ -238,7 +238,7 @@ async def test_start_that_is_cancelled_after_its_announcement_says_goodbye(monke
         await watcher.until_gone(instance(own))
 
 
-async def test_nothing_is_left_after_stop() -> None:
+async def test_stop_leaks_nothing() -> None:
     async with joined(advertisement(random_cluster())):
         pass  # what is opened once per process, such as the event loop's own sockets, is open now
     tasks, threads, files = asyncio.all_tasks(), set(threading.enumerate()), open_files()
@@ -253,7 +253,7 @@ async def test_nothing_is_left_after_stop() -> None:
     assert (asyncio.all_tasks(), set(threading.enumerate()), open_files()) == (tasks, threads, files)
 
 
-async def test_nothing_is_left_after_a_start_that_was_cancelled_at_any_step() -> None:
+async def test_start_cancelled_at_any_step_leaks_nothing() -> None:
     async with joined(advertisement(random_cluster())):
         pass
     tasks, threads, files = asyncio.all_tasks(), set(threading.enumerate()), open_files()
@@ -271,7 +271,7 @@ async def test_nothing_is_left_after_a_start_that_was_cancelled_at_any_step() ->
         pytest.fail("start() never got through: more steps are needed")
 
 
-async def test_nothing_is_left_after_a_start_that_was_cancelled_at_any_time() -> None:
+async def test_start_cancelled_at_any_time_leaks_nothing() -> None:
     async with joined(advertisement(random_cluster())):
         pass
     tasks, threads, files = asyncio.all_tasks(), set(threading.enumerate()), open_files()
@@ -287,7 +287,7 @@ async def test_nothing_is_left_after_a_start_that_was_cancelled_at_any_time() ->
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="SO_BINDTODEVICE is Linux's")
-async def test_node_on_loopback_cannot_be_asked_from_the_network() -> None:
+async def test_node_on_loopback_cannot_be_queried_from_the_network() -> None:
     async with joined(advertisement(random_cluster())) as (discovery, _seen):
         zeroconf = finder_of(discovery)._zeroconf
         assert zeroconf is not None
@@ -356,7 +356,7 @@ async def test_record_of_another_implementation_is_resolved_when_only_its_pointe
         assert (await seen.node(other)).endpoints == ("tcp://127.0.0.1:1234",)
 
 
-async def test_callback_that_raises_is_reported_and_the_next_peer_is_still_shown() -> None:
+async def test_callback_that_raises_is_reported_and_the_next_peer_is_still_discovered() -> None:
     raised: list[BaseException | None] = []
     asyncio.get_running_loop().set_exception_handler(lambda _loop, context: raised.append(context.get("exception")))
     cluster, seen = random_cluster(), Seen()
@@ -376,7 +376,7 @@ async def test_callback_that_raises_is_reported_and_the_next_peer_is_still_shown
     assert [type(one) for one in raised] == [KeyError]
 
 
-async def test_host_without_multicast_gets_one_warning_and_goes_on(
+async def test_host_without_multicast_gets_one_warning_and_continues(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(mdns_module, "multicast_error", lambda _local: OSError(101, "Network is unreachable"))
@@ -389,7 +389,7 @@ async def test_host_without_multicast_gets_one_warning_and_goes_on(
     assert seen.sightings == []
 
 
-async def test_port_5353_taken_by_another_alone_is_a_warning_and_not_an_error(
+async def test_port_5353_held_exclusively_by_another_program_is_only_a_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def refuse(**_settings: object) -> None:
@@ -403,7 +403,7 @@ async def test_port_5353_taken_by_another_alone_is_a_warning_and_not_an_error(
     assert "use seeds=" in warning.getMessage()
 
 
-async def test_question_that_cannot_be_sent_is_a_warning_and_browsing_goes_on(
+async def test_failed_query_is_a_warning_and_browsing_continues(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def forbidden(*_arguments: object) -> None:
@@ -424,7 +424,7 @@ async def test_unknown_interface_is_a_config_error_and_leaves_nothing_open() -> 
 
 
 @pytest.mark.parametrize("settings", [{"interfaces": ()}, {"interfaces": [""]}, {"settle_s": -1}])
-def test_wrong_setting_is_a_config_error_when_it_is_given(settings: dict[str, Any]) -> None:
+def test_invalid_setting_is_a_config_error_at_construction(settings: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match="write"):
         MdnsDiscovery(**settings)
 
@@ -461,14 +461,14 @@ def in_namespace(commands: str, *interfaces: str) -> str:
 
 
 @pytest.mark.network
-def test_ipv6_loopback_is_spoken_where_it_carries_multicast() -> None:
+def test_ipv6_loopback_is_used_where_it_supports_multicast() -> None:
     up = "ip link set lo up; ip -6 route add local ff02::fb/128 dev lo table local"
     assert in_namespace(up, "::1") == "seen ['tcp://[::1]:1']\n"
     assert in_namespace(up, "loopback") == "seen ['tcp://[::1]:1']\n"
 
 
 @pytest.mark.network
-def test_host_without_any_network_gets_a_warning_and_goes_on() -> None:
+def test_host_without_any_network_gets_a_warning_and_continues() -> None:
     *warnings, seen = in_namespace(":", "loopback").splitlines()
     assert seen == "seen []"
     assert len(warnings) == 2  # one of each node

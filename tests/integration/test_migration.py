@@ -130,7 +130,7 @@ async def test_old_agent_whose_state_is_its_own_list_keeps_sessions_apart() -> N
     assert (await within(notes.run("3", session=ann))).text == "1 3"
 
 
-async def test_words_stream_from_one_framework_to_the_other() -> None:
+async def test_tokens_stream_from_one_framework_to_the_other() -> None:
     stream = WorkflowParticipant(old("writer", "Roses are red.", streams=True)).run("Write a poem.", stream=True)
     assert [update.text async for update in stream] == ["Roses ", "are ", "red."]
     assert (await stream.get_final_response()).text == "Roses are red."
@@ -141,7 +141,7 @@ async def test_words_stream_from_one_framework_to_the_other() -> None:
     assert isinstance(told[-1], TaskResult)
 
 
-async def test_token_of_a_team_stops_the_new_agent() -> None:
+async def test_cancellation_token_of_a_team_stops_the_new_agent() -> None:
     class SlowClient(ScriptedClient):
         begun, stopped = asyncio.Event(), asyncio.Event()
 
@@ -162,7 +162,7 @@ async def test_token_of_a_team_stops_the_new_agent() -> None:
         await within(turn)
 
 
-async def test_agents_of_other_processes_move_over_one_at_a_time(cluster: Cluster) -> None:
+async def test_agents_of_other_processes_migrate_one_at_a_time(cluster: Cluster) -> None:
     there, here = await cluster.pair()
     await agentchat.host(there, old("writer", "Roses are red.", "Violets are blue."))
     await agentchat.host(there, TeamParticipant(new("editor", "Not new.")))

@@ -55,7 +55,7 @@ async def restart(cluster, old):
     return new
 
 
-async def test_subscription_of_a_handler_survives_restarts_and_that_of_the_program_does_not(cluster):
+async def test_handler_subscription_survives_restarts_and_program_subscription_does_not(cluster):
     host = await start(cluster)
     await host.add_subscription(TypeSubscription("lobby", "member"))
     await host.send_message(Text("join"), MEMBER)
@@ -69,7 +69,7 @@ async def test_subscription_of_a_handler_survives_restarts_and_that_of_the_progr
 
 
 @pytest.mark.parametrize("steps", ["join wait", "wait join", "join wait leave"])
-async def test_subscription_moves_while_its_handler_still_runs(cluster, steps):
+async def test_subscription_migrates_while_its_handler_still_runs(cluster, steps):
     old = await start(cluster)
     await old.get(MEMBER, lazy=False)
     member = instance_of(old, str(MEMBER))
@@ -84,7 +84,7 @@ async def test_subscription_moves_while_its_handler_still_runs(cluster, steps):
     assert await new.recipients(ROOM) == ([] if "leave" in steps else [MEMBER])
 
 
-async def test_agent_may_subscribe_again_after_its_move_but_not_twice(cluster):
+async def test_agent_may_subscribe_again_after_migration_but_not_twice(cluster):
     old = await start(cluster)
     await old.send_message(Text("join"), MEMBER)
     new = await restart(cluster, old)
@@ -104,7 +104,7 @@ async def test_other_process_removes_the_subscription_of_a_handler_but_not_that_
         await other.remove_subscription("fixed")
 
 
-async def test_subscription_that_cannot_move_is_logged(cluster, caplog):
+async def test_subscription_that_cannot_migrate_is_logged(cluster, caplog):
     old = await start(cluster)
     await old.send_message(Text("custom"), MEMBER)
     await restart(cluster, old)

@@ -48,7 +48,7 @@ async def cell(cluster: Cluster, said: str, *, late: bool = False, **settings: A
 
 @pytest.mark.parametrize("given", [{}, {"instance_id": "notebook"}, {"port": True}, {"late": True}], ids=str)
 @pytest.mark.usefixtures("notebook")
-async def test_cell_that_runs_again_gets_a_runtime_of_its_own_code(
+async def test_rerun_cell_gets_a_runtime_with_its_new_code(
     cluster: Cluster, caplog: pytest.LogCaptureFixture, given: dict[str, Any]
 ) -> None:
     port = _TakenPort()
@@ -66,7 +66,7 @@ async def test_cell_that_runs_again_gets_a_runtime_of_its_own_code(
 
 
 @pytest.mark.usefixtures("notebook")
-async def test_of_two_that_start_at_once_the_later_one_stays(cluster: Cluster) -> None:
+async def test_later_of_two_concurrently_started_runtimes_survives(cluster: Cluster) -> None:
     runtimes = [cluster.make(instance_id="") for _ in range(2)]
     for runtime in runtimes:
         await Worker.register(runtime, "worker", lambda: Worker("it"))

@@ -171,7 +171,7 @@ def attempts(runtime: ZmqAgentRuntime, odd: Any, other: Any) -> Iterator[Corouti
     yield runtime.agent_metadata(AgentId("given", odd))
 
 
-def test_odd_values_end_their_own_message_at_most(scene: Scene) -> None:
+def test_odd_values_fail_at_most_their_own_message(scene: Scene) -> None:
     @settings(max_examples=60, phases=[Phase.generate], suppress_health_check=list(HealthCheck))
     @given(odd=ODD, other=ODD)
     def hand_over(odd: Any, other: Any) -> None:
@@ -202,7 +202,7 @@ def test_odd_values_end_their_own_message_at_most(scene: Scene) -> None:
         (lambda one: one.recipients("news"), r"'news' is not a TopicId: write TopicId\(type, source\)"),
     ],
 )
-async def test_argument_of_a_wrong_type_is_told_with_what_to_write(
+async def test_argument_of_a_wrong_type_gives_an_error_with_the_fix(
     cluster: Cluster, wrong: Callable[[ZmqAgentRuntime], Awaitable[object]], text: str
 ) -> None:
     with pytest.raises(TypeError, match=text):
@@ -224,7 +224,7 @@ async def test_unknown_payload_with_a_text_reaches_another_process_beside_other_
     await member.stop()
 
 
-async def test_topic_with_a_line_end_forges_no_line_in_the_log_of_another_process(
+async def test_topic_with_a_newline_cannot_forge_a_log_line_in_another_process(
     cluster: Cluster, launch: Launch
 ) -> None:
     publisher = await cluster.host(discovery="mdns")
@@ -239,7 +239,7 @@ async def test_topic_with_a_line_end_forges_no_line_in_the_log_of_another_proces
     await member.stop()
 
 
-async def test_state_over_the_limit_of_its_next_home_is_lost_with_the_reason_and_costs_no_other_call(
+async def test_state_over_the_next_homes_limit_is_dropped_with_the_reason_and_fails_no_other_call(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     host = await cluster.host(Hoarder, Patient)

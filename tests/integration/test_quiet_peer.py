@@ -16,9 +16,7 @@ from zmqagents import PeerLost
 pytestmark = pytest.mark.integration
 
 
-async def test_peer_of_pyzmq_and_msgpack_alone_is_called_by_everybody_and_calls_back(
-    cluster: Cluster, launch: Launch
-) -> None:
+async def test_plain_pyzmq_and_msgpack_peer_is_called_by_all_and_calls_back(cluster: Cluster, launch: Launch) -> None:
     first, second = await cluster.pair(Echo)
     stranger = await launch("stranger", cluster=cluster.name, seed=endpoint_of(first))
     for runtime in (first, second):  # it has dialled the first alone
@@ -27,7 +25,7 @@ async def test_peer_of_pyzmq_and_msgpack_alone_is_called_by_everybody_and_calls_
     assert (await stranger.report("answered"))["value"] == "from a stranger"
 
 
-async def test_call_to_a_killed_member_that_nobody_can_dial_ends_and_it_is_no_member_any_more(
+async def test_call_to_a_killed_undiallable_member_ends_and_the_member_is_removed(
     cluster: Cluster, launch: Launch
 ) -> None:
     first, second = await cluster.pair(Echo)

@@ -70,7 +70,7 @@ def dealer(endpoint: str, routing_id: bytes = NODE) -> Iterator[zmq.Socket[bytes
         yield socket
 
 
-async def test_end_of_a_connection_is_told_and_that_of_one_that_never_was_is_not(
+async def test_disconnect_is_reported_only_for_established_connections(
     relay: tuple[RelaySocket, Recorder],
 ) -> None:
     socket, seen = relay
@@ -90,13 +90,13 @@ async def test_end_of_a_connection_is_told_and_that_of_one_that_never_was_is_not
     await eventually(lambda: seen.disconnects == 1)
 
 
-async def test_nobody_who_is_not_connected_is_sent_anything(relay: tuple[RelaySocket, Recorder]) -> None:
+async def test_nothing_is_sent_to_an_unconnected_node(relay: tuple[RelaySocket, Recorder]) -> None:
     socket, seen = relay
     socket.send(NODE, [b"x"])
     assert seen.unreachable == [NODE]
 
 
-async def test_last_words_are_delivered_before_their_node_is_told_to_be_unreachable(
+async def test_last_messages_are_delivered_before_their_node_is_reported_unreachable(
     relay: tuple[RelaySocket, Recorder], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     socket, seen = relay
@@ -121,7 +121,7 @@ async def test_last_words_are_delivered_before_their_node_is_told_to_be_unreacha
     assert heard == [4]
 
 
-async def test_large_parts_stay_with_libzmq_and_small_ones_are_bytes(relay: tuple[RelaySocket, Recorder]) -> None:
+async def test_large_parts_are_zero_copy_and_small_ones_are_bytes(relay: tuple[RelaySocket, Recorder]) -> None:
     socket, seen = relay
     sent = [b"head", b"small", b"y" * 5_000, b"z" * 200_000]
     with dealer(socket.endpoints[0]) as node:
@@ -143,7 +143,7 @@ async def test_header_over_its_bound_is_not_copied(relay: tuple[RelaySocket, Rec
     assert seen.messages == [(NODE, [b"", b"y"])]
 
 
-async def test_message_of_too_many_parts_and_one_of_no_node_are_stray(relay: tuple[RelaySocket, Recorder]) -> None:
+async def test_messages_with_too_many_parts_or_no_node_id_are_invalid(relay: tuple[RelaySocket, Recorder]) -> None:
     socket, seen = relay
     with dealer(socket.endpoints[0]) as node, dealer(socket.endpoints[0], b"short") as other:
         node.send_multipart([b"x"] * (MAX_PARTS + 5))

@@ -43,7 +43,7 @@ async def test_chain_of_seeds_becomes_a_full_mesh(cluster: Cluster) -> None:
     assert await within(c.send_message(Text("hi"), agent("echo"))) == Text("hi")
 
 
-async def test_seed_by_name_is_looked_up(cluster: Cluster) -> None:
+async def test_seed_host_name_is_resolved(cluster: Cluster) -> None:
     first = await cluster.host(Echo)
     port = endpoint_of(first).rpartition(":")[2]
     second = await cluster.host(seeds=[f"tcp://localhost:{port}"])
@@ -95,7 +95,7 @@ async def test_clusters_do_not_mix_though_one_is_a_seed_of_the_other(
     assert f"cluster '{cluster.name}' does not admit cluster '{other.name}'" in caplog.text
 
 
-async def test_clusters_on_one_host_that_find_their_own_by_mdns_do_not_mix(cluster: Cluster) -> None:
+async def test_clusters_on_one_host_that_use_mdns_do_not_mix(cluster: Cluster) -> None:
     async with new_cluster() as other:
         mine, theirs = await asyncio.gather(
             cluster.host(Echo, discovery="mdns"), other.host(discovery="mdns", discovery_timeout_s=0.1)

@@ -33,9 +33,7 @@ async def handling(
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_signal_lets_the_handler_that_runs_answer_its_caller(
-    cluster: Cluster, launch: Launch, number: signal.Signals
-) -> None:
+async def test_signal_lets_a_running_handler_respond(cluster: Cluster, launch: Launch, number: signal.Signals) -> None:
     caller, member, call = await handling(cluster, launch, 300)
     member.signal(number)
     assert await within(call) == Text("done")
@@ -45,9 +43,7 @@ async def test_signal_lets_the_handler_that_runs_answer_its_caller(
     await eventually(lambda: not caller.peers())
 
 
-async def test_signal_lets_the_handler_that_runs_call_agents_of_its_own_process(
-    cluster: Cluster, launch: Launch
-) -> None:
+async def test_signal_lets_a_running_handler_call_local_agents(cluster: Cluster, launch: Launch) -> None:
     _, member, call = await handling(cluster, launch, 200, "delegating")
     member.signal(signal.SIGTERM)
     assert await within(call) == Text(str(member.pid))
@@ -75,7 +71,7 @@ async def test_second_sigterm_ends_the_process_at_once(cluster: Cluster, launch:
         await within(call)
 
 
-async def test_calls_under_way_are_answered_or_certainly_not_executed_when_their_target_ends(
+async def test_calls_in_flight_are_answered_or_certainly_not_executed_when_their_target_ends(
     cluster: Cluster, launch: Launch
 ) -> None:
     caller = await cluster.host(discovery="mdns", discovery_timeout_s=0.3)

@@ -28,7 +28,7 @@ async def lab() -> AsyncIterator[Lab]:
         yield made
 
 
-def test_file_tells_its_version_with_an_empty_environment(single_file: Path) -> None:
+def test_file_prints_its_version_with_an_empty_environment(single_file: Path) -> None:
     done = subprocess.run(
         [single_file, "--version"], env={}, capture_output=True, text=True, timeout=DEADLINE_S, check=True
     )
@@ -36,7 +36,7 @@ def test_file_tells_its_version_with_an_empty_environment(single_file: Path) -> 
     assert 5_000_000 < single_file.stat().st_size < 40_000_000
 
 
-async def test_file_relays_with_a_key_and_ends_when_told_to(lab: Lab, single_file: Path) -> None:
+async def test_file_relays_with_a_key_and_stops_on_request(lab: Lab, single_file: Path) -> None:
     environment = {**NOTHING, "ZMQAGENTS_CLUSTER_KEY": KEY}
     program = await lab.program("--health", "127.0.0.1:0", command=[str(single_file)], environment=environment)
     a, b = await lab.attached(program, key=KEY), await lab.attached(program, key=KEY)
@@ -47,7 +47,7 @@ async def test_file_relays_with_a_key_and_ends_when_told_to(lab: Lab, single_fil
     await program.stop()
 
 
-async def test_nothing_goes_on_when_the_file_is_killed(lab: Lab, single_file: Path, tmp_path: Path) -> None:
+async def test_killing_the_file_leaves_no_process_behind(lab: Lab, single_file: Path, tmp_path: Path) -> None:
     program = await lab.program(command=[str(single_file)], environment={**NOTHING, "TMPDIR": str(tmp_path)})
     started = psutil.Process(program.pid).children(recursive=True)
     assert started

@@ -57,7 +57,7 @@ async def test_message_at_the_limit_passes_and_one_byte_more_is_refused(cluster:
         await within(caller.send_message(Text(largest.content + "x"), agent("echo")))
 
 
-async def test_limit_of_the_reader_holds_if_it_is_the_smaller(cluster: Cluster) -> None:
+async def test_receivers_limit_applies_if_it_is_smaller(cluster: Cluster) -> None:
     await cluster.host(Echo, max_message_bytes=LIMIT)
     caller = await cluster.host()
     await caller.wait_for_agents("echo")
@@ -66,7 +66,7 @@ async def test_limit_of_the_reader_holds_if_it_is_the_smaller(cluster: Cluster) 
     assert await within(caller.send_message(Text("hi"), agent("echo"))) == Text("hi")
 
 
-async def test_reply_over_the_limit_of_the_caller_is_an_error_and_disturbs_no_other(cluster: Cluster) -> None:
+async def test_response_over_the_limit_of_the_caller_is_an_error_and_disturbs_no_other(cluster: Cluster) -> None:
     await cluster.host(Talkative)
     caller = await cluster.host(max_message_bytes=LIMIT)
     await caller.wait_for_agents("talkative")
@@ -83,7 +83,7 @@ async def test_event_over_the_limit_is_refused_at_its_publisher(cluster: Cluster
         await within(caller.publish_message(Text("x" * LIMIT), TopicId("news", "k")))
 
 
-async def test_reply_over_the_limit_is_an_error_of_its_caller_with_both_figures(cluster: Cluster) -> None:
+async def test_response_over_the_limit_fails_its_caller_with_both_sizes(cluster: Cluster) -> None:
     _, caller = await cluster.pair(Talkative, max_message_bytes=LIMIT)
     with pytest.raises(SerializationError, match=r"talkative/default.*100,014 bytes, over the limit of 100,000 bytes"):
         await within(caller.send_message(Number(LIMIT), agent("talkative")))
@@ -98,7 +98,7 @@ async def test_exception_over_the_limit_still_ends_its_call_and_disturbs_no_othe
     assert node_of(caller).counters.resets == 0
 
 
-async def test_state_over_the_limit_is_an_error_with_both_figures(cluster: Cluster) -> None:
+async def test_state_over_the_limit_is_an_error_with_both_sizes(cluster: Cluster) -> None:
     _, caller = await cluster.pair(Talkative, max_message_bytes=LIMIT)
     with pytest.raises(SerializationError, match=r"over the limit of 100,000 bytes"):
         await within(caller.agent_save_state(agent("talkative")))

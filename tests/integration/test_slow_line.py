@@ -18,7 +18,7 @@ BYTES_PER_S = 2_000_000
 SIZE = 6_000_000  # three seconds on the line: far longer than the timeout of ZMTP heartbeats
 
 
-async def test_message_that_takes_seconds_on_its_line_arrives_and_lets_small_ones_pass(cluster: Cluster) -> None:
+async def test_slow_transfer_completes_and_lets_small_messages_pass(cluster: Cluster) -> None:
     async with new_line(BYTES_PER_S) as line:
         line.target = free_port()
         await cluster.host(Echo, port=line.target, advertise=f"127.0.0.1:{line.port}")

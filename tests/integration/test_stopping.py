@@ -132,7 +132,7 @@ async def test_no_task_thread_or_descriptor_is_left_after_stop(cluster: Cluster)
     assert descriptors() <= before
 
 
-async def test_rounds_of_start_and_stop_of_one_runtime_take_no_more_descriptors(cluster: Cluster) -> None:
+async def test_repeated_start_and_stop_leaks_no_descriptors(cluster: Cluster) -> None:
     runtime = cluster.make(discovery="mdns")
     await Echo.register(runtime, "echo", Echo)
     counts = []
@@ -190,7 +190,7 @@ async def test_stop_during_start_leaves_the_runtime_stopped_and_able_to_start_ag
     assert runtime.peers() == []
 
 
-async def test_stop_before_the_start_has_begun_is_a_stop_all_the_same(cluster: Cluster) -> None:
+async def test_stop_before_start_has_begun_still_stops_the_runtime(cluster: Cluster) -> None:
     runtime = cluster.make()
     runtime.start()
     await within(runtime.stop())
@@ -212,7 +212,7 @@ async def test_start_that_is_not_awaited_starts(cluster: Cluster) -> None:
     assert await within(caller.send_message(Text("hi"), agent("echo"))) == Text("hi")
 
 
-async def test_start_whose_caller_gives_up_goes_on(cluster: Cluster) -> None:
+async def test_start_continues_when_its_caller_is_cancelled(cluster: Cluster) -> None:
     runtime = cluster.make(discovery="mdns")
     await Echo.register(runtime, "echo", Echo)
     with pytest.raises(asyncio.TimeoutError):
@@ -229,7 +229,7 @@ async def test_runtime_is_started_and_stopped_by_async_with(cluster: Cluster) ->
         runtime.peers()
 
 
-async def test_close_stops_and_closes_the_agents_and_may_come_twice(cluster: Cluster) -> None:
+async def test_close_stops_and_closes_the_agents_and_is_idempotent(cluster: Cluster) -> None:
     closed: list[str] = []
 
     class Closing(RoutedAgent):
@@ -271,7 +271,7 @@ async def test_start_on_a_port_that_is_taken_says_what_to_change(unstartable: Zm
     await within(unstartable.close())
 
 
-async def test_start_that_fails_unawaited_is_logged_and_told_to_whoever_waits(
+async def test_unawaited_start_failure_is_logged_and_raised_to_waiters(
     unstartable: ZmqAgentRuntime, caplog: pytest.LogCaptureFixture
 ) -> None:
     call = asyncio.ensure_future(unstartable.send_message(Text("hi"), agent("echo")))
@@ -283,7 +283,7 @@ async def test_start_that_fails_unawaited_is_logged_and_told_to_whoever_waits(
     await eventually(lambda: "the runtime could not be started" in caplog.text)
 
 
-async def test_failed_start_leaves_nothing_and_can_be_tried_again(cluster: Cluster) -> None:
+async def test_failed_start_leaks_nothing_and_can_be_retried(cluster: Cluster) -> None:
     other = await cluster.host()
     runtime = cluster.make(port=int(endpoint_of(other).rpartition(":")[2]), seeds=[])
     tasks, before = asyncio.all_tasks(), len(descriptors())
@@ -306,7 +306,7 @@ async def test_failed_start_leaves_nothing_and_can_be_tried_again(cluster: Clust
         ({"discovery": "mdns", "interfaces": ["no-such-interface"]}, r"no-such-interface"),
     ],
 )
-async def test_start_with_what_it_cannot_use_says_what_to_write_and_leaves_nothing(
+async def test_start_with_unusable_settings_suggests_a_fix_and_leaks_nothing(
     cluster: Cluster, settings: dict[str, Any], text: str
 ) -> None:
     runtime = cluster.make(**settings)
@@ -374,7 +374,7 @@ async def stopping(host: ZmqAgentRuntime) -> asyncio.Task[None]:
     return task
 
 
-async def test_handler_that_runs_when_its_process_stops_answers_its_caller(cluster: Cluster) -> None:
+async def test_handler_running_during_stop_still_responds(cluster: Cluster) -> None:
     host, caller = await cluster.pair(Patient)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
     patient = await patient_of(host)
@@ -385,7 +385,7 @@ async def test_handler_that_runs_when_its_process_stops_answers_its_caller(clust
 
 
 @pytest.mark.parametrize("handlers", [[], [DefaultInterventionHandler()]], ids=["", "with intervention handlers"])
-async def test_handler_may_still_call_agents_of_its_own_process_while_that_stops(
+async def test_handler_may_call_local_agents_during_stop(
     cluster: Cluster, handlers: list[DefaultInterventionHandler]
 ) -> None:
     host, caller = await cluster.pair(Relay, Echo, intervention_handlers=handlers, drain_timeout_s=NEVER_S)
@@ -412,7 +412,7 @@ async def test_call_that_comes_while_its_target_stops_is_answered_by_another_hos
     await within(asyncio.gather(call, stop))
 
 
-async def test_calls_under_way_are_answered_or_certainly_not_executed_when_their_target_stops(cluster: Cluster) -> None:
+async def test_calls_in_flight_are_answered_or_certainly_not_executed_when_their_target_stops(cluster: Cluster) -> None:
     host, caller = await cluster.pair(Echo, discovery_timeout_s=0.2)
     ending = asyncio.Event()
 
@@ -445,7 +445,7 @@ async def test_handler_that_does_not_end_is_cancelled_after_the_drain_timeout(
 
 
 @pytest.mark.parametrize("handlers", [[], [DefaultInterventionHandler()]], ids=["", "with intervention handlers"])
-async def test_call_to_an_agent_of_the_own_process_that_stops_ends_with_an_error(
+async def test_local_call_during_stop_ends_with_an_error(
     cluster: Cluster, handlers: list[DefaultInterventionHandler]
 ) -> None:
     host = await cluster.host(Patient, drain_timeout_s=0.1, intervention_handlers=handlers)
@@ -459,7 +459,7 @@ async def test_call_to_an_agent_of_the_own_process_that_stops_ends_with_an_error
 
 
 @pytest.mark.parametrize("own", [True, False], ids=["own", "of a process that has left"])
-async def test_event_that_is_cut_off_and_that_nobody_else_has_is_a_dead_letter(cluster: Cluster, *, own: bool) -> None:
+async def test_interrupted_event_without_another_copy_is_a_dead_letter(cluster: Cluster, *, own: bool) -> None:
     letters: list[DeadLetter] = []
     host = await cluster.host(Patient, drain_timeout_s=0.1, on_dead_letter=letters.append)
     await host.add_subscription(TypeSubscription("news", "patient"))
@@ -496,7 +496,7 @@ async def test_handler_that_stops_its_own_runtime_is_neither_waited_for_nor_canc
         await within(stopping.closed.wait())
 
 
-async def test_process_that_leaves_names_who_has_not_confirmed_what_it_sent(
+async def test_leaving_process_names_the_peers_with_unacknowledged_messages(
     cluster: Cluster, launch: Launch, caplog: pytest.LogCaptureFixture
 ) -> None:
     process = await cluster.host(drain_timeout_s=0.05, zmtp_heartbeat_s=DEADLINE_S)
@@ -555,14 +555,14 @@ async def test_stop_when_idle_waits_for_calls_of_this_process(cluster: Cluster) 
     assert await within(call) == Text("hi")
 
 
-async def test_stop_when_idle_waits_for_calls_that_others_have_made(cluster: Cluster) -> None:
+async def test_stop_when_idle_waits_for_incoming_calls(cluster: Cluster) -> None:
     host, caller = await cluster.pair(Patient)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
     await idle_only_after(lambda: asyncio.ensure_future(host.stop_when_idle()), await patient_of(host))
     assert await within(call) == Text("hi")
 
 
-async def test_exception_of_the_handler_of_a_remote_event_comes_out_of_stop_if_it_is_not_ignored(
+async def test_remote_event_handler_exception_is_raised_by_stop_if_not_ignored(
     cluster: Cluster,
 ) -> None:
     host = cluster.make(ignore_unhandled_exceptions=False)

@@ -37,7 +37,7 @@ async def test_next_owner_replaces_one_chunk_and_the_former_none(url):
     assert await values(url) == {"a/1": STATE + b"more"}
 
 
-async def test_chunks_go_when_the_state_shrinks_or_is_forgotten(url):
+async def test_chunks_are_deleted_when_the_state_shrinks_or_is_forgotten(url):
     async with opened(url) as store:
         write = await live_row(store, "a/1")
         for end in (lambda: write(b"small"), lambda: store.forget(["a/1"])):
@@ -58,7 +58,7 @@ async def test_reader_gets_a_whole_state_while_it_changes(url):
         await writing
 
 
-async def test_state_that_lacks_a_chunk_is_not_passed_off_as_one(url):
+async def test_state_with_a_missing_chunk_is_not_returned_as_valid(url):
     async with opened(url) as store:
         for key in ("a/1", "a/2"):
             await (await live_row(store, key))(STATE)

@@ -84,7 +84,7 @@ async def test_blocked_event_loop_fails_no_write(url, monkeypatch):
             assert await result == [True]
 
 
-async def test_idle_agents_rewrite_rows_that_went_back_or_vanished(url, caplog):
+async def test_idle_agents_rewrite_rows_that_were_rolled_back_or_lost(url, caplog):
     async with hosting(url) as add:
         await add(5)
         with lost_writes(url):

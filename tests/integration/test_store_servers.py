@@ -51,7 +51,7 @@ async def test_calls_work_through_pgbouncer_with_all_tables_published(postgresql
         assert len(await values(pooler.url)) == 3
 
 
-async def test_restricted_role_is_told_the_sql_that_makes_it_work(database):
+async def test_error_for_a_restricted_role_gives_the_sql_that_makes_it_work(database):
     name, admin = database
     url = admin.replace("postgres@", f"{name}@")
     for restriction in (
@@ -153,7 +153,7 @@ async def test_damaged_redis_row_fails_alone(redis_server):
     assert len(await values(redis_server.url)) == 3
 
 
-async def test_plans_made_for_small_tables_do_not_scan_them_when_they_have_grown(postgresql_server):
+async def test_query_plans_from_small_tables_do_not_scan_them_after_growth(postgresql_server):
     async def pages_read():
         pages = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid))::int FROM pg_class WHERE relname ~ '^zmqagents'"
         async with store.engine._connection.transaction():

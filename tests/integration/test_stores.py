@@ -68,7 +68,7 @@ def confirmed(journal: Path) -> dict[str, int]:
     return {key: int(number) for key, number in map(str.split, journal.read_text().splitlines())}
 
 
-async def test_killed_process_has_kept_all_that_was_confirmed(url: str, launch: Launch, tmp_path: Path) -> None:
+async def test_every_confirmed_commit_survives_a_killed_process(url: str, launch: Launch, tmp_path: Path) -> None:
     keys = [f"counter/{number}" for number in range(20)]
     program = await launch("keeper", url=url, keys=keys, journal=f"{tmp_path}/journal", until=10_000, report_at=5)
     await program.all_reports("counted", len(keys))
@@ -83,7 +83,7 @@ async def test_killed_process_has_kept_all_that_was_confirmed(url: str, launch: 
     await store.close()
 
 
-async def test_server_that_was_killed_and_started_again_goes_on_with_its_data(server: Server, monkeypatch) -> None:
+async def test_killed_server_restarts_with_its_data(server: Server, monkeypatch) -> None:
     monkeypatch.setattr("zmqagents.state.server.RECONNECT_S", 0.0)
     store = open_store(server.fresh_url())
     row = await keep(store, b"first")
@@ -95,7 +95,7 @@ async def test_server_that_was_killed_and_started_again_goes_on_with_its_data(se
     await store.close()
 
 
-async def test_restart_of_the_server_goes_unnoticed_by_who_asks_nothing_meanwhile(server: Server) -> None:
+async def test_server_restart_is_invisible_to_an_idle_client(server: Server) -> None:
     store = open_store(server.fresh_url())
     row = await keep(store)
     async with server.down():
@@ -104,7 +104,7 @@ async def test_restart_of_the_server_goes_unnoticed_by_who_asks_nothing_meanwhil
     await store.close()
 
 
-async def test_frozen_server_fails_its_callers_in_time_and_then_goes_on(server: Server) -> None:
+async def test_frozen_server_fails_its_callers_in_time_and_then_recovers(server: Server) -> None:
     store = open_store(server.fresh_url(), timeout_s=0.5)
     with patience(store):
         await keep(store, b"first")
@@ -121,7 +121,7 @@ async def test_frozen_server_fails_its_callers_in_time_and_then_goes_on(server: 
     await store.close()
 
 
-async def test_older_layout_is_brought_up_to_date_and_then_refused_by_older_versions(
+async def test_older_layout_is_migrated_and_then_refused_by_older_versions(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = import_module(f"zmqagents.state.{'redis' if url.startswith('unix') else url.partition(':')[0]}")
@@ -157,7 +157,7 @@ async def test_redis_that_has_lost_its_data_is_refused(caplog: pytest.LogCapture
         await store.close()
 
 
-async def test_any_node_of_a_redis_cluster_leads_to_the_states() -> None:
+async def test_any_node_of_a_redis_cluster_gives_access_to_the_states() -> None:
     with running(ClusterNode()) as first, running(ClusterNode()) as second:
         first.ask("CLUSTER ADDSLOTSRANGE", 0, 8_191)
         second.ask("CLUSTER ADDSLOTSRANGE", 8_192, 16_383)
@@ -221,7 +221,7 @@ async def failure(path: Path) -> str:
     return str(raised.value)
 
 
-async def test_processes_write_to_one_file_beside_each_other(launch: Launch, tmp_path: Path) -> None:
+async def test_processes_write_to_one_file_concurrently(launch: Launch, tmp_path: Path) -> None:
     url, journal = f"sqlite://{tmp_path}/shop.db", tmp_path / "journal"
     keys = [f"counter/{number}" for number in range(4)]
     programs = [
@@ -231,7 +231,7 @@ async def test_processes_write_to_one_file_beside_each_other(launch: Launch, tmp
     assert confirmed(journal) == dict.fromkeys(keys, 50)
 
 
-async def test_file_and_its_folder_are_created_for_this_user_alone(tmp_path: Path) -> None:
+async def test_file_and_its_folder_are_private_to_the_user(tmp_path: Path) -> None:
     store = open_store(f"sqlite://{tmp_path}/new/folder/shop.db")
     await keep(store)
     files = list((tmp_path / "new/folder").iterdir())
@@ -253,7 +253,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", folder], check=True)
 
 
-async def test_full_disk_is_named_and_work_goes_on_once_there_is_room(small_disk: Path) -> None:
+async def test_full_disk_is_reported_and_work_resumes_once_space_is_freed(small_disk: Path) -> None:
     store = open_store(f"sqlite://{small_disk}/shop.db")
     await keep(store, b"first")
     (small_disk / "other").write_bytes(bytes(600_000))
@@ -265,7 +265,7 @@ async def test_full_disk_is_named_and_work_goes_on_once_there_is_room(small_disk
     await store.close()
 
 
-async def test_file_of_another_kind_is_left_as_it_is(tmp_path: Path) -> None:
+async def test_file_of_another_format_is_left_untouched(tmp_path: Path) -> None:
     file = tmp_path / "shop.db"
     file.write_text("A shopping list, and certainly no database. " * 30)
     assert "file is not a database; name another file" in await failure(file)
@@ -283,7 +283,7 @@ async def test_damaged_file_is_an_error(tmp_path: Path) -> None:
     assert "malformed; restore a backup" in await failure(file)
 
 
-async def test_place_that_cant_be_written_is_an_error(tmp_path: Path) -> None:
+async def test_unwritable_location_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "shop.db").mkdir()
     assert "unable to open database file; let this user write" in await failure(tmp_path / "shop.db")
     assert f"File exists: {__file__}" in await failure(Path(__file__) / "shop.db")
@@ -331,7 +331,7 @@ async def test_file_that_another_program_keeps_locked_is_an_error(
     await store.close()
 
 
-async def test_process_that_is_frozen_with_the_lock_is_waited_for_only_so_long(tmp_path: Path) -> None:
+async def test_wait_for_a_frozen_lock_holder_is_bounded(tmp_path: Path) -> None:
     store = open_store(f"sqlite://{tmp_path}/shop.db", timeout_s=0.3)
     with patience(store):
         await keep(store)

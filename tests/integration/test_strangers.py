@@ -44,9 +44,7 @@ def idle_connections(endpoint: str, count: int) -> Iterator[None]:
         yield
 
 
-async def test_process_keeps_descriptors_for_its_own_work_when_strangers_connect(
-    launch: Launch, cluster: Cluster
-) -> None:
+async def test_process_reserves_descriptors_when_unidentified_peers_connect(launch: Launch, cluster: Cluster) -> None:
     limited = ("sh", "-c", f'ulimit -n {DESCRIPTORS}; exec "$@"', "sh")
     caller = await cluster.host()
     worker = await launch("worker", prefix=limited, cluster=cluster.name, seeds=[endpoint_of(caller)], discovery="none")
@@ -87,9 +85,7 @@ def as_dealer(port: int) -> socket.socket:
     return connection
 
 
-async def test_process_outlives_a_reset_of_the_connection_that_another_one_has_replaced(
-    launch: Launch, cluster: Cluster
-) -> None:
+async def test_process_survives_a_reset_of_a_replaced_connection(launch: Launch, cluster: Cluster) -> None:
     caller = await cluster.host()
     worker = await launch("worker", cluster=cluster.name, seeds=[endpoint_of(caller)], discovery="none")
     await worker.report("started")
@@ -166,7 +162,7 @@ class Flooder:
         self.flooded.add(kind)
 
 
-async def test_busy_process_outlives_a_flood_and_a_reset_from_whom_it_has_connected_to(
+async def test_busy_process_survives_a_flood_and_a_reset_from_a_dialled_peer(
     launch: Launch, cluster: Cluster, tmp_path: Path
 ) -> None:
     observer = await cluster.host()
@@ -197,7 +193,7 @@ async def test_busy_process_outlives_a_flood_and_a_reset_from_whom_it_has_connec
     flooder.close()
 
 
-async def test_busy_process_outlives_a_reset_from_a_peer_it_has_unsubscribed_from(launch: Launch) -> None:
+async def test_busy_process_survives_a_reset_from_a_peer_it_has_unsubscribed_from(launch: Launch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(60)
         process = await launch("unsubscriber", endpoint=f"tcp://127.0.0.1:{server.getsockname()[1]}")

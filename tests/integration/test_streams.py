@@ -126,13 +126,13 @@ async def scene(request: pytest.FixtureRequest, cluster: Cluster) -> Scene:
     return Scene(host, caller if request.param == "elsewhere" else host)
 
 
-async def test_parts_come_in_order_and_then_the_answer(scene: Scene) -> None:
+async def test_parts_come_in_order_and_then_the_response(scene: Scene) -> None:
     async with scene.caller.stream(Number(1_000), agent("teller")) as parts:
         assert [part.value async for part in parts] == list(range(1_000))
         assert await parts.answer() == Number(1_000)
 
 
-async def test_answer_comes_without_its_parts_being_read(scene: Scene) -> None:
+async def test_response_comes_without_its_parts_being_read(scene: Scene) -> None:
     async with scene.caller.stream(Number(1_000), agent("teller")) as parts:
         assert await within(parts.answer()) == Number(1_000)
 
@@ -179,7 +179,7 @@ async def test_handler_is_stopped_when_the_process_of_its_reader_goes(cluster: C
 
 
 @pytest.mark.parametrize("leaves", ["the block", "the cluster"])
-async def test_handler_that_only_sends_parts_holds_up_nobody_when_its_reader_has_left(
+async def test_handler_that_only_sends_parts_blocks_nobody_after_its_reader_has_left(
     cluster: Cluster, leaves: str
 ) -> None:
     host, caller = await cluster.pair(Endless)
@@ -205,14 +205,14 @@ async def test_plain_call_of_a_handler_that_only_sends_parts_ends_with_its_deadl
         await scene.caller.send_message(Text("word"), agent("endless"), timeout_s=0.2)
 
 
-async def test_answer_is_to_be_read_before_the_stream_is_left(scene: Scene) -> None:
+async def test_response_must_be_read_inside_the_stream_block(scene: Scene) -> None:
     async with scene.caller.stream(Text("one"), agent("teller")) as parts:
         await anext(parts)
     with pytest.raises(RuntimeError, match="read it in the block"):
         await parts.answer()
 
 
-async def test_part_that_the_reader_cannot_read_is_no_error_if_only_the_answer_is_wanted(cluster: Cluster) -> None:
+async def test_part_that_the_reader_cannot_read_is_no_error_if_only_the_response_is_wanted(cluster: Cluster) -> None:
     _, caller = await cluster.pair(Teller)
     async with caller.stream(Number(3), agent("teller")) as parts:
         await eventually(lambda: parts._inbox.waiting)
@@ -263,11 +263,11 @@ async def test_handler_that_sends_parts_answers_plain_calls(scene: Scene) -> Non
     assert await within(scene.caller.send_message(Number(1_000), agent("teller"))) == Number(1_000)
 
 
-async def test_parts_of_a_handler_that_is_called_by_another_are_its_own(scene: Scene) -> None:
+async def test_parts_of_a_nested_handler_do_not_reach_the_outer_stream(scene: Scene) -> None:
     assert [part async for part in scene.parts(Number(3), "editor")] == [Text("asked")]
 
 
-async def test_large_parts_stay_in_order_with_small_ones_and_the_answer(scene: Scene) -> None:
+async def test_large_parts_stay_in_order_with_small_ones_and_the_response(scene: Scene) -> None:
     async with scene.caller.stream(Number(6), agent("large")) as parts:
         got = [(part.content[0], len(part.content)) async for part in parts]
         answer = await parts.answer()
@@ -290,7 +290,7 @@ async def test_part_that_cannot_be_serialized_is_an_error_in_the_handler(cluster
             pass
 
 
-async def test_stream_goes_on_while_its_host_leaves_and_the_next_goes_elsewhere(cluster: Cluster) -> None:
+async def test_stream_continues_while_its_host_leaves_and_the_next_goes_elsewhere(cluster: Cluster) -> None:
     first, caller = await cluster.pair(Teller)
     async with caller.stream(Number(500), agent("teller")) as parts:
         await anext(parts)
@@ -304,7 +304,7 @@ async def test_stream_goes_on_while_its_host_leaves_and_the_next_goes_elsewhere(
     assert [part async for part in Scene(heir, caller).parts(Number(1))] == [Number(0)]
 
 
-async def test_node_that_knows_no_parts_is_not_asked_for_them(cluster: Cluster) -> None:
+async def test_node_without_streaming_support_is_not_asked_for_parts(cluster: Cluster) -> None:
     host, caller = await cluster.pair(Teller)
     node = node_of(host)
     node.publish_record(replace(node.record, features=frozenset()))
@@ -315,7 +315,7 @@ async def test_node_that_knows_no_parts_is_not_asked_for_them(cluster: Cluster) 
     assert await caller.send_message(Number(1), agent("teller")) == Number(1)
 
 
-async def test_send_part_is_for_handlers() -> None:
+async def test_send_part_requires_a_handler() -> None:
     with pytest.raises(RuntimeError, match="handler"):
         await send_part(Text("to nobody"))
 

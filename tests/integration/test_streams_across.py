@@ -76,7 +76,7 @@ async def test_host_that_is_killed_half_way_ends_the_stream(cluster: Cluster, la
 
 
 @pytest.mark.parametrize(("text", "is_repeated"), [("", True), ("begin", False)])
-async def test_idempotent_call_is_repeated_until_its_first_part(
+async def test_idempotent_call_is_retried_until_its_first_part(
     cluster: Cluster, launch: Launch, text: str, *, is_repeated: bool
 ) -> None:
     caller, tellers = await join(cluster, launch, hosts=2)

@@ -90,7 +90,7 @@ async def test_calls_without_a_common_span_are_traces_of_their_own(cluster: Clus
     assert len({span.get_span_context().trace_id for span in processes}) == 3  # type: ignore[union-attr]
 
 
-async def test_receiver_without_a_tracer_is_called_all_the_same(cluster: Cluster) -> None:
+async def test_receiver_without_a_tracer_still_handles_the_call(cluster: Cluster) -> None:
     here = Spans()
     _, caller = await cluster.host(Echo), await cluster.host(tracer_provider=here.provider)
     assert await within(caller.send_message(Text("hi"), agent("echo"))) == Text("hi")
@@ -105,7 +105,7 @@ async def test_call_within_a_process_is_the_span_of_its_handler(cluster: Cluster
     assert (server.kind, server.parent) == (SpanKind.SERVER, mine.get_span_context())
 
 
-async def test_what_users_put_into_the_baggage_travels_along(cluster: Cluster) -> None:
+async def test_user_baggage_is_propagated(cluster: Cluster) -> None:
     here, there = Spans(), Spans()
     host = await traced(cluster, there)
     await BaggageReader.register(host, "reader", BaggageReader)
@@ -118,7 +118,7 @@ async def test_what_users_put_into_the_baggage_travels_along(cluster: Cluster) -
     assert answer == Text("4711")
 
 
-async def test_start_within_a_span_makes_it_no_parent_of_what_others_send(cluster: Cluster) -> None:
+async def test_span_around_start_is_not_the_parent_of_incoming_messages(cluster: Cluster) -> None:
     spans = Spans()
     with spans.provider.get_tracer("test").start_as_current_span("setup") as setup:
         await traced(cluster, spans)
@@ -143,7 +143,7 @@ async def test_spans_name_the_process_and_no_message_unless_asked(cluster: Clust
     assert "a secret" in "".join(span.to_json() for span in telling.named(""))
 
 
-async def test_handler_that_is_cancelled_has_failed(cluster: Cluster) -> None:
+async def test_span_of_a_cancelled_handler_is_marked_as_failed(cluster: Cluster) -> None:
     spans = Spans()
     host = cluster.make(tracer_provider=spans.provider, cancel_grace_s=0.0)
     await Patient.register(host, "patient", Patient)

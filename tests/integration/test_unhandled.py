@@ -25,7 +25,7 @@ class Listener(RoutedAgent):
         self.heard += 1
 
 
-async def test_unhandled_calls_are_told_once_for_agent_type_and_message_type(
+async def test_unhandled_calls_are_logged_once_per_agent_type_and_message_type(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     host, caller = await cluster.pair(Echo, Listener)
@@ -40,7 +40,7 @@ async def test_unhandled_calls_are_told_once_for_agent_type_and_message_type(
     ]
 
 
-async def test_events_of_a_topic_may_be_left_alone(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+async def test_unhandled_events_of_a_topic_are_not_logged(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     host = await cluster.host(Listener)
     await host.publish_message(Number(1), DefaultTopicId())
     await host.publish_message(Text("hi"), DefaultTopicId())

@@ -87,7 +87,7 @@ async def test_event_of_a_class_that_nobody_can_serialize_fails_at_its_publisher
 
 
 @pytest.mark.parametrize("what", ["class", "value"])
-async def test_reply_that_cannot_be_serialized_is_an_error_that_names_its_class(cluster: Cluster, what: str) -> None:
+async def test_response_that_cannot_be_serialized_is_an_error_that_names_its_class(cluster: Cluster, what: str) -> None:
     host, caller = await cluster.pair(Giver)
     named = {"class": "NotAMessage", "value": "Whatever"}[what]
     with pytest.raises(SerializationError, match=rf"giver/default.*{named}.*node-1"):
@@ -122,7 +122,9 @@ async def test_event_of_a_type_that_the_receiver_does_not_know_reaches_the_agent
     assert unknown == {"what": "unknown", "type_name": "UnheardOf", "payload": '{"content":"hi"}'}
 
 
-async def test_reply_of_a_type_that_the_caller_does_not_know_is_an_error_that_says_what_to_do(cluster: Cluster) -> None:
+async def test_response_of_a_type_that_the_caller_does_not_know_is_an_error_that_says_what_to_do(
+    cluster: Cluster,
+) -> None:
     class Answering(BaseAgent):
         async def on_message_impl(self, message: Any, ctx: MessageContext) -> Any:
             return Whatever(1)
@@ -138,9 +140,7 @@ async def test_reply_of_a_type_that_the_caller_does_not_know_is_an_error_that_sa
 
 
 @pytest.mark.parametrize("text", ["\ud800", "x" * 1_025], ids=["a lone surrogate", "too long"])
-async def test_text_that_the_wire_cannot_carry_is_an_error_of_its_sender_and_disturbs_nobody(
-    cluster: Cluster, text: str
-) -> None:
+async def test_unencodable_text_fails_only_its_sender(cluster: Cluster, text: str) -> None:
     _, caller = await cluster.pair(Echo)
     bystander = asyncio.gather(*(caller.send_message(Text(str(n)), agent("echo")) for n in range(10)))
     refused = [
@@ -155,7 +155,7 @@ async def test_text_that_the_wire_cannot_carry_is_an_error_of_its_sender_and_dis
     assert node_of(caller).counters.resets == 0
 
 
-async def test_wrong_text_of_an_event_is_an_error_of_its_publisher(cluster: Cluster, launch: Launch) -> None:
+async def test_invalid_text_in_an_event_fails_its_publisher(cluster: Cluster, launch: Launch) -> None:
     host, caller = await cluster.pair(Echo)
     await host.add_subscription(TypeSubscription("news", "echo"))
     await eventually(lambda: node_of(caller).directory.agent_types("news"))

@@ -101,7 +101,7 @@ async def test_callbacks_are_logged(cluster, fail, caplog, monkeypatch):
 
 
 @pytest.mark.parametrize("method", ["save_state", "load_state", "close"])
-async def test_agent_that_fails_in_a_move_holds_up_no_other(cluster, fail, method, monkeypatch):
+async def test_agent_that_fails_during_migration_delays_no_other(cluster, fail, method, monkeypatch):
     usual = getattr(Counter, method)
     old = await cluster.host(Counter)
     for key in ("bad", "good"):

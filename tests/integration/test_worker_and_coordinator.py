@@ -12,7 +12,7 @@ from tests.integration.processes import DEADLINE_S, Launch
 pytestmark = pytest.mark.integration
 
 
-async def test_two_that_start_at_once_meet(launch: Launch) -> None:
+async def test_two_processes_that_start_at_once_find_each_other(launch: Launch) -> None:
     cluster = new_name()
     worker, coordinator = await asyncio.gather(
         launch("worker", cluster=cluster), launch("coordinator", cluster=cluster, discovery_timeout_s=DEADLINE_S)

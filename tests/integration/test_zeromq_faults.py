@@ -103,7 +103,7 @@ async def test_killed_peer_is_down_and_refused(a: Node, peer: PeerProcess) -> No
     assert ("gossip down", peer.bound.gossip_endpoints[0]) in a.seen.events
 
 
-async def test_stopped_peer_is_down_but_never_refused_and_up_when_it_continues(a: Node, peer: PeerProcess) -> None:
+async def test_stopped_peer_is_down_but_never_refused_and_up_when_it_resumes(a: Node, peer: PeerProcess) -> None:
     await meet(a, peer)
     peer.signal(signal.SIGSTOP)
     await a.seen.saw("down", 1)
@@ -120,7 +120,7 @@ async def test_stopped_peer_is_down_but_never_refused_and_up_when_it_continues(a
     await a.seen.saw("message", 1, [b"hello"])
 
 
-async def test_idle_peer_that_is_stopped_is_missed_on_its_own_connection(a: Node, peer: PeerProcess) -> None:
+async def test_stopped_idle_peer_is_detected_on_its_own_connection(a: Node, peer: PeerProcess) -> None:
     await meet(a, peer)
     assert a.send(1, b"dial " + a.endpoint.encode())
     await a.seen.saw("message", 1, [b"dial " + a.endpoint.encode()])
@@ -140,7 +140,9 @@ async def test_peer_that_holds_the_gil_is_not_down(a: Node, peer: PeerProcess) -
     assert [event[0] for event in a.seen.events] == ["up", "gossip up", "message", "message"]
 
 
-async def test_transport_used_in_a_forked_child_refuses_and_works_on_in_the_parent(a: Node, peer: PeerProcess) -> None:
+async def test_transport_refuses_use_in_a_forked_child_and_keeps_working_in_the_parent(
+    a: Node, peer: PeerProcess
+) -> None:
     await meet(a, peer)
     assert a.send(1, b"fork")
     await a.seen.saw("message", 1, [b"child", b"9 of 9 refused, exit code 0"])
@@ -175,7 +177,7 @@ def connect_to(endpoint: str) -> socket.socket:
 
 
 @pytest.mark.parametrize("which", ["router", "publisher"])
-async def test_nonsense_disturbs_nobody(a: Node, which: str, node: MakeNode) -> None:
+async def test_garbage_is_harmless(a: Node, which: str, node: MakeNode) -> None:
     b = node("b")
     await b.dial(1, a.endpoint)
     await b.follow(a)
@@ -196,7 +198,7 @@ async def test_nonsense_disturbs_nobody(a: Node, which: str, node: MakeNode) -> 
     assert [event for event in a.seen.named("message") if event[1] != b.id] == []
 
 
-async def test_two_hundred_clients_that_stall_in_the_handshake_disturb_nobody(a: Node, node: MakeNode) -> None:
+async def test_two_hundred_clients_that_stall_in_the_handshake_are_harmless(a: Node, node: MakeNode) -> None:
     with contextlib.ExitStack() as stack:
         for number in range(200):
             client = stack.enter_context(connect_to(a.endpoint))
@@ -209,7 +211,7 @@ async def test_two_hundred_clients_that_stall_in_the_handshake_disturb_nobody(a:
 
 
 @pytest.mark.parametrize("routing_id", [None, b"short", b"x" * 17])
-async def test_message_of_a_client_without_a_node_id_is_stray(a: Node, routing_id: bytes | None) -> None:
+async def test_message_from_a_client_without_a_node_id_is_invalid(a: Node, routing_id: bytes | None) -> None:
     with zmq.Context() as context, context.socket(zmq.DEALER) as client:
         client.linger = 0
         if routing_id is not None:
@@ -221,7 +223,7 @@ async def test_message_of_a_client_without_a_node_id_is_stray(a: Node, routing_i
     assert not a.seen.messages
 
 
-async def test_part_over_the_limit_from_a_client_disturbs_nobody(a: Node, node: MakeNode) -> None:
+async def test_part_over_the_limit_from_a_client_is_harmless(a: Node, node: MakeNode) -> None:
     b = node("b", replace(QUICK, max_part_bytes=1_000))
     await a.dial(1, b.endpoint)
     with zmq.Context() as context, context.socket(zmq.DEALER) as client:
@@ -241,7 +243,7 @@ async def test_part_over_the_limit_from_a_client_disturbs_nobody(a: Node, node: 
 # Dialling what isn't a peer
 
 
-async def test_port_that_breaks_zmtp_is_reported_and_dialled_again_until_a_peer_has_it(a: Node, node: MakeNode) -> None:
+async def test_port_that_violates_zmtp_is_reported_and_redialled_until_a_peer_listens(a: Node, node: MakeNode) -> None:
     with zmq.Context() as context, context.socket(zmq.PUB) as wrong:
         wrong.linger = 0
         endpoint = f"tcp://127.0.0.1:{wrong.bind_to_random_port('tcp://127.0.0.1')}"
@@ -254,7 +256,7 @@ async def test_port_that_breaks_zmtp_is_reported_and_dialled_again_until_a_peer_
     assert all(stray.startswith(endpoint) for stray in a.seen.strays)
 
 
-async def test_gossip_port_that_breaks_zmtp_is_dialled_again_until_a_peer_has_it(a: Node, node: MakeNode) -> None:
+async def test_gossip_port_that_violates_zmtp_is_redialled_until_a_peer_listens(a: Node, node: MakeNode) -> None:
     with zmq.Context() as context, context.socket(zmq.ROUTER) as wrong:
         wrong.linger = 0
         endpoint = f"tcp://127.0.0.1:{wrong.bind_to_random_port('tcp://127.0.0.1')}"

@@ -56,7 +56,7 @@ STRANGERS = [
 
 @pytest.mark.parametrize(("dialling", "bound", "told_there", "told_here"), STRANGERS)
 @pytest.mark.parametrize("what", ["path", "gossip"])
-async def test_both_sides_are_told_of_keys_that_differ_and_nothing_passes(
+async def test_key_mismatch_is_reported_on_both_sides_and_nothing_passes(
     node: MakeNode,
     what: str,
     dialling: tuple[bytes, ...],
@@ -83,7 +83,9 @@ async def test_both_sides_are_told_of_keys_that_differ_and_nothing_passes(
     assert {event[0] for event in a.seen.events + b.seen.events} == {"turned away"}
 
 
-async def test_stranger_dials_a_few_times_and_not_again(node: MakeNode, caplog: pytest.LogCaptureFixture) -> None:
+async def test_peer_with_the_wrong_key_stops_dialling_after_a_few_attempts(
+    node: MakeNode, caplog: pytest.LogCaptureFixture
+) -> None:
     a, b, c = node("a", OTHER), node("b", NEW), node("c", NEW)
     a.transport.open_path(1, b.endpoint)
     await a.seen.until(lambda: bool(turned_away(a)), "word")
@@ -99,7 +101,7 @@ async def test_stranger_dials_a_few_times_and_not_again(node: MakeNode, caplog: 
     assert len(turned_away(a)) == 1
 
 
-async def test_client_that_knows_the_servers_key_but_has_another_is_not_let_in(node: MakeNode) -> None:
+async def test_client_that_knows_the_servers_key_but_has_another_is_not_admitted(node: MakeNode) -> None:
     b = node("b", NEW)
     public, secret = zmq.curve_keypair()
     with zmq.Context() as context, context.socket(zmq.DEALER) as client:
@@ -117,9 +119,7 @@ async def test_client_that_knows_the_servers_key_but_has_another_is_not_let_in(n
     assert not b.seen.messages
 
 
-async def test_nobody_is_let_in_when_nobody_answers_at_the_door(
-    node: MakeNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_nobody_is_admitted_without_a_zap_handler(node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqagents.transport.zeromq.admission._ZAP_ENDPOINT", "inproc://nobody-asks-here")
     a, b = node("a", NEW), node("b", NEW)
     a.transport.open_path(1, b.endpoint)
@@ -163,7 +163,7 @@ CHANGES = [
 
 
 @pytest.mark.parametrize(("one", "other"), CHANGES)
-async def test_neighbouring_steps_of_a_change_of_keys_talk_both_ways_and_say_nothing(
+async def test_adjacent_steps_of_a_key_rotation_interoperate_without_warnings(
     node: MakeNode, one: tuple[bytes, ...], other: tuple[bytes, ...]
 ) -> None:
     a, b = node("a", *one), node("b", *other)
@@ -180,7 +180,7 @@ async def test_neighbouring_steps_of_a_change_of_keys_talk_both_ways_and_say_not
     assert turned_away(a) == turned_away(b) == []
 
 
-async def test_peer_that_is_let_in_with_its_second_key_is_not_reported_though_its_first_connection_was_not_seen(
+async def test_peer_admitted_with_its_second_key_is_not_reported_though_its_first_connection_was_missed(
     node: MakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "_HELD_S", 0.1)
@@ -204,7 +204,7 @@ async def test_path_follows_a_peer_that_comes_back_with_the_next_key(node: MakeN
     assert turned_away(a) == []
 
 
-async def test_keys_are_not_in_what_is_shown_or_logged(node: MakeNode, caplog: pytest.LogCaptureFixture) -> None:
+async def test_keys_are_never_shown_or_logged(node: MakeNode, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     options = with_keys(NEW)
     a, b = node("a", NEW), node("b", OTHER)

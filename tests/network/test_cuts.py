@@ -89,7 +89,7 @@ async def test_short_cuts_and_broken_connections_lose_no_call_and_run_none_twice
         assert len(await ask(caller, "peers")) == 1
 
 
-async def test_long_cut_ends_calls_and_both_sides_go_on_and_are_one_cluster_again_without_seeds(launch: Launch) -> None:
+async def test_long_partition_ends_calls_and_heals_without_seeds(launch: Launch) -> None:
     with lan("a", "b") as net:
         site = Site(net, launch)
         introducer = await site.start("a", "introducer", kinds={})
@@ -141,7 +141,7 @@ async def single_home(actors: list[Program]) -> list[str]:
         await asyncio.sleep(0.05)
 
 
-async def test_one_way_cut_between_two_hosts_that_a_third_sees_buries_nobody(launch: Launch) -> None:
+async def test_one_way_cut_declares_nobody_dead_while_a_third_host_sees_both(launch: Launch) -> None:
     with lan("a", "b", "c") as net:
         site = Site(net, launch)
         left = await site.start("a", "left", kinds={"sleeper": "sleeper"})

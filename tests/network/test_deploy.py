@@ -121,7 +121,7 @@ async def site(tmp_path: Path) -> AsyncIterator[NetworkSite]:
 
 
 @pytest.mark.parametrize("story", soak(meet_at_forwarders, meet_without_forwarders))
-async def test_manifests_work_as_they_are(site: NetworkSite, story: Callable[[Site], Awaitable[None]]) -> None:
+async def test_manifests_work_unmodified(site: NetworkSite, story: Callable[[Site], Awaitable[None]]) -> None:
     await story(site)
 
 

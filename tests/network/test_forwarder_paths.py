@@ -55,7 +55,7 @@ class Site:
             await until_path(actor, *kinds)
 
 
-async def test_traffic_goes_over_to_the_forwarder_when_the_direct_path_is_cut_and_comes_back(launch: Launch) -> None:
+async def test_traffic_fails_over_to_the_forwarder_and_returns_to_the_direct_path(launch: Launch) -> None:
     with lan(*HOSTS, "f") as net:
         async with new_lab() as lab:
             site = Site(net, launch, lab)

@@ -98,7 +98,7 @@ async def test_clusters_on_one_lan_are_kept_apart_by_their_names(launch: Launch)
             assert "no connection with" not in caller.stderr
 
 
-async def test_bridges_that_both_hosts_have_are_told_to_nobody(launch: Launch) -> None:
+async def test_bridge_addresses_that_both_hosts_have_are_not_advertised(launch: Launch) -> None:
     with lan("a", "b") as net:
         for host in ("a", "b"):
             net.add_bridge(host, "docker0", f"{DOCKER}/16")
@@ -111,7 +111,9 @@ async def test_bridges_that_both_hosts_have_are_told_to_nobody(launch: Launch) -
 
 
 @pytest.mark.parametrize("discovery", ["mdns", *soak("seeds")])
-async def test_hosts_that_tell_the_same_bridge_address_first_reach_each_other(launch: Launch, discovery: str) -> None:
+async def test_hosts_that_advertise_the_same_bridge_address_first_reach_each_other(
+    launch: Launch, discovery: str
+) -> None:
     """Each dials itself at the first address of the other, and then takes the next."""
     with lan("a", "b") as net:
         for host in ("a", "b"):
@@ -151,7 +153,7 @@ async def sees_all_up(actor: Program, count: int, seconds: float) -> None:
         await asyncio.sleep(0.1)
 
 
-async def test_port_mapping_is_reached_at_what_is_advertised(launch: Launch) -> None:
+async def test_mapped_port_is_reached_at_the_advertised_address(launch: Launch) -> None:
     """As in a container: the others reach the process at another address than the one it sees."""
     with lan("a", "b") as net:
         forward_port(net, "a", 17_000, 7_000)

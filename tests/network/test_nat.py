@@ -96,7 +96,7 @@ async def test_events_go_both_ways(site: Site) -> None:
 
 
 @pytest.mark.soak
-async def test_nobody_is_given_up_or_complained_of_while_all_are_idle(site: Site) -> None:
+async def test_idle_cluster_logs_no_failures_or_warnings(site: Site) -> None:
     await everybody(site)
     await site.is_whole()
     await site.call("out2", "in2")
@@ -113,7 +113,7 @@ async def test_nobody_is_given_up_or_complained_of_while_all_are_idle(site: Site
 
 
 @pytest.mark.soak
-async def test_what_is_registered_inside_later_is_known_outside(site: Site) -> None:
+async def test_later_registration_behind_nat_propagates_outside(site: Site) -> None:
     await everybody(site)
     await site.is_whole()
     late = await site.start("in1", name="late", kinds={"late": "sleeper"})
@@ -125,7 +125,7 @@ async def test_what_is_registered_inside_later_is_known_outside(site: Site) -> N
 
 
 @pytest.mark.parametrize("how", ["killed", *soak("cut off")])
-async def test_death_inside_is_known_outside(site: Site, how: str) -> None:
+async def test_death_behind_nat_is_detected_outside(site: Site, how: str) -> None:
     await everybody(site)
     await site.is_whole()
     for caller in ("out1", "out2"):
@@ -142,7 +142,7 @@ async def test_death_inside_is_known_outside(site: Site, how: str) -> None:
     await site.is_whole()
 
 
-async def test_router_that_forgets_its_connections_costs_no_call(site: Site) -> None:
+async def test_router_that_loses_its_nat_table_fails_no_call(site: Site) -> None:
     await site.start("out1", kinds={})
     await site.start("in1", kinds={"tally": "tally"})
     await site.is_whole()

@@ -66,7 +66,7 @@ def dial(name: str, host: str, address: str) -> str:
     return netlab("exec", name, host, sys.executable, "-c", DIAL, address).stdout.strip()
 
 
-def test_lab_is_made_cut_healed_and_removed() -> None:
+def test_lab_is_created_cut_healed_and_removed() -> None:
     made = netlab("up", "cut")
     assert made.returncode == 0, made.stderr
     assert "10.99.0.1" in made.stdout
@@ -135,7 +135,7 @@ def test_interrupted_run_leaves_nothing(number: signal.Signals) -> None:
     assert mine("cut") == []
 
 
-def test_failure_while_it_is_made_leaves_nothing() -> None:
+def test_failure_during_setup_leaves_nothing() -> None:
     good, lost = Port("lan", ("10.99.0.1/24",)), Port("lan", ("10.99.0.2/24",))
     broken = Topology("broken", "", (Node("a", (good,)), Node("b", (lost,), gateway="192.0.2.1")))
     made = Lab(f"{PREFIX}{os.getpid()}-0", broken)

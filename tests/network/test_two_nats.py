@@ -96,7 +96,7 @@ def command(request: pytest.FixtureRequest) -> tuple[str, ...]:
 
 
 @pytest.mark.timeout(BUILD_S + DEADLINE_S)
-async def test_calls_and_events_cross_and_none_is_lost_when_one_forwarder_is_killed_and_comes_back_and_then_the_other(
+async def test_calls_and_events_are_not_lost_when_each_forwarder_is_killed_in_turn(
     launch: Launch, command: tuple[str, ...]
 ) -> None:
     async with new_site(launch, command) as site:
@@ -128,7 +128,7 @@ async def attached_everywhere(actors: Mapping[str, Program]) -> None:
             await asyncio.sleep(0.05)
 
 
-async def test_hosts_behind_one_router_go_direct_though_they_met_outside(launch: Launch) -> None:
+async def test_hosts_behind_one_router_connect_directly_though_they_met_outside(launch: Launch) -> None:
     async with new_site(launch) as site:
         hosts = ("left1", "left2", "right1")
         actors = dict(zip(hosts, await asyncio.gather(*map(site.actor, hosts)), strict=True))

@@ -23,7 +23,7 @@ STEPS = st.one_of(
 
 
 @given(st.lists(STEPS, max_size=200))
-def test_receiver_never_refuses_a_caller_that_keeps_to_its_windows(steps: list[tuple[object, ...]]) -> None:
+def test_receiver_never_refuses_a_caller_that_respects_its_windows(steps: list[tuple[object, ...]]) -> None:
     pending: PendingCalls[None] = PendingCalls(WINDOW)
     served: ServedCalls[None] = ServedCalls(STRICT)
     there: deque[tuple[int, int, Window]] = deque()

@@ -46,7 +46,7 @@ def test_strategies_cover_every_kind() -> None:
 @pytest.mark.parametrize("kind", f.KINDS, ids=lambda kind: str(kind.__name__))
 @given(data=st.data())
 @quick
-def test_frame_of_each_kind_comes_back_as_it_was(kind: type[Any], data: st.DataObject) -> None:
+def test_frame_of_each_kind_round_trips(kind: type[Any], data: st.DataObject) -> None:
     frames = {**some.control_kinds, **some.data_kinds}[kind]
     envelope = data.draw(some.envelopes_of(frames, data=issubclass(kind, f.DataFrame)))
 
@@ -58,19 +58,19 @@ def test_frame_of_each_kind_comes_back_as_it_was(kind: type[Any], data: st.DataO
 
 @given(some.envelopes)
 @thorough
-def test_envelope_of_many_frames_comes_back_as_it_was(envelope: f.Envelope) -> None:
+def test_envelope_of_many_frames_round_trips(envelope: f.Envelope) -> None:
     assert codec.decode_envelope(codec.encode_envelope(envelope)) == envelope
 
 
 @given(some.gossip)
 @quick
-def test_gossip_comes_back_as_it_was(gossip: codec.Gossip) -> None:
+def test_gossip_round_trips(gossip: codec.Gossip) -> None:
     assert codec.decode_gossip(codec.encode_gossip(gossip)) == gossip
 
 
 @given(st.lists(st.binary(max_size=300), max_size=40))
 @quick
-def test_packed_records_come_back_as_they_were(records: list[bytes]) -> None:
+def test_packed_records_round_trip(records: list[bytes]) -> None:
     assert codec.unpack_records(codec.pack_records(records)) == records
 
 

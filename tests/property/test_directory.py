@@ -149,7 +149,7 @@ def replace(directory: Directory, model: Model, change: Record | int) -> list[Ho
 
 
 @given(changes)
-def test_directory_answers_from_the_records_as_they_are_now(steps: list[Record | int]) -> None:
+def test_directory_reflects_the_current_records(steps: list[Record | int]) -> None:
     directory, model = Directory(), Model()
     for change in steps:
         replace(directory, model, change)
@@ -157,7 +157,7 @@ def test_directory_answers_from_the_records_as_they_are_now(steps: list[Record |
 
 
 @given(changes)
-def test_changes_of_hosts_and_claimants_are_told_and_no_others(steps: list[Record | int]) -> None:
+def test_only_changes_of_hosts_and_claimants_are_reported(steps: list[Record | int]) -> None:
     directory, model = Directory(), Model()
     for change in steps:
         before = {name: (model.hosts(name), model.claimants(name)) for name in TYPES}
@@ -175,7 +175,7 @@ def test_changes_of_hosts_and_claimants_are_told_and_no_others(steps: list[Recor
 
 
 @given(changes)
-def test_directory_tells_by_its_version_when_an_answer_may_have_changed(steps: list[Record | int]) -> None:
+def test_directory_version_changes_when_a_lookup_may_have_changed(steps: list[Record | int]) -> None:
     directory, model = Directory(), Model()
     for change in steps:
         before = answers(model)

@@ -44,7 +44,7 @@ ATTRIBUTES = st.dictionaries(TEXTS | st.sampled_from(OWN_NAMES), VALUES, max_siz
 @example("SyntaxError", ["forged", ["x", 1, 1, "x", 1, 10**12]], {}, None)
 @example("ImportError", ["forged"], {"name": "antigravity", "name_from": "x"}, None)
 @example("ValueError", ["forged"], {"add_note": 1}, ["note"])
-def test_what_a_peer_says_of_an_exception_gives_one_that_can_be_used(
+def test_any_remote_exception_description_gives_a_usable_exception(
     name: str, args: Any, attributes: dict[str, Any], notes: Any
 ) -> None:
     detail = json.dumps({"args": args, "attributes": attributes, "notes": notes, "traceback": "there"}).encode()

@@ -175,7 +175,7 @@ def test_plain_message_is_written_with_the_same_bytes(text: str, values: list[An
 
 @settings(max_examples=examples(300))
 @given(values=st.lists(ANYTHING, min_size=1, max_size=10))
-def test_any_message_is_written_with_the_same_bytes_or_refused_alike(values: list[Any]) -> None:
+def test_any_message_is_written_with_the_same_bytes_or_refused_by_both(values: list[Any]) -> None:
     MESSAGES.written(Message(LONG, *values))
 
 
@@ -228,7 +228,7 @@ def _without_an_attribute(message: Message) -> Message:
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_fields_are_written_alike_and_nothing_else(message: Any) -> None:
+def test_fields_are_written_identically_and_nothing_else(message: Any) -> None:
     Both(type(message)).written(message)
 
 
@@ -246,7 +246,7 @@ def _without_its_own(message: Defaulting) -> Defaulting:
 
 
 @pytest.mark.parametrize("message", [Defaulting(LONG), _without_its_own(Defaulting(LONG))], ids=["late", "deleted"])
-def test_field_that_only_its_class_has_a_value_for_is_written_alike(message: Defaulting) -> None:
+def test_field_with_only_a_class_level_value_is_written_identically(message: Defaulting) -> None:
     Both(Defaulting).written(message)
 
 
@@ -272,12 +272,12 @@ setattr(Covered, "text", property(lambda _: "covered", lambda _self, _value: Non
 
 
 @pytest.mark.parametrize("cls", [RaisedError, Shown, Covered])
-def test_class_whose_fields_are_not_what_they_seem_is_written_alike(cls: type[Any]) -> None:
+def test_class_with_irregular_fields_is_written_identically(cls: type[Any]) -> None:
     Both(cls).written(cls(LONG))
 
 
 @pytest.mark.parametrize("code", range(0x10000 // 0x400))
-def test_each_character_is_written_alike(code: int) -> None:
+def test_each_character_is_written_identically(code: int) -> None:
     characters = [chr(each) for each in range(code * 0x400, (code + 1) * 0x400) if not 0xD800 <= each < 0xE000]
     for text in ("".join(characters), "-".join(characters), "0123456789abcdef".join(characters)):
         MESSAGES.written(Message(LONG + text))
@@ -386,7 +386,7 @@ def test_document_that_fits_is_read_as_the_same_object(members: list[tuple[str, 
 @example(members=[('"other"', "[NaN, -Infinity]")], text='"a"', tail="")
 @example(members=[('"other"', "[" * 150 + "]" * 150)], text='"a"', tail="")
 @example(members=[('"other"', "[" * 5000 + "]" * 5000)], text='"a"', tail="")
-def test_document_is_read_as_the_same_object_or_refused_alike(
+def test_document_is_read_as_the_same_object_or_refused_by_both(
     members: list[tuple[str, str]], text: str | None, tail: str
 ) -> None:
     document = _object([*members, *([('"text"', text)] if text else [])]) + tail
@@ -395,7 +395,7 @@ def test_document_is_read_as_the_same_object_or_refused_alike(
 
 @settings(max_examples=examples(200))
 @given(members=MEMBERS, data=st.data())
-def test_damaged_document_is_read_as_the_same_object_or_refused_alike(
+def test_damaged_document_is_read_as_the_same_object_or_refused_by_both(
     members: list[tuple[str, str]], data: st.DataObject
 ) -> None:
     document = bytearray(_object([('"text"', '"a"'), *members]).encode("utf-8"))
@@ -410,14 +410,14 @@ def test_damaged_document_is_read_as_the_same_object_or_refused_alike(
 
 @settings(max_examples=examples(200))
 @given(message=st.builds(Message, TEXTS, st.integers(-(2**62), 2**62), st.none() | TEXTS, table=st.just({"a": 1})))
-def test_document_as_we_write_it_is_read_the_other_way(message: Message) -> None:
+def test_own_documents_are_read_by_the_alternative_parser(message: Message) -> None:
     assume(message.text.isprintable() and (message.note or "").isprintable())
     assert MESSAGES.taken(ENCODE(message))
 
 
 @settings(max_examples=examples(50))
 @given(number=st.integers(-1, 4) | st.text(max_size=1))
-def test_class_that_refuses_a_value_is_read_alike(number: int | str) -> None:
+def test_class_that_refuses_a_value_is_read_identically(number: int | str) -> None:
     CHECKED.taken(json.dumps({"text": "a", "number": number}).encode())
 
 
@@ -433,7 +433,7 @@ def test_class_that_refuses_a_value_is_read_alike(number: int | str) -> None:
         Colour,
     ],
 )
-def test_class_that_would_be_read_in_another_way_is_left_to_msgspec(annotation: Any) -> None:
+def test_class_that_would_be_read_differently_falls_back_to_msgspec(annotation: Any) -> None:
     cls = make_dataclass("Other", [("text", str), ("other", annotation)])
     decode: Any = msgspec_json.Decoder(cls).decode
     assert large_json.reader(cls, decode) is decode

@@ -34,7 +34,7 @@ def send(site: Site, text: str, random: Random) -> str:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_what_hosts_do_that_leave_together_is_known_to_the_next_one(seed: int) -> None:
+def test_activations_of_hosts_that_leave_together_are_known_to_the_next_host(seed: int) -> None:
     random, wiring = Random(seed), Wiring()
     hosts = [wiring.join(name, ["worker"]) for name in (1, 2, 3)]
     sent: dict[str, list[str]] = {key: [] for key in KEYS}

@@ -85,13 +85,13 @@ def pull(puller: Membership, source: Membership) -> bool:
 
 
 @given(st.data(), news_lists)
-def test_table_is_the_same_in_whichever_order_news_comes(data: st.DataObject, news: list[News]) -> None:
+def test_table_is_independent_of_update_order(data: st.DataObject, news: list[News]) -> None:
     shuffled = data.draw(st.permutations(news))
     assert say(table_of(news)) == say(table_of(shuffled))
 
 
 @given(st.data(), news_lists)
-def test_table_is_the_same_however_often_news_comes(data: st.DataObject, news: list[News]) -> None:
+def test_table_is_unchanged_by_repeated_updates(data: st.DataObject, news: list[News]) -> None:
     again = data.draw(st.lists(st.sampled_from(news), max_size=6)) if news else []
     assert say(table_of(news)) == say(table_of([*news, *again]))
 
@@ -105,7 +105,7 @@ def test_merging_tables_is_associative(one: list[News], two: list[News], three: 
 
 
 @given(news_lists)
-def test_table_never_goes_back(news: list[News]) -> None:
+def test_table_never_regresses(news: list[News]) -> None:
     table = table_of([])
     seen: dict[NodeId, tuple[int, bool]] = {}
     for one in news:
@@ -117,7 +117,7 @@ def test_table_never_goes_back(news: list[News]) -> None:
 
 
 @given(news_lists)
-def test_node_is_either_live_or_buried(news: list[News]) -> None:
+def test_node_is_either_live_or_dead(news: list[News]) -> None:
     table = table_of(news)
     assert table.live_count == len(list(table.live()))
     for number in range(1, 5):

@@ -23,7 +23,7 @@ STEPS = st.lists(st.one_of(SIZES, st.sampled_from(["read", "read", "deliver", "d
 
 @settings(max_examples=60, deadline=None)
 @given(STEPS, SIZES)
-def test_parts_come_whole_and_in_order_while_the_handler_keeps_its_credit(
+def test_parts_arrive_whole_and_in_order_while_the_handler_respects_its_credit(
     steps: list[int | str], answer_bytes: int
 ) -> None:
     wiring = Wiring()

@@ -38,7 +38,7 @@ def assert_legal_or_refused(data: bytes) -> None:
 
 @given(some.records)
 @thorough
-def test_record_comes_back_as_it_was(record: Record) -> None:
+def test_record_round_trips(record: Record) -> None:
     assert decode_record(encode_record(record)) == record
 
 
@@ -108,7 +108,7 @@ MANY = paged({str(number): SubscriptionEntry(SubscriptionKind.EXACT, "t", "w") f
 
 @given(some.records, some.records, st.dictionaries(st.integers(0, 120).map(str), st.none() | some.subscription_entries))
 @quick
-def test_changes_make_the_bytes_of_the_new_record(
+def test_applied_changes_give_the_bytes_of_the_new_record(
     one: Record, other: Record, edits: dict[str, SubscriptionEntry | None]
 ) -> None:
     subscriptions = MANY

@@ -113,14 +113,14 @@ def run(seed: int, *, resets: bool = False, limits: NodeLimits = QUIET) -> Circl
 
 @pytest.mark.parametrize("limits", [QUIET, SMALL_WINDOW], ids=["normal", "small window"])
 @pytest.mark.parametrize("first", [0, 50])
-def test_no_events_wait_for_each_other_and_all_come_once_and_in_order(first: int, limits: NodeLimits) -> None:
+def test_events_never_deadlock_and_arrive_once_in_order(first: int, limits: NodeLimits) -> None:
     for seed in range(first, first + 50):
         circles = run(seed, limits=limits)
         circles.check_all_are_finished(f"seed {seed}")
         circles.check_order(f"seed {seed}")
 
 
-def test_two_nodes_that_send_back_each_others_large_events_come_to_an_end() -> None:
+def test_two_nodes_that_forward_large_events_to_each_other_terminate() -> None:
     """Each of them fills a window alone."""
     circles = Circles(replace(QUIET, events=EventLimits(window_bytes=1_000)))
     circles.see(0, 1)
@@ -134,7 +134,7 @@ def test_two_nodes_that_send_back_each_others_large_events_come_to_an_end() -> N
     circles.check_order("0 and 1")
 
 
-def test_order_holds_when_a_link_was_lost_of_which_nothing_had_come() -> None:
+def test_order_holds_when_a_link_is_lost_before_anything_arrived() -> None:
     circles = Circles()
     publisher, first, second = circles.sites[:3]
     circles.see(1, 2)
@@ -153,6 +153,6 @@ def test_order_holds_when_a_link_was_lost_of_which_nothing_had_come() -> None:
     circles.check_order("two")
 
 
-def test_nothing_is_left_when_links_are_lost_meanwhile() -> None:
+def test_nothing_leaks_when_links_are_lost() -> None:
     for seed in range(50):
         run(seed, resets=True).check_all_are_finished(f"seed {seed}")

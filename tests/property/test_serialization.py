@@ -172,7 +172,7 @@ def same(one: Any, other: Any) -> bool:
 @seed(1)
 @settings(max_examples=examples(250))
 @given(message=MESSAGES)
-def test_generated_message_arrives_as_it_was(message: Any) -> None:
+def test_generated_message_arrives_unchanged(message: Any) -> None:
     sender, receiver = PayloadRegistry(), PayloadRegistry()
     receiver.add_class(type(message))
     name, content_type, payload = sender.encode(message, receiver.readable())
@@ -184,7 +184,7 @@ def test_generated_message_arrives_as_it_was(message: Any) -> None:
 @seed(1)
 @settings(max_examples=examples(80))
 @given(message=MESSAGES)
-def test_generated_message_arrives_as_it_was_in_a_binary_format(
+def test_generated_message_arrives_unchanged_in_a_binary_format(
     serializer: type[StructuredSerializer[Any]], message: Any
 ) -> None:
     made = serializer(type(message))
@@ -195,7 +195,7 @@ def test_generated_message_arrives_as_it_was_in_a_binary_format(
 @seed(1)
 @settings(max_examples=examples(80))
 @given(message=MESSAGES)
-def test_generated_message_is_written_as_plain_json_for_who_reads_nothing_else(message: Any) -> None:
+def test_generated_message_is_plain_json_for_peers_that_read_nothing_else(message: Any) -> None:
     registry = PayloadRegistry()
     try:
         _, content_type, payload = registry.encode(message, {"*": [JSON]})
@@ -220,7 +220,7 @@ STATE_VALUES = st.recursive(
 @seed(1)
 @settings(max_examples=examples(150))
 @given(state=st.dictionaries(STATE_KEYS, STATE_VALUES, max_size=3))
-def test_generated_state_is_restored_as_it_was_also_from_an_export(state: Any) -> None:
+def test_generated_state_is_restored_unchanged_also_from_an_export(state: Any) -> None:
     payload = encode_state(state)
     assert same(decode_state(payload), state), payload
     assert join_state(*json.loads(json.dumps(split_state(payload)))) == payload
@@ -327,6 +327,6 @@ def test_any_type_table_gives_a_value_or_a_serialization_error(value: Any, table
 
 
 @given(payload=st.binary(max_size=50), content_type=st.text(max_size=20))
-def test_payload_of_an_unknown_type_is_handed_on_untouched(payload: bytes, content_type: str) -> None:
+def test_payload_of_an_unknown_type_is_passed_on_unchanged(payload: bytes, content_type: str) -> None:
     expected = UnknownPayload("Nobody", content_type, payload)
     assert REGISTRY.decode("Nobody", content_type, payload) == expected

@@ -31,5 +31,5 @@ def test_changes_lead_from_any_state_to_any_other(before: dict[str, Any], after:
 
 
 @given(states)
-def test_state_that_is_as_it_was_has_no_changes(state: dict[str, Any]) -> None:
+def test_unchanged_state_has_no_changes(state: dict[str, Any]) -> None:
     assert changes_between(snapshot(state), state) == []

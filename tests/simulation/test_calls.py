@@ -33,7 +33,7 @@ def test_each_answer_reaches_its_own_call() -> None:
     assert [call.outcome for call in calls] == [reply(call.call_id, f"b {call.target}") for call in calls]
 
 
-def test_first_call_to_a_member_known_by_hearsay_dials_it() -> None:
+def test_first_call_to_a_member_known_only_by_gossip_dials_it() -> None:
     network = Network()
     a, b, c = (Process(network, name) for name in "abc")
     a.sight(c)
@@ -45,7 +45,7 @@ def test_first_call_to_a_member_known_by_hearsay_dials_it() -> None:
     assert isinstance(call.outcome, f.Reply)
 
 
-def test_call_to_somebody_unknown_is_refused() -> None:
+def test_call_to_an_unknown_node_is_refused() -> None:
     network = Network()
     a, b = Process(network, "a"), Process(network, "b")
     with pytest.raises(LocalProtocolError, match="not a member"):
@@ -53,7 +53,7 @@ def test_call_to_somebody_unknown_is_refused() -> None:
     assert len(a.node.pending) == 0
 
 
-def test_cancelled_call_has_no_outcome_and_its_handler_is_told() -> None:
+def test_cancelled_call_has_no_outcome_and_its_handler_is_notified() -> None:
     network = Network()
     a, b = start(network, "a", "b", handler_s=None)
     call = a.call(b)
@@ -65,7 +65,7 @@ def test_cancelled_call_has_no_outcome_and_its_handler_is_told() -> None:
     assert a.node.pending.late_answers == 1, "the handler's own end"
 
 
-def test_call_ends_at_its_deadline_and_its_handler_is_told() -> None:
+def test_call_ends_at_its_deadline_and_its_handler_is_notified() -> None:
     network = Network()
     a, b = start(network, "a", "b", handler_s=None)
     before_s = network.now_s
@@ -76,7 +76,7 @@ def test_call_ends_at_its_deadline_and_its_handler_is_told() -> None:
     network.run_until(lambda: b.cancelled == [(a.node_id, call.call_id)], within_s=0.1)
 
 
-def test_answer_after_the_deadline_is_counted_and_dropped() -> None:
+def test_response_after_the_deadline_is_counted_and_dropped() -> None:
     network = Network()
     a, b = start(network, "a", "b", handler_s=0.5)
     calls = [a.call(b, deadline_s=0.01) for _ in range(20)]
@@ -129,7 +129,7 @@ def test_process_that_cannot_be_reached_is_lost_after_a_while() -> None:
     assert call.outcome is Fate.PEER_LOST
 
 
-def test_caller_that_is_killed_is_waited_for_no_more() -> None:
+def test_killed_caller_is_no_longer_waited_for() -> None:
     network = Network()
     a, b = start(network, "a", "b", handler_s=None)
     call = a.call(b)
@@ -180,7 +180,7 @@ def test_event_that_is_sent_again_after_a_reset_is_handled_once_and_finished_by_
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_blips_lose_nothing_and_repeat_nothing(seed: int) -> None:
+def test_brief_outages_lose_nothing_and_duplicate_nothing(seed: int) -> None:
     network = Network(seed)
     a, b = start(network, "a", "b", handler_s=0.01)
     calls: list[Call] = []
@@ -223,7 +223,7 @@ def test_busy_process_is_not_lost_and_answers_when_it_wakes() -> None:
     assert network.envelopes - envelopes < 60, "it is not buried under what was asked meanwhile"
 
 
-def test_busy_process_whose_connection_blipped_is_not_flooded_when_it_wakes() -> None:
+def test_busy_process_that_briefly_disconnected_is_not_flooded_when_it_wakes() -> None:
     network = Network()
     a, b = start(network, "a", "b")
     b.freeze(60.0)
@@ -239,7 +239,7 @@ def test_busy_process_whose_connection_blipped_is_not_flooded_when_it_wakes() ->
     assert network.envelopes - envelopes < 400
 
 
-def test_process_that_leaves_is_gone_at_once_and_finishes_what_it_was_asked() -> None:
+def test_leaving_process_is_removed_at_once_and_finishes_accepted_calls() -> None:
     network = Network()
     a, b, c = start(network, "a", "b", "c")
     call = a.call(b)

@@ -73,7 +73,7 @@ def test_calls_that_cross_a_bye_are_undeliverable_and_those_read_before_it_are_l
     scene.check()
 
 
-def test_bye_tells_the_same_when_it_comes_before_all_other_news(scene: Leaving) -> None:
+def test_bye_has_the_same_effect_when_it_arrives_before_all_other_updates(scene: Leaving) -> None:
     scene.network.gossip_loss = 1.0
     scene.b.node._state.peers[scene.a.node_id].told_version = 1 << 40
     scene.b.leave()
@@ -82,7 +82,7 @@ def test_bye_tells_the_same_when_it_comes_before_all_other_news(scene: Leaving) 
     scene.check()
 
 
-def test_bye_tells_the_same_when_gossip_of_it_comes_first(scene: Leaving) -> None:
+def test_bye_has_the_same_effect_when_its_gossip_arrives_first(scene: Leaving) -> None:
     scene.hear_of_it()
     scene.b.leave()
     assert not scene.ended(), "its own word is waited for"
@@ -90,7 +90,7 @@ def test_bye_tells_the_same_when_gossip_of_it_comes_first(scene: Leaving) -> Non
     scene.check()
 
 
-def test_answers_that_are_on_their_way_arrive_though_gossip_says_that_their_sender_left() -> None:
+def test_responses_in_flight_arrive_though_gossip_reports_that_their_sender_left() -> None:
     network = Network()
     a, b = start(network, "a", "b", handler_s=0.02)
     calls = [a.call(b) for _ in range(20)]
@@ -100,7 +100,7 @@ def test_answers_that_are_on_their_way_arrive_though_gossip_says_that_their_send
     assert all(isinstance(call.outcome, f.Reply) for call in calls)
 
 
-def test_nothing_new_is_sent_to_a_peer_that_is_said_to_have_left(scene: Leaving) -> None:
+def test_nothing_new_is_sent_to_a_peer_reported_as_left(scene: Leaving) -> None:
     scene.hear_of_it()
     with pytest.raises(LocalProtocolError, match="is not a member"):
         scene.a.call(scene.b)
@@ -108,7 +108,7 @@ def test_nothing_new_is_sent_to_a_peer_that_is_said_to_have_left(scene: Leaving)
         scene.a.publish(scene.b, "e1")
 
 
-def test_peer_that_is_said_to_have_left_and_says_nothing_is_lost_after_a_while(scene: Leaving) -> None:
+def test_silent_peer_reported_as_left_is_lost_after_a_while(scene: Leaving) -> None:
     scene.b.freeze(60.0)
     scene.hear_of_it()
     before_s = scene.network.now_s
@@ -118,14 +118,14 @@ def test_peer_that_is_said_to_have_left_and_says_nothing_is_lost_after_a_while(s
     assert scene.a.node._state.peers == {}
 
 
-def test_peer_that_is_said_to_have_left_is_lost_when_its_connection_is_refused(scene: Leaving) -> None:
+def test_peer_reported_as_left_is_lost_when_its_connection_is_refused(scene: Leaving) -> None:
     scene.hear_of_it()
     scene.b.kill()
     scene.network.run_until(scene.ended, within_s=1.0)
     assert {call.outcome for call in scene.read + scene.crossing} == {Fate.PEER_LOST}
 
 
-def test_peer_that_owes_nothing_is_forgotten_with_the_news_of_its_leaving() -> None:
+def test_peer_with_nothing_pending_is_removed_when_reported_as_left() -> None:
     network = Network()
     a, b = start(network, "a", "b")
     network.run(0.5)
@@ -170,7 +170,7 @@ def test_calls_beyond_the_acknowledgement_of_a_protocol_error_are_undeliverable_
     assert [call.outcome, last.outcome] == [Fate.PEER_LOST] * 2, "it has said nothing about this life of the link"
 
 
-def test_answer_that_is_given_with_the_last_breath_arrives_before_the_bye() -> None:
+def test_response_sent_during_shutdown_arrives_before_the_bye() -> None:
     network = Network()
     a, b = start(network, "a", "b", handler_s=None)
     call = a.call(b)
@@ -186,7 +186,7 @@ def test_answer_that_is_given_with_the_last_breath_arrives_before_the_bye() -> N
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_events_and_calls_whose_handlers_are_cut_off_are_not_taken_for_done(seed: int) -> None:
+def test_interrupted_events_and_calls_are_not_treated_as_done(seed: int) -> None:
     network = Network(seed)
     a, b = start(network, "a", "b")
     keys = [f"worker/{number}" for number in range(8)]
@@ -237,7 +237,7 @@ def test_peer_that_uses_a_call_id_twice_loses_its_link() -> None:
     assert b.executed.total() == 1
 
 
-def test_node_that_keeps_to_its_call_window_waits_for_handlers_whose_calls_it_has_given_up() -> None:
+def test_call_window_counts_abandoned_calls_until_their_handlers_end() -> None:
     network = Network()
     a, b = limited(network)
     calls = [a.call(b, deadline_s=0.1 if number < 2 else None) for number in range(LIMITS.calls.window_calls)]
@@ -250,7 +250,7 @@ def test_node_that_keeps_to_its_call_window_waits_for_handlers_whose_calls_it_ha
     assert a.node.pending.unanswered(b.node_id) == 2
 
 
-def test_events_beyond_the_window_that_nobody_can_wait_for_are_sent_when_others_have_ended() -> None:
+def test_events_queued_beyond_the_window_are_sent_when_others_have_ended() -> None:
     network = Network()
     a, b = limited(network)
     for number in range(3 * LIMITS.events.window_events):

@@ -18,7 +18,7 @@ def test_items_have_one_effect_in_each_stage_under_all_faults(seed):
 
 
 @pytest.mark.parametrize("seed", [0, *soak(*range(1, 4))])
-def test_partitions_make_no_dead_letters(seed):
+def test_partitions_cause_no_dead_letters(seed):
     assert simulate(seed, ("cut",), PipelineRun).violations == []
 
 

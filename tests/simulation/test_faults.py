@@ -18,7 +18,7 @@ def envelope(source: bytes, to: Process, *frames: f.Frame, session: int = 1, fir
 
 
 class TestBurial:
-    def test_process_that_was_wrongly_buried_refutes_and_is_back_with_working_links(self) -> None:
+    def test_process_wrongly_declared_dead_refutes_and_recovers_its_links(self) -> None:
         network = Network()
         a, b, c = start(network, "a", "b", "c")
         version = b.node.record.version
@@ -29,7 +29,7 @@ class TestBurial:
         calls = [a.call(b), b.call(a), b.call(c), c.call(b)]
         network.run_until(lambda: all(isinstance(call.outcome, f.Reply) for call in calls), within_s=1.0)
 
-    def test_two_processes_that_buried_each_other_are_back_when_a_third_knows_both(self) -> None:
+    def test_two_processes_that_declared_each_other_dead_reunite_through_a_third(self) -> None:
         network = Network()
         a, b, c = start(network, "a", "b", "c")
         for one, other in ((a, b), (b, a)):
@@ -40,7 +40,7 @@ class TestBurial:
         call = a.call(b)
         network.run_until(lambda: isinstance(call.outcome, f.Reply), within_s=1.0)
 
-    def test_wall_between_two_processes_disturbs_neither_their_links_with_a_third_nor_its_table(self) -> None:
+    def test_partition_between_two_processes_affects_neither_the_links_nor_the_table_of_a_third(self) -> None:
         network = Network()
         a, b, c = start(network, "a", "b", "c")
         network.wall("a", "b")
@@ -53,7 +53,7 @@ class TestBurial:
         assert max(a.node.record.version, b.node.record.version) < 60, "refuted no more often than news goes round"
         assert c.node.counters.resets == 0
 
-    def test_two_processes_that_buried_each_other_are_back_when_one_is_the_seed_of_the_other(self) -> None:
+    def test_two_processes_that_declared_each_other_dead_reunite_through_a_seed(self) -> None:
         network = Network()
         a, b = Process(network, "a"), Process(network, "b")
         a.seed("b")
@@ -95,7 +95,7 @@ class TestBurial:
 
 
 class TestPorts:
-    def test_caller_is_told_when_another_process_has_taken_the_port(self) -> None:
+    def test_caller_is_notified_when_another_process_has_taken_the_port(self) -> None:
         network = Network()
         a, b = start(network, "a", "b", handler_s=None)
         call = a.call(b)
@@ -108,7 +108,7 @@ class TestPorts:
         assert new.executed.total() == 0
         assert new.strays[0].code is WireCode.WRONG_NODE
 
-    def test_answer_to_what_was_meant_for_its_predecessor_buries_nobody(self) -> None:
+    def test_response_to_a_message_for_its_predecessor_declares_nobody_dead(self) -> None:
         network = Network()
         a, b = start(network, "a", "b")
         a.call(b)  # so that there is a connection that a has dialled
@@ -118,7 +118,7 @@ class TestPorts:
         network.run(0.1)
         assert Change.DIED not in [seen.change.change for seen in a.seen]
 
-    def test_process_that_was_started_again_at_its_old_port_takes_its_place(self) -> None:
+    def test_process_restarted_at_its_old_port_supersedes_the_old_one(self) -> None:
         network = Network()
         a, b, c = start(network, "a", "b", "c")
         b.kill()
@@ -198,7 +198,7 @@ class TestBrokenRules:
         network.run_until(lambda: isinstance(again.outcome, f.Reply), within_s=2.0)
         assert converged([a, b, c])
 
-    def test_peer_that_breaks_the_rules_again_and_again_is_greeted_less_and_less_often(self) -> None:
+    def test_peer_with_repeated_protocol_errors_is_greeted_with_backoff(self) -> None:
         network = Network()
         a, b = start(network, "a", "b")
         envelopes = network.envelopes
@@ -210,7 +210,7 @@ class TestBrokenRules:
         call = a.call(b)
         network.run_until(lambda: isinstance(call.outcome, f.Reply), within_s=10.0)
 
-    def test_data_of_a_stranger_is_dropped_and_counted(self) -> None:
+    def test_data_from_an_unidentified_peer_is_dropped_and_counted(self) -> None:
         network = Network()
         a, stranger = Process(network, "a"), Process(network, "s")
         stranger.do(lambda: stranger.node.sighted((a.endpoint,), a.node_id, network.now_s))

@@ -46,7 +46,7 @@ def test_newcomer_dials_few_and_is_known_to_all(network, members, by_seeds):
     assert len(new.node._dialling.data) <= CLIQUE_MAX
 
 
-def test_newcomer_waits_for_the_only_real_node_among_many_sightings(network):
+def test_newcomer_waits_for_the_only_real_node_among_many_discovered_peers(network):
     real, new = Process(network, "real"), Process(network, "new", joining=True)
     for number in range(40):
         new.node.sighted((f"data://{number}",), node_id(number), new.now_s)
@@ -55,7 +55,7 @@ def test_newcomer_waits_for_the_only_real_node_among_many_sightings(network):
     assert new.knows(real)
 
 
-def test_node_that_never_joins_is_dialled_less_and_less_often(network):
+def test_node_that_never_joins_is_dialled_with_backoff(network):
     own, dials = Process(network, "own"), 0
     for _ in range(30):
         own.node.sighted(("data://nobody",), node_id("nobody"), own.now_s)

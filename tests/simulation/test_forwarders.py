@@ -59,7 +59,7 @@ def network() -> Network:
 
 
 @pytest.mark.parametrize("refuses", [False, True])
-def test_nodes_that_can_not_reach_each_other_meet_at_a_forwarder(network: Network, *, refuses: bool) -> None:
+def test_nodes_that_cannot_reach_each_other_meet_at_a_forwarder(network: Network, *, refuses: bool) -> None:
     a, b = behind_nat(network, "a", "b", refuses=refuses)
     attach(network, [a, b], Forwarder(network, "f1"))
     calls = [a.call(b), b.call(a)]
@@ -100,7 +100,7 @@ class Counters:
         return self._now() - self._before
 
 
-def test_forwarder_that_is_not_there_at_the_start_is_used_when_it_comes(network: Network) -> None:
+def test_forwarder_that_is_down_at_start_is_used_once_it_is_up(network: Network) -> None:
     a, b = behind_nat(network, "a", "b")
     a.attach("f1", "f2")
     assert not a.node.is_synchronised()
@@ -113,7 +113,7 @@ def test_forwarder_that_is_not_there_at_the_start_is_used_when_it_comes(network:
     assert a.node.is_synchronised()
 
 
-def test_calls_go_on_when_one_of_two_forwarders_dies_and_comes_back_and_the_other_dies(network: Network) -> None:
+def test_calls_continue_when_one_of_two_forwarders_dies_and_comes_back_and_the_other_dies(network: Network) -> None:
     a, b = behind_nat(network, "a", "b")
     forwarders = {place: Forwarder(network, place) for place in ("f1", "f2")}
     attach(network, [a, b], *forwarders.values())
@@ -167,7 +167,7 @@ def test_pairs_that_lose_their_forwarder_are_spread_over_the_others(network: Net
 
 
 @pytest.mark.parametrize("fault", ["cut", "wall"])
-def test_direct_path_that_breaks_gives_way_to_the_forwarder_and_is_used_again(network: Network, fault: str) -> None:
+def test_broken_direct_path_fails_over_to_the_forwarder_and_is_used_again(network: Network, fault: str) -> None:
     a, b = Process(network, "a"), Process(network, "b")
     attach(network, [a, b], Forwarder(network, "f1"))
     network.run_until(lambda: is_direct(a, b), within_s=1.0)
@@ -203,7 +203,7 @@ def test_one_sided_nat_ends_in_one_direct_connection(network: Network) -> None:
     network.run_until(lambda: a.knows(b), within_s=0.1)
 
 
-def test_process_that_dies_behind_a_forwarder_is_known_dead_soon(network: Network) -> None:
+def test_process_that_dies_behind_a_forwarder_is_declared_dead_soon(network: Network) -> None:
     a, b, c = behind_nat(network, "a", "b", "c")
     attach(network, [a, b, c], Forwarder(network, "f1"))
     call = a.call(b, deadline_s=None)
@@ -224,7 +224,7 @@ def test_process_that_leaves_is_gone_at_once_for_those_behind_a_forwarder(networ
     assert b.node_id not in a.node._state.peers
 
 
-def test_newcomer_of_whom_others_have_told_before_the_forwarder_is_not_taken_for_dead() -> None:
+def test_newcomer_gossiped_before_the_forwarder_announces_it_is_not_declared_dead() -> None:
     for seed in range(20):
         network = Network(seed)
         *there, new = behind_nat(network, "a", "b", "c", "d", refuses=True)
@@ -240,7 +240,7 @@ def test_newcomer_of_whom_others_have_told_before_the_forwarder_is_not_taken_for
         assert not deaths, f"seed {seed}"
 
 
-def test_newcomer_that_dies_before_the_forwarder_has_told_of_it_is_known_dead_soon(network: Network) -> None:
+def test_newcomer_that_dies_before_the_forwarder_announces_it_is_soon_declared_dead(network: Network) -> None:
     *there, new = behind_nat(network, "a", "b", "c", refuses=True)
     forwarder = Forwarder(network, "f1")
     attach(network, there, forwarder)
@@ -261,7 +261,7 @@ def test_busy_process_behind_a_forwarder_stays_a_member(network: Network) -> Non
     network.run_until(lambda: answered([call]), within_s=5.0)
 
 
-def test_nodes_forgive_their_only_forwarder_a_quick_restart(network: Network) -> None:
+def test_nodes_tolerate_a_quick_restart_of_their_only_forwarder(network: Network) -> None:
     a, b = behind_nat(network, "a", "b")
     forwarder = Forwarder(network, "f1")
     attach(network, [a, b], forwarder)
@@ -288,7 +288,7 @@ def test_nodes_whose_only_forwarder_is_away_find_each_other_again_when_it_comes_
     network.run_until(lambda: answered([call]), within_s=1.0)
 
 
-def test_forwarder_that_ends_sends_its_nodes_to_the_other_at_once(network: Network) -> None:
+def test_stopping_forwarder_sends_its_nodes_to_the_other_at_once(network: Network) -> None:
     a, b = behind_nat(network, "a", "b")
     forwarders = {f"data://{place}": Forwarder(network, place) for place in ("f1", "f2")}
     attach(network, [a, b], *forwarders.values())
@@ -313,7 +313,7 @@ def test_forwarder_whose_program_hangs_is_not_used(network: Network) -> None:
     assert a.node.counters.resets == 0
 
 
-def test_gossip_comes_by_one_forwarder_alone_and_only_while_the_direct_way_is_shut(network: Network) -> None:
+def test_gossip_uses_one_forwarder_and_only_while_the_direct_path_is_down(network: Network) -> None:
     a, b = Process(network, "a"), Process(network, "b")
     f1, f2 = Forwarder(network, "f1"), Forwarder(network, "f2")
     network.cut("a", "b")
@@ -329,7 +329,7 @@ def test_gossip_comes_by_one_forwarder_alone_and_only_while_the_direct_way_is_sh
     network.run_until(lambda: f1.relay.listened + f2.relay.listened == 2, within_s=5.0)
 
 
-def test_news_spreads_through_forwarders_at_once(network: Network) -> None:
+def test_updates_spread_through_forwarders_at_once(network: Network) -> None:
     a, b, c = behind_nat(network, "a", "b", "c")
     attach(network, [a, b, c], Forwarder(network, "f1"))
     network.run(3)
@@ -353,7 +353,7 @@ def test_two_names_of_one_forwarder_make_one_attachment(network: Network) -> Non
     assert a.node.missing_forwarders() == []
 
 
-def test_forwarder_of_another_cluster_is_asked_once_and_told_of(network: Network) -> None:
+def test_forwarder_of_another_cluster_is_tried_once_and_reported(network: Network) -> None:
     a = Process(network, "a")
     forwarder = Forwarder(network, "f1", cluster="other")
     a.attach(forwarder)
@@ -365,7 +365,7 @@ def test_forwarder_of_another_cluster_is_asked_once_and_told_of(network: Network
     assert a.node.is_synchronised()
 
 
-def test_address_behind_which_another_process_of_the_cluster_is_harms_nobody(network: Network) -> None:
+def test_forwarder_address_that_leads_to_a_member_is_harmless(network: Network) -> None:
     a, b, c = behind_nat(network, "a", "b", "c")
     network.mend("a", "c")
     network.listeners[b.endpoint], network.listeners[b.gossip_endpoint] = c, c  # b's address leads to c from anywhere

@@ -32,7 +32,7 @@ def test_cluster_reunites_without_discovery_after_its_tombstones_have_expired(ou
     assert answered(network, (a, b), (b, a))
 
 
-def test_slow_call_survives_that_both_ends_move():
+def test_slow_call_survives_an_address_change_at_both_ends():
     network = Network()
     a, b = start(network, "a", "b", handler_s=20.0)
     call = a.call(b)
@@ -45,7 +45,7 @@ def test_slow_call_survives_that_both_ends_move():
     assert converged([a, b])
 
 
-def test_stale_sighting_of_a_member_does_no_harm():
+def test_stale_discovery_of_a_member_is_harmless():
     network = Network()
     a, b = start(network, "a", "b")
     a.do(lambda: a.node.sighted(("data://elsewhere",), b.node_id, a.now_s))

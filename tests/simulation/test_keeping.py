@@ -29,7 +29,7 @@ def runs(profile: str) -> list[Report]:
 
 
 @pytest.mark.parametrize("profile", ["kept", "kept-moves", "kept-lives", "kept-all"])
-def test_no_answered_change_is_missing_and_none_is_applied_twice(profile: str) -> None:
+def test_no_confirmed_change_is_lost_or_applied_twice(profile: str) -> None:
     failures = [explain(report) for report in runs(profile) if report.violation is not None]
     assert not failures, f"{len(failures)} of {RUNS} runs\n\n" + failures[0]
 
@@ -63,7 +63,7 @@ def agent_at(process: KeepingProcess) -> str:
     return next(key for key in keys if process.node.directory.home(key) == process.node_id)
 
 
-def test_process_stopped_while_it_loads_an_agent_knows_later_that_another_has_changed_it() -> None:
+def test_process_stopped_while_loading_an_agent_later_sees_another_writers_change() -> None:
     store = SharedStore(Network(1))
     a, b = start(store, "a", "b")
     key = agent_at(b)

@@ -31,7 +31,7 @@ def buried_by(process: Process, processes: list[Process]) -> bool:
 
 class TestDeath:
     @pytest.mark.parametrize("names", ["ab", "abc", "abcdefgh"])
-    def test_killed_process_is_known_dead_by_everybody_in_under_a_second(self, names: str) -> None:
+    def test_killed_process_is_declared_dead_by_all_in_under_a_second(self, names: str) -> None:
         network = Network()
         processes = start(network, *names)
         processes[-1].kill()
@@ -40,7 +40,7 @@ class TestDeath:
         assert converged(processes)
 
     @pytest.mark.parametrize("names", ["ab", "abcde"])
-    def test_cut_off_process_is_known_dead_by_everybody_in_under_5_s(self, names: str) -> None:
+    def test_cut_off_process_is_declared_dead_by_all_in_under_5_s(self, names: str) -> None:
         network = Network()
         processes = start(network, *names)
         network.run(1.0)
@@ -51,9 +51,7 @@ class TestDeath:
         assert all(call.outcome is Fate.PEER_LOST for call in calls)
 
     @pytest.mark.parametrize("names", ["ab", "abcde"])
-    def test_frozen_process_is_known_dead_by_everybody_in_under_5_s_and_is_back_when_it_goes_on(
-        self, names: str
-    ) -> None:
+    def test_frozen_process_is_declared_dead_by_all_in_under_5_s_and_rejoins_when_it_resumes(self, names: str) -> None:
         network = Network()
         processes = start(network, *names)
         network.run(1.0)
@@ -70,7 +68,7 @@ class TestDeath:
             process.kill()
         network.run_until(lambda: converged(processes), within_s=KILL_KNOWN_S)
 
-    def test_member_known_by_gossip_alone_is_known_dead_by_everybody_in_under_a_second(self) -> None:
+    def test_member_known_by_gossip_alone_is_declared_dead_by_all_in_under_a_second(self) -> None:
         network = Network()
         processes = [Process(network, name) for name in "abcd"]
         for process in processes[1:]:
@@ -87,7 +85,7 @@ class TestSupersession:
         assert new.node.record.started_ms > old.node.record.started_ms
         return new
 
-    def test_next_life_of_a_process_supersedes_the_one_before_at_once(self) -> None:
+    def test_new_incarnation_supersedes_the_previous_one_at_once(self) -> None:
         network = Network()
         a, b, c = start(network, *"abc")
         network.run(1.0)
@@ -113,7 +111,7 @@ class TestSupersession:
         assert c.node.record.version == version, "it is not accused again and again"
 
     @pytest.mark.parametrize("seed", range(8))
-    def test_call_in_flight_ends_when_its_host_takes_the_caller_for_superseded(self, seed: int) -> None:
+    def test_call_in_flight_ends_when_its_host_considers_the_caller_superseded(self, seed: int) -> None:
         network = Network(seed)
         caller, host, other = start(network, *"abc", handler_s=None)
         caller.change_record([])  # else a census would cross the link
@@ -135,7 +133,7 @@ class TestSupersession:
         host.node.receive = receive
         network.run_until(lambda: call.outcome is Fate.PEER_LOST, within_s=SILENCE_KNOWN_S)
 
-    def test_life_that_is_leaving_is_left_to_it(self) -> None:
+    def test_leaving_incarnation_is_not_superseded(self) -> None:
         network = Network()
         a, b = start(network, *"ab")
         network.run(1.0)
@@ -149,7 +147,7 @@ class TestSupersession:
 
 
 class TestFaultBetweenTwo:
-    def test_walled_member_stays_a_member_that_is_unreachable_from_here(self) -> None:
+    def test_partitioned_member_stays_a_member_but_is_locally_unreachable(self) -> None:
         network = Network()
         a, b, c = start(network, *"abc")
         versions = [process.node.record.version for process in (a, b, c)]
@@ -162,7 +160,7 @@ class TestFaultBetweenTwo:
         assert standing(a, c) is Standing.UP
         assert [process.node.record.version for process in (a, b, c)] == versions, "nobody had to refute"
 
-    def test_calls_to_an_unreachable_member_end_each(self) -> None:
+    def test_every_call_to_an_unreachable_member_ends(self) -> None:
         network = Network()
         a, b, _ = start(network, *"abc", handler_s=None)
         under_way = a.call(b)
@@ -185,7 +183,7 @@ class TestFaultBetweenTwo:
         assert network.envelopes - envelopes < 60
         assert a.node.counters.resets == b.node.counters.resets == 1
 
-    def test_member_is_reachable_again_once_the_fault_is_mended(self) -> None:
+    def test_member_is_reachable_again_once_the_fault_is_repaired(self) -> None:
         network = Network()
         a, b, c = start(network, *"abc")
         network.wall("a", "b")
@@ -197,7 +195,7 @@ class TestFaultBetweenTwo:
         assert not isinstance(call.outcome, Fate)
         assert converged([a, b, c])
 
-    def test_unreachable_member_that_dies_is_known_dead(self) -> None:
+    def test_unreachable_member_that_dies_is_declared_dead(self) -> None:
         network = Network()
         a, b, c = start(network, *"abc")
         network.wall("a", "b")
@@ -231,7 +229,7 @@ class TestAccuser:
         assert converged(processes)
         assert [process.node.record.version for process in processes] == versions
 
-    def test_refusals_that_were_over_before_it_woke_accuse_nobody(self) -> None:
+    def test_refusals_that_ended_before_it_woke_accuse_nobody(self) -> None:
         network = Network()
         a, b = start(network, *"ab")
         version = b.node.record.version
@@ -247,7 +245,7 @@ class TestAccuser:
         assert converged([a, b])
         assert b.node.record.version == version
 
-    def test_waits_begin_anew_when_it_wakes(self) -> None:
+    def test_timeouts_restart_after_a_sleep(self) -> None:
         network = Network()
         a, b = start(network, *"ab")
         version = b.node.record.version
@@ -261,7 +259,7 @@ class TestAccuser:
         assert converged([a, b])
         assert b.node.record.version == version
 
-    def test_process_that_was_stopped_accuses_nobody_when_it_goes_on(self) -> None:
+    def test_process_that_was_stopped_accuses_nobody_when_it_continues(self) -> None:
         network = Network()
         processes = start(network, *"abc")
         versions = [process.node.record.version for process in processes[1:]]
@@ -323,7 +321,7 @@ class TestBehindNat:
         assert converged(processes)
         assert [process.node.record.version for process in processes] == versions
 
-    def test_hidden_process_that_is_killed_is_known_dead(self) -> None:
+    def test_hidden_process_that_is_killed_is_declared_dead(self) -> None:
         network = Network()
         processes = [Process(network, name) for name in "hkp"]
         for hidden in processes[:2]:
@@ -336,7 +334,7 @@ class TestBehindNat:
 
 
 class TestGraves:
-    def test_two_processes_that_buried_each_other_are_back_without_seeds(self) -> None:
+    def test_two_processes_that_declared_each_other_dead_reunite_without_seeds(self) -> None:
         network = Network()
         a, b = start(network, *"ab")
         network.cut("a", "b")
@@ -345,7 +343,7 @@ class TestGraves:
         network.mend("a", "b")
         network.run_until(lambda: converged([a, b]), within_s=20.0)
 
-    def test_two_processes_that_refused_each_other_are_back_without_seeds(self) -> None:
+    def test_two_processes_that_refused_each_other_reunite_without_seeds(self) -> None:
         network = Network()
         a, b = start(network, *"ab")
         network.wall("a", "b")
@@ -354,7 +352,7 @@ class TestGraves:
         network.mend("a", "b")
         network.run_until(lambda: converged([a, b]), within_s=20.0)
 
-    def test_halves_of_a_cluster_are_one_again_after_a_partition(self) -> None:
+    def test_halves_of_a_cluster_reunite_after_a_partition(self) -> None:
         network = Network()
         processes = start(network, *"abcxyz")
         for one in processes[:3]:
@@ -366,7 +364,7 @@ class TestGraves:
                 network.mend(one.name, other.name)
         network.run_until(lambda: converged(processes), within_s=20.0)
 
-    def test_buried_process_that_discovery_shows_again_is_dialled_at_once(self) -> None:
+    def test_dead_member_that_is_rediscovered_is_dialled_at_once(self) -> None:
         network = Network()
         a, b = start(network, *"ab")
         network.wall("a", "b")
@@ -403,7 +401,7 @@ class TestGraves:
         network.run(120.0)
         assert connected == []
 
-    def test_dead_are_not_dialled_for_ever(self) -> None:
+    def test_dead_members_are_not_dialled_forever(self) -> None:
         network = Network()
         a, _ = start(network, *"ab")
         network.cut("a", "b")
@@ -421,7 +419,7 @@ class TestGraves:
 
 
 class TestOtherVersions:
-    def test_member_whose_versions_do_not_meet_ours_is_no_home_for_agents_here(self) -> None:
+    def test_member_with_incompatible_versions_is_not_chosen_as_a_home(self) -> None:
         network = Network()
         old = Process(network, "old", types=["worker"])
         both = Process(network, "both", types=["worker"], protocol=(1, 2))

@@ -55,7 +55,7 @@ def test_seed_that_is_not_there_yet_is_found_when_it_comes() -> None:
     network.run_until(lambda: converged([a, b]), within_s=2.0)
 
 
-def test_process_that_is_its_own_seed_takes_no_notice() -> None:
+def test_process_ignores_itself_as_a_seed() -> None:
     network = Network()
     a = Process(network, "a")
     network.listeners["data://alias"] = a
@@ -80,7 +80,7 @@ def test_two_seeds_of_one_process_lead_to_one_link() -> None:
     assert network.envelopes - envelopes < 5
 
 
-def test_process_is_reached_at_its_seed_when_the_endpoints_it_publishes_lead_nowhere() -> None:
+def test_process_is_reached_at_its_seed_when_its_advertised_endpoints_are_unreachable() -> None:
     network = Network()
     a, b = Process(network, "a"), Process(network, "b")
     network.listeners["data://forwarded"] = b
@@ -100,7 +100,7 @@ def test_records_spread_at_once_when_they_change() -> None:
     assert list(b.node.directory.hosts("painter")) == [a.node_id]
 
 
-def test_heartbeats_of_a_cluster_come_together_and_no_more_often_for_that() -> None:
+def test_heartbeats_synchronise_without_becoming_more_frequent() -> None:
     network = Network()
     processes = []
     for name in "abcdefgh":
@@ -122,7 +122,7 @@ def test_heartbeats_of_a_cluster_come_together_and_no_more_often_for_that() -> N
     assert sum(later - earlier > 0.05 for earlier, later in pairwise(arrivals)) <= 11
 
 
-def test_lost_news_is_repaired_by_heartbeats() -> None:
+def test_lost_updates_are_repaired_by_heartbeats() -> None:
     network = Network()
     a, b, c = start(network, "a", "b", "c")
     network.run_until(a.node.is_quiet, within_s=1.0)
@@ -135,7 +135,7 @@ def test_lost_news_is_repaired_by_heartbeats() -> None:
     network.run_until(lambda: converged([a, b, c]), within_s=4.0)
 
 
-def test_news_arrives_although_most_gossip_is_lost() -> None:
+def test_updates_arrive_although_most_gossip_is_lost() -> None:
     network = Network(3, gossip_loss=0.7)
     processes = start(network, "a", "b", "c", "d")
     for index, process in enumerate(processes):
@@ -143,7 +143,7 @@ def test_news_arrives_although_most_gossip_is_lost() -> None:
     network.run_until(lambda: converged(processes), within_s=20.0)
 
 
-def test_record_is_known_before_what_was_sent_after_its_change() -> None:
+def test_record_update_arrives_before_messages_sent_after_it() -> None:
     network = Network()
     a, b = start(network, "a", "b")
     network.gossip_loss = 1.0
@@ -173,7 +173,7 @@ def refused_for(process: Process) -> list[int]:
     return [refusal.code for refusal in process.refusals]
 
 
-def test_wrong_cluster_is_reported_on_both_sides_once_and_not_asked_again() -> None:
+def test_wrong_cluster_is_reported_once_on_both_sides_and_not_retried() -> None:
     network = Network()
     a, b = Process(network, "a"), Process(network, "b", cluster="other")
     a.seed("b")
@@ -186,7 +186,7 @@ def test_wrong_cluster_is_reported_on_both_sides_once_and_not_asked_again() -> N
     assert a.node._state.peers == b.node._state.peers == {}
 
 
-def test_version_mismatch_is_reported_on_both_sides_once_and_not_asked_again() -> None:
+def test_version_mismatch_is_reported_once_on_both_sides_and_not_retried() -> None:
     network = Network()
     a, b = Process(network, "a"), Process(network, "b", protocol=(2, 3))
     a.seed("b")
@@ -199,7 +199,7 @@ def test_version_mismatch_is_reported_on_both_sides_once_and_not_asked_again() -
     assert network.envelopes == envelopes
 
 
-def test_versions_that_do_not_meet_make_no_storm_between_members_of_one_cluster() -> None:
+def test_incompatible_versions_cause_no_message_storm_within_a_cluster() -> None:
     network = Network()
     a, b = Process(network, "a"), Process(network, "b", protocol=(1, 3))
     c = Process(network, "c", protocol=(2, 3))
@@ -228,7 +228,7 @@ def test_process_of_our_cluster_that_takes_the_port_of_one_that_was_refused_is_f
     network.run_until(lambda: converged([a, b]), within_s=5.0)
 
 
-def test_many_versions_of_a_record_reach_a_peer_that_was_away_as_one() -> None:
+def test_record_versions_missed_by_a_peer_arrive_as_one_update() -> None:
     network = Network()
     a, b = start(network, "a", "b")
     network.cut("a", "b")

@@ -16,7 +16,7 @@ def test_mutant_is_caught(mutant: Mutant) -> None:
     assert hunt(mutant.name, SEEDS) is not None, f"none of {len(SEEDS)} seeds notices that {mutant.name}"
 
 
-def test_mutants_leave_the_core_as_it_was() -> None:
+def test_mutants_leave_the_core_unchanged() -> None:
     before = [getattr(mutant.owner, mutant.function) for mutant in MUTANTS]
     hunt(MUTANTS[0].name, range(1))
     assert [getattr(mutant.owner, mutant.function) for mutant in MUTANTS] == before

@@ -29,7 +29,7 @@ def behind_nat(network: Network, *inside: str, outside: Sequence[str] = OUTSIDE)
     return processes
 
 
-def test_everybody_outside_has_a_path_inside_soon_though_nobody_could_dial() -> None:
+def test_outside_nodes_soon_have_a_path_inside_though_they_cannot_dial_it() -> None:
     network = Network()
     processes = behind_nat(network, "i", "j")
     network.run_until(
@@ -48,14 +48,14 @@ def test_everybody_outside_has_a_path_inside_soon_though_nobody_could_dial() -> 
     network.run_until(lambda: all(isinstance(call.outcome, f.Reply) for call in calls), within_s=1.0)
 
 
-def test_call_from_outside_that_nobody_prepared_is_answered() -> None:
+def test_first_call_from_outside_is_answered() -> None:
     network = Network()
     processes = behind_nat(network, "i")
     call = processes["q"].call(processes["i"])
     network.run_until(lambda: isinstance(call.outcome, f.Reply), within_s=3.0)
 
 
-def test_nobody_is_taken_for_dead_or_unreachable_in_a_long_time_of_rest() -> None:
+def test_nobody_is_declared_dead_or_unreachable_during_a_long_idle_period() -> None:
     network = Network()
     processes = behind_nat(network, "i", "j")
     network.run(10.0)
@@ -70,7 +70,7 @@ def test_nobody_is_taken_for_dead_or_unreachable_in_a_long_time_of_rest() -> Non
 
 
 @pytest.mark.parametrize("how", ["killed", "cut off", "frozen"])
-def test_death_inside_is_known_outside_in_under_5_s(how: str) -> None:
+def test_death_behind_nat_is_detected_outside_in_under_5_s(how: str) -> None:
     network = Network()
     processes = behind_nat(network, "i")  # alone there: nobody who could dial it knows sooner
     network.run(10.0)
@@ -88,9 +88,7 @@ def test_death_inside_is_known_outside_in_under_5_s(how: str) -> None:
 
 @pytest.mark.parametrize("outside", [OUTSIDE, "o"], ids=["by three", "by one"])
 @pytest.mark.parametrize("rest_s", [1.0, 10.0])
-def test_killed_process_inside_is_known_outside_by_a_ping_that_finds_no_connection(
-    rest_s: float, outside: Sequence[str]
-) -> None:
+def test_kill_behind_nat_is_detected_by_a_ping_that_finds_no_connection(rest_s: float, outside: Sequence[str]) -> None:
     network = Network()
     processes = behind_nat(network, "i", outside=outside)
     network.run(rest_s)  # after 1 s, the dials that nobody answers tell nothing yet: only that connection does
@@ -99,7 +97,7 @@ def test_killed_process_inside_is_known_outside_by_a_ping_that_finds_no_connecti
     network.run_until(lambda: all(one.lost(gone) for one in processes.values()), within_s=KILLED_KNOWN_S)
 
 
-def test_short_loss_of_the_routers_memory_buries_nobody() -> None:
+def test_brief_loss_of_the_nat_table_declares_nobody_dead() -> None:
     network = Network()
     processes = behind_nat(network, "i", "j")
     network.run(10.0)
@@ -112,7 +110,7 @@ def test_short_loss_of_the_routers_memory_buries_nobody() -> None:
     assert not any(one.lost(other) for one in processes.values() for other in processes.values())
 
 
-def test_record_that_changes_inside_is_known_outside() -> None:
+def test_record_change_behind_nat_propagates_outside() -> None:
     network = Network()
     processes = behind_nat(network, "i")
     network.run(5.0)
@@ -139,7 +137,7 @@ class TestMemberWithoutEndpoints:
         return processes, guest
 
     @pytest.mark.parametrize("rest_s", [0.0, 10.0])
-    def test_is_called_by_everybody(self, rest_s: float) -> None:
+    def test_undiallable_node_is_called_by_all(self, rest_s: float) -> None:
         network = Network()
         processes, guest = self.meet(network)
         network.run(rest_s)
@@ -147,7 +145,7 @@ class TestMemberWithoutEndpoints:
         network.run_until(lambda: all(isinstance(call.outcome, f.Reply) for call in calls), within_s=3.0)
 
     @pytest.mark.parametrize("rest_s", [0.0, 1.0, 10.0])
-    def test_that_was_killed_is_known_dead_by_everybody(self, rest_s: float) -> None:
+    def test_killed_undiallable_node_is_declared_dead_by_all(self, rest_s: float) -> None:
         network = Network()
         processes, guest = self.meet(network)
         network.run(rest_s)
@@ -155,7 +153,7 @@ class TestMemberWithoutEndpoints:
         network.run_until(lambda: all(one.lost(guest) for one in processes), within_s=DEATH_KNOWN_S)
         assert converged(processes)
 
-    def test_stays_a_member_in_a_long_time_of_rest(self) -> None:
+    def test_undiallable_node_stays_a_member_during_a_long_idle_period(self) -> None:
         network = Network()
         processes, guest = self.meet(network)
         version = guest.node.record.version
@@ -164,7 +162,7 @@ class TestMemberWithoutEndpoints:
             assert converged([*processes, guest])
         assert guest.node.record.version == version, "nobody took it for dead"
 
-    def test_call_ends_though_it_died_with_the_only_one_that_was_connected_with_it(self) -> None:
+    def test_call_ends_though_its_target_died_with_its_only_connected_peer(self) -> None:
         network = Network()
         processes, guest = self.meet(network)
         network.run(0.1)

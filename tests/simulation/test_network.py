@@ -20,7 +20,7 @@ def answered(network: Network, a: Process, b: Process, within_s: float) -> bool:
 @pytest.mark.parametrize(
     ("attribute", "counter"), [("loss", "loss"), ("duplication", "dup"), ("reordering", "reorder")]
 )
-def test_link_survives_what_chance_does_to_envelopes(attribute: str, counter: str) -> None:
+def test_link_survives_random_envelope_faults(attribute: str, counter: str) -> None:
     network = Network(1)
     a, b = start(network, "a", "b", handler_s=0.01)
     setattr(network, attribute, 0.3)
@@ -38,7 +38,7 @@ def test_link_survives_what_chance_does_to_envelopes(attribute: str, counter: st
     assert [message_id for _, message_id in b.heard] == [f"e{number}" for number in range(200)]
 
 
-def test_cut_that_ends_before_zmtp_notices_delays_what_is_on_its_way() -> None:
+def test_cut_that_ends_before_zmtp_notices_delays_messages_in_flight() -> None:
     network = Network()
     a, b = start(network, "a", "b")
     network.cut("a", "b")
@@ -64,7 +64,7 @@ def test_one_way_cut_stops_one_direction_until_the_connection_is_given_up() -> N
     assert not [one for one in network.connections if {one.dialler, one.listener} == {a, b}]
 
 
-def test_wall_is_between_places_and_outlives_the_process() -> None:
+def test_partition_is_between_addresses_and_outlives_the_process() -> None:
     network = Network()
     a, b = Process(network, "a", port="here"), Process(network, "b", port="there")
     network.wall("here", "there")
@@ -79,7 +79,7 @@ def test_wall_is_between_places_and_outlives_the_process() -> None:
     network.run_until(lambda: converged([a, new]), within_s=10.0)
 
 
-def test_suspended_process_does_nothing_and_goes_on_with_what_its_kernel_holds() -> None:
+def test_suspended_process_does_nothing_and_resumes_with_its_kernel_buffers() -> None:
     network = Network()
     a, b = start(network, "a", "b")
     b.suspend(1.0)
@@ -143,7 +143,7 @@ def test_clock_never_goes_back() -> None:
     assert clock.read(clock.true_s(200.0)) == pytest.approx(200.0)
 
 
-def test_process_that_joins_is_active_once_it_knows_what_the_others_know() -> None:
+def test_joining_process_is_active_once_it_is_synchronised() -> None:
     network = Network()
     a, _ = start(network, "a", "b")
     new = Process(network, "new", types=["worker"], joining=True)
@@ -153,7 +153,7 @@ def test_process_that_joins_is_active_once_it_knows_what_the_others_know() -> No
     assert new.members == {"a", "b", "new"}
 
 
-def test_process_that_retires_hands_its_agents_over_and_is_gone() -> None:
+def test_draining_process_hands_off_its_agents_and_leaves() -> None:
     network = Network()
     a, b = start(network, "a", "b")
     calls = [a.ask(f"worker/{number}") for number in range(20)]

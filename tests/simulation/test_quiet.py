@@ -44,7 +44,7 @@ def test_quiet_member_is_called_by_everybody_and_calls_everybody(listens: bool) 
 
 @either_way
 @pytest.mark.parametrize("rest_s", [0.0, 10.0])
-def test_quiet_member_that_was_killed_is_known_dead_by_everybody(listens: bool, rest_s: float) -> None:
+def test_quiet_member_that_was_killed_is_declared_dead_by_all(listens: bool, rest_s: float) -> None:
     network = Network()
     processes, quiet = meet(network, listens=listens)
     network.run(rest_s)
@@ -53,7 +53,7 @@ def test_quiet_member_that_was_killed_is_known_dead_by_everybody(listens: bool, 
 
 
 @either_way
-def test_quiet_member_that_died_with_the_only_one_that_knew_its_connection_is_known_dead(listens: bool) -> None:
+def test_quiet_member_that_died_with_its_only_connected_peer_is_declared_dead(listens: bool) -> None:
     network = Network()
     processes, quiet = meet(network, listens=listens)
     quiet.kill()
@@ -70,7 +70,7 @@ def test_quiet_member_that_leaves_is_gone_at_once(listens: bool) -> None:
 
 
 @either_way
-def test_quiet_member_at_rest_is_asked_for_no_opinion_and_never_taken_for_dead(
+def test_idle_quiet_member_is_never_asked_to_probe_or_declared_dead(
     listens: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     network = Network()
@@ -122,7 +122,7 @@ def test_newcomer_whose_only_seed_is_a_quiet_member_knows_all_before_it_is_activ
     network.run_until(lambda: converged([*processes, newcomer, quiet]), within_s=2.0)
 
 
-def test_record_that_changes_reaches_those_who_have_no_link_with_the_quiet_member() -> None:
+def test_record_change_reaches_nodes_without_a_link_to_the_quiet_member() -> None:
     network = Network()
     processes, quiet = meet(network, listens=True)
     for process in processes[1:]:

@@ -68,7 +68,7 @@ def answered(network: Network, *pairs: tuple[Process, Process]) -> bool:
     return all(isinstance(call.outcome, f.Reply) for call in calls)
 
 
-def test_calm_pairs_keep_one_connection_and_stay_members() -> None:
+def test_idle_pairs_keep_one_connection_and_stay_members() -> None:
     network = Network()
     processes = at_rest(network, "abcd")
 
@@ -86,7 +86,7 @@ def test_calls_both_ways_go_over_the_connection_that_is_left() -> None:
     assert are_spared(network, processes)
 
 
-def test_pair_that_works_keeps_both_connections() -> None:
+def test_busy_pair_keeps_both_connections() -> None:
     network = Network()
     one, other = start(network, "a", "b")
 
@@ -112,7 +112,7 @@ def test_pair_in_which_one_cannot_dial_keeps_its_only_connection(seed: str, hidd
 
 
 @pytest.mark.parametrize("victim", [0, 1])
-def test_killed_process_is_known_dead_as_soon_as_ever(victim: int) -> None:
+def test_killed_process_is_declared_dead_without_extra_delay(victim: int) -> None:
     network = Network()
     processes = at_rest(network, "abcd")
     killed = lowest_and_highest(processes)[victim]
@@ -129,7 +129,7 @@ def test_killed_process_is_known_dead_as_soon_as_ever(victim: int) -> None:
 
 @pytest.mark.parametrize("victim", [0, 1])
 @pytest.mark.parametrize("cut", ["both", "from", "to"])
-def test_process_cut_off_is_known_dead_as_soon_as_ever_and_is_back_after_that(victim: int, cut: str) -> None:
+def test_cut_off_process_is_declared_dead_without_extra_delay_and_rejoins(victim: int, cut: str) -> None:
     network = Network()
     processes = at_rest(network, "abcd")
     alone = lowest_and_highest(processes)[victim]
@@ -146,7 +146,7 @@ def test_process_cut_off_is_known_dead_as_soon_as_ever_and_is_back_after_that(vi
 
 
 @pytest.mark.parametrize("victim", [0, 1])
-def test_frozen_process_is_known_dead_as_soon_as_ever(victim: int) -> None:
+def test_frozen_process_is_declared_dead_without_extra_delay(victim: int) -> None:
     network = Network()
     processes = at_rest(network, "abcd")
     frozen = lowest_and_highest(processes)[victim]
@@ -168,7 +168,7 @@ def test_busy_process_stays_a_member(victim: int) -> None:
         assert converged(processes)
 
 
-def test_connection_that_breaks_is_made_anew_at_once_and_nothing_is_lost() -> None:
+def test_broken_connection_is_reopened_at_once_and_nothing_is_lost() -> None:
     network = Network()
     one, other = at_rest(network, "ab")
 

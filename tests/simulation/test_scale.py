@@ -49,15 +49,13 @@ def test_crash_is_known_everywhere_in_under_a_second(three_hundred: ScaleReport)
 
 
 @pytest.mark.soak
-def test_node_listens_to_a_logarithm_of_the_cluster(three_hundred: ScaleReport) -> None:
+def test_node_listens_to_logarithmically_many_members(three_hundred: ScaleReport) -> None:
     assert three_hundred.listened_to_mean <= math.log2(300) + 2 * BESIDE
     assert three_hundred.listened_to_most <= 2 * math.log2(300) + 2 * BESIDE
 
 
 @pytest.mark.soak
-def test_gossip_at_rest_grows_like_the_logarithm_of_the_cluster(
-    hundred: ScaleReport, three_hundred: ScaleReport
-) -> None:
+def test_idle_gossip_grows_logarithmically_with_the_cluster(hundred: ScaleReport, three_hundred: ScaleReport) -> None:
     growth = three_hundred.rest_bytes_per_s / hundred.rest_bytes_per_s
     assert 1.0 < growth <= 1.2 * math.log(300) / math.log(100)
     assert three_hundred.rest_bytes_per_s < 1_000, "a heartbeat a second from a dozen others"
@@ -76,7 +74,7 @@ def test_same_seed_gives_the_same_report(hundred: ScaleReport) -> None:
 
 
 @pytest.mark.soak
-def test_cluster_whose_members_are_all_shown_to_one_another_converges_with_bounded_dials(world: World) -> None:
+def test_cluster_whose_members_all_discover_each_other_converges_with_bounded_dials(world: World) -> None:
     world.run(start_all(world, [f"node{number}" for number in range(100)], everybody_sighted=True) - world.now_s)
     world.run_until(lambda: len(world.cells) == 100 and world.converged(), "the start")
     world.run(10.0)
@@ -85,7 +83,7 @@ def test_cluster_whose_members_are_all_shown_to_one_another_converges_with_bound
 
 
 @pytest.mark.soak
-def test_crowd_that_dies_at_once_is_known_to_be_dead_by_all_others(world: World) -> None:
+def test_mass_failure_is_detected_by_all_survivors(world: World) -> None:
     world.run(start_all(world, [f"node{number}" for number in range(150)]) - world.now_s)
     world.run_until(lambda: len(world.cells) == 150 and world.converged(), "the start")
     world.run(3.0)
@@ -95,7 +93,7 @@ def test_crowd_that_dies_at_once_is_known_to_be_dead_by_all_others(world: World)
 
 
 @pytest.mark.soak
-def test_two_large_clusters_become_one_when_discovery_shows_one_of_them_to_one_of_the_others(world: World) -> None:
+def test_two_large_clusters_merge_after_one_discovery_between_them(world: World) -> None:
     for side in "lr":
         world.run(start_all(world, [f"{side}{number}" for number in range(70)]) - world.now_s)
     world.run_until(lambda: len(world.cells) == 140, "the start")
@@ -106,7 +104,7 @@ def test_two_large_clusters_become_one_when_discovery_shows_one_of_them_to_one_o
     assert world.run_until(world.converged, "meeting") < 20.0
 
 
-def test_cluster_that_shrinks_below_the_switch_hears_everything_at_once_again(world: World) -> None:
+def test_cluster_that_shrinks_below_the_overlay_threshold_returns_to_a_full_mesh(world: World) -> None:
     world.run(start_all(world, [f"node{number}" for number in range(100)]) - world.now_s)
     world.run_until(lambda: len(world.cells) == 100 and world.converged(), "the start")
     for cell in list(world.cells.values())[40:]:
@@ -127,7 +125,7 @@ def test_hundred_nodes_that_start_together_dial_few_and_close_what_they_do_not_u
     assert max(cell.open_files for cell in cells) < 100
 
 
-def test_report_names_what_a_person_asks_for(hundred: ScaleReport) -> None:
+def test_report_contains_the_key_measurements(hundred: ScaleReport) -> None:
     lines: list[str] = []
     print_report(hundred, lines.append)
     text = "\n".join(lines)

@@ -71,11 +71,11 @@ def check_hash_seed(profile: str) -> None:
 
 
 @pytest.mark.parametrize("first", [0, *soak(*range(CHUNK, 150, CHUNK))])
-def test_promises_hold_under_all_faults(first: int) -> None:
+def test_invariants_hold_under_all_faults(first: int) -> None:
     check_runs("all", first)
 
 
-def test_every_fault_happens_and_every_end_of_a_call_too() -> None:
+def test_every_fault_and_every_call_outcome_occurs() -> None:
     caused: Counter[str] = Counter()
     outcomes: Counter[str] = Counter()
     for report in runs("all", 0, CHUNK):
@@ -106,7 +106,7 @@ def test_same_seed_gives_the_same_run_whatever_the_hash_seed() -> None:
     check_hash_seed("all")
 
 
-def test_network_at_rest_costs_no_envelopes() -> None:
+def test_idle_network_sends_no_envelopes() -> None:
     world = World(Scenario(seed=3, faults=PROFILES["gentle"]))
     assert world.run().violation is None
     world.network.run(10.0)
@@ -115,7 +115,7 @@ def test_network_at_rest_costs_no_envelopes() -> None:
     assert world.network.envelopes - envelopes < 60
 
 
-def test_invariant_that_does_not_hold_is_reported_with_the_way_to_replay_it() -> None:
+def test_violated_invariant_is_reported_with_its_replay_command() -> None:
     world = World(Scenario(seed=5, nodes=3, seconds=1.0, faults=faults_named("loss,dup")))
     process = world.everybody[0]
     waits = RunningHandler(process.node.agents.chains, "worker/0", None)
@@ -127,7 +127,7 @@ def test_invariant_that_does_not_hold_is_reported_with_the_way_to_replay_it() ->
     assert len(text.splitlines()) > 20, "the last events are shown"
 
 
-def test_what_the_core_raises_is_reported_with_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exception_in_the_core_is_reported_with_its_location(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqagents.protocol.link.link.Link._deliver", lambda *_: 1 / 0)
     report = run_seed(Scenario(seed=0))
     assert report.violation is not None
@@ -144,6 +144,6 @@ def test_names_of_faults_mean_what_they_say() -> None:
         faults_named("thunder")
 
 
-def test_invariants_have_names_of_their_own() -> None:
+def test_invariants_have_unique_names() -> None:
     every = {*ALWAYS, *KEPT}
     assert len({invariant.name for invariant in every}) == len(every)

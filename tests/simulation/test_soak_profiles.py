@@ -18,7 +18,7 @@ RUNS = {
 
 
 @pytest.mark.parametrize("profile", RUNS)
-def test_promises_hold_in_the_first_runs_of_each_profile(profile):
+def test_invariants_hold_in_the_first_runs_of_each_profile(profile):
     check_runs(profile, 0, count=3)
 
 
@@ -26,7 +26,7 @@ def test_promises_hold_in_the_first_runs_of_each_profile(profile):
     ("profile", "first"), [(profile, first) for profile, runs in RUNS.items() for first in range(0, runs, CHUNK)]
 )
 @pytest.mark.soak
-def test_promises_hold_under_random_faults(profile: str, first: int) -> None:
+def test_invariants_hold_under_random_faults(profile: str, first: int) -> None:
     check_runs(profile, first)
 
 

@@ -78,7 +78,7 @@ def tellers(network: Network) -> tuple[Teller, Teller]:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_blips_neither_lose_nor_repeat_a_part(seed: int) -> None:
+def test_brief_outages_neither_lose_nor_duplicate_a_part(seed: int) -> None:
     network = Network(seed)
     one, other = tellers(network)
     calls = [one.listen(other), one.listen(other), other.listen(one)]
@@ -91,7 +91,7 @@ def test_blips_neither_lose_nor_repeat_a_part(seed: int) -> None:
     assert [call.came for call in calls] == [list(range(PARTS))] * 3
 
 
-def test_stream_from_a_killed_process_ends_as_peer_lost_behind_what_came() -> None:
+def test_stream_from_a_killed_process_ends_as_peer_lost_after_the_received_parts() -> None:
     network = Network()
     one, other = tellers(network)
     call = one.listen(other)

@@ -19,7 +19,7 @@ def publish(process: Process, subscriptions: Mapping[str, SubscriptionEntry]) ->
 
 
 @pytest.mark.parametrize("gossip_loss", [0.0, 0.5])
-def test_everybody_knows_every_subscription_in_the_end(gossip_loss: float) -> None:
+def test_every_node_eventually_knows_every_subscription(gossip_loss: float) -> None:
     network = Network(gossip_loss=gossip_loss)
     many = [(EXACT, f"topic-{number}", "worker") for number in range(100)]
     a, *others = [Process(network, name, subscriptions=many if name == "a" else ()) for name in "abcd"]

@@ -64,7 +64,7 @@ def test_goal_is_judged_by_the_ratio_to_its_reference(better: Better, ours: floa
     assert row(better, goal, ours=[ours], theirs=[10.0]).verdict(goal) is verdict
 
 
-def test_only_a_must_can_be_missed():
+def test_only_a_required_goal_can_be_missed():
     must, aim = Goal("ours", "", must=2), Goal("ours", "", aim=2)
     slow, fast = (row(Better.MORE, must, ours=[value]) for value in (1.0, 3.0))
     assert (slow.verdict(must), fast.verdict(must)) == (Verdict.MISSED, Verdict.MUST)
@@ -110,7 +110,7 @@ def test_table_shows_medians_ranges_ratios_and_who_is_missing() -> None:
 
 
 @pytest.mark.parametrize(("value", "shown"), [(0.0, "0"), (0.2345, "0.23"), (12.34, "12.3"), (123_456.7, "123,457")])
-def test_number_is_shown_with_the_digits_that_mean_something(value: float, shown: str) -> None:
+def test_number_is_shown_with_its_significant_digits(value: float, shown: str) -> None:
     assert number(value) == shown
 
 
@@ -186,7 +186,7 @@ def test_contender_tells_why_it_cannot_run(contender: Contender, why: str) -> No
         ("profile --peers nats", "nats is none of zmqagents"),
     ],
 )
-def test_wrong_arguments_are_refused_with_what_to_write(
+def test_invalid_arguments_are_refused_with_a_suggested_fix(
     arguments: str, says: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as ended:
@@ -247,7 +247,7 @@ def test_payload_has_the_size_and_nothing_to_escape(size: int) -> None:
     assert json.dumps(text) == f'"{text}"'
 
 
-async def test_concurrent_load_keeps_as_many_calls_on_their_way_as_it_says() -> None:
+async def test_concurrent_load_keeps_the_stated_number_of_calls_in_flight() -> None:
     running = most = 0
 
     async def call(_: Any) -> None:
@@ -264,7 +264,7 @@ async def test_concurrent_load_keeps_as_many_calls_on_their_way_as_it_says() -> 
     assert done["seconds"] >= 0.05
 
 
-async def test_calls_at_once_come_in_heaps_of_that_size_until_all_are_made() -> None:
+async def test_burst_load_sends_batches_of_the_given_size_until_done() -> None:
     running = 0
     most: list[int] = []
 
@@ -312,7 +312,7 @@ async def test_events_are_published_once_each_by_all_tasks_together() -> None:
     assert sorted(sent) == ["10", "11", "12", "13", "14"]
 
 
-async def test_inbox_tells_what_was_lost_repeated_or_strange() -> None:
+async def test_inbox_reports_lost_duplicate_and_unexpected_events() -> None:
     inbox = load.Inbox()
     for message_id in ("3", "4", "4", "99"):
         inbox.add(message_id)
@@ -327,7 +327,7 @@ async def test_inbox_tells_what_was_lost_repeated_or_strange() -> None:
     }
 
 
-async def test_inbox_waits_for_what_is_on_its_way_and_then_starts_anew() -> None:
+async def test_inbox_waits_for_events_in_flight_and_then_resets() -> None:
     inbox = load.Inbox()
     asyncio.get_running_loop().call_soon(inbox.add, "0")
 
@@ -407,7 +407,7 @@ async def test_conductor_measures_all_contenders_round_after_round_and_each_is_f
     assert not conductor.failures
 
 
-async def test_conductor_goes_on_without_a_contender_that_fails(workers: Workers) -> None:
+async def test_conductor_continues_without_a_contender_that_fails(workers: Workers) -> None:
     done: list[str] = []
     rows = [alone("a", done, failing="zmqagents"), alone("b", done)]
     conductor = Conductor(workers, Settings(rounds=1), rows, ["zmqagents", "pyzmq"])
@@ -436,7 +436,7 @@ async def test_worker_answers_commands_in_turn(workers: Workers) -> None:
     assert answers == [{"do": "one", "number": 1}, {"do": "two"}]
 
 
-async def test_worker_that_ends_early_is_an_error_with_its_last_words(workers: Workers) -> None:
+async def test_worker_that_exits_early_is_an_error_with_its_last_output(workers: Workers) -> None:
     worker = await workers.start("quitter", python("sys.exit('no luck')"))
 
     with pytest.raises(
@@ -445,7 +445,7 @@ async def test_worker_that_ends_early_is_an_error_with_its_last_words(workers: W
         await worker.ready()
 
 
-async def test_worker_that_says_no_json_is_an_error(workers: Workers) -> None:
+async def test_worker_that_prints_invalid_json_is_an_error(workers: Workers) -> None:
     worker = await workers.start("babbler", python("print('la la', flush=True); sys.stdin.read()"))
 
     with pytest.raises(BenchError, match="la la"):
@@ -459,7 +459,7 @@ async def test_worker_that_does_not_answer_is_an_error(workers: Workers) -> None
         await worker.ask("work", timeout_s=0.05)
 
 
-async def test_cancellation_that_comes_together_with_an_answer_is_not_lost(workers: Workers) -> None:
+async def test_cancellation_that_comes_together_with_a_response_is_not_lost(workers: Workers) -> None:
     worker = await (await workers.start("mute", python(SAYS_READY + "sys.stdin.read()"))).ready()
     asking = asyncio.create_task(worker.ask("work"))
     while not worker._answers._getters:  # type: ignore[attr-defined]  # noqa: ASYNC110 - it waits for the answer
@@ -473,7 +473,7 @@ async def test_cancellation_that_comes_together_with_an_answer_is_not_lost(worke
         await asking
 
 
-async def test_nothing_of_a_worker_that_will_not_leave_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_that_refuses_to_exit_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processes, "LEAVE_TIMEOUT_S", 0.2)
     child = f"import subprocess\nchild = subprocess.Popen([{sys.executable!r}, '-c', 'import time; time.sleep(600)'])\n"
     stays = python(child + "print(json.dumps({'value': child.pid}), flush=True)\ntime.sleep(600)")
@@ -507,7 +507,7 @@ class Watched(io.StringIO):
         return True
 
 
-def test_progress_is_a_line_for_each_subject_where_nobody_watches() -> None:
+def test_progress_prints_a_line_per_subject_without_a_terminal() -> None:
     stream = io.StringIO()
     progress = Progress(3, stream)
     for subject in ("calls", "calls", "echo"):
@@ -517,7 +517,7 @@ def test_progress_is_a_line_for_each_subject_where_nobody_watches() -> None:
     assert [line.split("  ")[-1] for line in stream.getvalue().splitlines()] == ["calls", "echo"]
 
 
-def test_progress_is_one_line_written_over_where_somebody_watches() -> None:
+def test_progress_overwrites_one_line_on_a_terminal() -> None:
     stream = Watched()
     progress = Progress(2, stream)
     progress.step("calls", "round 1")

@@ -56,7 +56,7 @@ def left() -> Entry:
     return entry("left", "teller-1.1")
 
 
-def test_all_is_well_in_an_orderly_journal() -> None:
+def test_clean_journal_passes_the_audit() -> None:
     entries = [booked(1, order="one"), booked(2), *call("answered"), published(1), heard(1), left()]
     assert audit(entries).broken == []
 
@@ -83,7 +83,7 @@ def test_all_is_well_in_an_orderly_journal() -> None:
         (call("answered"), "never ran"),
     ],
 )
-def test_broken_promise_is_told(entries: list[Entry], text: str) -> None:
+def test_violated_guarantee_is_reported(entries: list[Entry], text: str) -> None:
     [broken, *_] = audit(entries).broken
     assert text in broken
 
@@ -98,7 +98,7 @@ def test_broken_promise_is_told(entries: list[Entry], text: str) -> None:
         [booked(1, order="one"), *call("CallTimeoutError", timeout_s=1.0)],
     ],
 )
-def test_death_or_deadline_excuses_what_it_costs(entries: list[Entry]) -> None:
+def test_death_or_deadline_excuses_the_resulting_losses(entries: list[Entry]) -> None:
     assert audit(entries).broken == []
 
 
@@ -119,7 +119,7 @@ def test_gentle_plan_kills_nobody_and_cuts_briefly() -> None:
     assert all(fault.seconds <= BRIEF_S for fault in plan if fault.kind in (Kind.CUT, Kind.FREEZE))
 
 
-def test_unknown_fault_is_refused_with_the_names_of_those_there_are() -> None:
+def test_unknown_fault_is_refused_with_the_valid_names() -> None:
     with pytest.raises(Exception, match="write some of kill, term, freeze"):
         kinds_in("kill,boredom")
 
@@ -144,7 +144,7 @@ async def test_network_between_two_hosts_is_cut_once_at_a_time(tmp_path: Path) -
     assert [told["what"] for told in read(tmp_path)] == ["fault", "over", "fault", "over"]  # waiting makes none late
 
 
-async def test_branch_that_has_ended_by_itself_is_told_with_its_last_words(tmp_path: Path) -> None:
+async def test_branch_that_exited_by_itself_is_reported_with_its_last_output(tmp_path: Path) -> None:
     site = Site(tmp_path, "chaos", None)
     async with programs() as launch:
         branch = site.branches["branch-1"] = await launch("no_such_program")

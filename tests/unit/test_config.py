@@ -72,7 +72,7 @@ WRONG: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("settings", "text"), WRONG, ids=lambda value: value[:40] if isinstance(value, str) else None)
-def test_wrong_setting_is_a_config_error_that_says_what_to_write(settings: dict[str, Any], text: str) -> None:
+def test_invalid_setting_is_a_config_error_that_suggests_a_fix(settings: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(text)):
         make_config(settings, {})
 
@@ -90,16 +90,16 @@ def test_loopback_addresses_of_both_families_are_accepted(listen: Any) -> None:
 
 
 @pytest.mark.parametrize("address", ["192.168.1.20", "10.0.0.1", "2001:db8::1"])
-def test_addresses_beyond_loopback_are_accepted_if_insecurity_is_asked_for(address: str) -> None:
+def test_addresses_beyond_loopback_are_accepted_if_insecure_is_set(address: str) -> None:
     config = make_config({"listen": ["127.0.0.1", address, "::1"], "insecure_lan": True}, {})
     assert config.exposed() == (address,)
 
 
-def test_nothing_is_exposed_by_asking_for_insecurity_alone() -> None:
+def test_insecure_alone_exposes_nothing() -> None:
     assert make_config({"insecure_lan": True}, {}).exposed() == ()
 
 
-def test_list_settings_take_one_text_for_a_list_of_one() -> None:
+def test_list_settings_accept_a_single_string() -> None:
     config = make_config({"seeds": "tcp://a:1", "interfaces": "all"}, {})
     assert (config.seeds, config.interfaces) == (("tcp://a:1",), ("all",))
 
@@ -125,7 +125,7 @@ def test_environment_fills_in_what_is_not_passed(variable: str, value: str, sett
     assert getattr(make_config({}, {variable: ""}), setting) == getattr(RuntimeConfig(), setting)
 
 
-def test_what_is_passed_wins_over_the_environment() -> None:
+def test_arguments_override_the_environment() -> None:
     config = make_config({"cluster": "mine", "port": 0}, {"ZMQAGENTS_CLUSTER": "theirs", "ZMQAGENTS_PORT": "7000"})
     assert (config.cluster, config.port) == ("mine", 0)
 
@@ -143,12 +143,12 @@ def test_what_is_passed_wins_over_the_environment() -> None:
         ({"ZMQAGENTS_DISCOVERY": "dns"}, "discovery='dns': write"),
     ],
 )
-def test_wrong_environment_is_a_config_error_too(environment: dict[str, str], text: str) -> None:
+def test_invalid_environment_is_a_config_error_too(environment: dict[str, str], text: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(text)):
         make_config({}, environment)
 
 
-def test_insecurity_is_switched_off_by_0_in_the_environment() -> None:
+def test_insecure_is_disabled_by_0_in_the_environment() -> None:
     assert not make_config({}, {"ZMQAGENTS_INSECURE_LAN": "0"}).insecure_lan
 
 
@@ -185,7 +185,7 @@ def test_key_alone_is_enough_to_be_reached_by_other_hosts_and_to_find_them() -> 
         (["all", "wg0"], ("all",)),
     ],
 )
-def test_mdns_is_where_the_process_listens_unless_it_is_told_otherwise(listen: Any, interfaces: Any) -> None:
+def test_mdns_follows_the_listen_setting_by_default(listen: Any, interfaces: Any) -> None:
     assert make_config({"listen": listen, "cluster_key": KEY}, {}).interfaces == interfaces
     assert make_config({"listen": listen, "cluster_key": KEY, "interfaces": "wlan0"}, {}).interfaces == ("wlan0",)
 
@@ -197,7 +197,7 @@ def test_keys_are_not_shown_by_the_config() -> None:
         assert OTHER_KEY not in shown
 
 
-def test_secret_keys_are_none_one_or_two_with_the_one_to_listen_with_first() -> None:
+def test_secret_keys_lists_up_to_two_with_the_listening_key_first() -> None:
     secrets = {key: curve_secret(key, "default") for key in (KEY, OTHER_KEY)}
     assert make_config({}, {}).curve_secrets() == ()
     assert make_config({"cluster_key": KEY}, {}).curve_secrets() == (secrets[KEY],)
@@ -225,7 +225,7 @@ def test_keys_come_from_a_file(tmp_path: Path, content: str, keys: tuple[str, st
     assert (config.cluster_key, config.other_cluster_key) == keys
 
 
-def test_key_that_is_passed_takes_the_place_of_all_that_the_environment_has() -> None:
+def test_key_argument_overrides_all_keys_in_the_environment() -> None:
     environment = {"ZMQAGENTS_CLUSTER_KEY": KEY, "ZMQAGENTS_OTHER_CLUSTER_KEY": OTHER_KEY}
     assert make_config({"cluster_key": OTHER_KEY}, environment).other_cluster_key is None
     assert make_config({"cluster_key": None}, environment).curve_secrets() == ()
@@ -276,7 +276,7 @@ def test_placements_do_not_change_with_the_mapping_they_came_from() -> None:
     assert config.placement("worker").policy == "rebalance"
 
 
-def test_placement_over_another_takes_from_it_what_it_does_not_say() -> None:
+def test_placement_inherits_unset_fields_from_its_base() -> None:
     assert Placement("random").over(Placement("by_key", 5)) == Placement("random", 5)
     assert Placement(weight=0).over(Placement("by_key", 5)) == Placement("by_key", 0)
 
@@ -290,7 +290,7 @@ def test_placement_over_another_takes_from_it_what_it_does_not_say() -> None:
         ("by_key", True, "weight=True: write a whole number"),
     ],
 )
-def test_wrong_placement_is_a_config_error_that_says_what_to_write(policy: Any, weight: Any, text: str) -> None:
+def test_invalid_placement_is_a_config_error_that_suggests_a_fix(policy: Any, weight: Any, text: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(text)):
         Placement(policy, weight)
 
@@ -315,7 +315,7 @@ def test_config_cannot_be_changed() -> None:
     "url",
     ["broker:x", "http://broker:1", "tcp://", "broker", "ipc:///tmp/x", "tcp://a:0", "tcp://a:65536", "tcp://a"],
 )
-def test_broker_url_of_another_kind_says_what_to_write(url: str) -> None:
+def test_broker_url_of_another_kind_suggests_a_fix(url: str) -> None:
     with pytest.raises(
         ConfigError, match=rf"^broker_url='{re.escape(url)}': write tcp://host:port of a forwarder, or several of them"
     ):
@@ -332,7 +332,7 @@ def test_no_broker_url_names_no_forwarder(url: str | None) -> None:
     assert RuntimeConfig(broker_url=url).forwarders() == ()
 
 
-def test_broker_url_comes_from_the_environment_unless_an_argument_takes_its_place() -> None:
+def test_broker_url_comes_from_the_environment_unless_an_argument_overrides_it() -> None:
     environment = {"BROKER_URL": "tcp://a:1"}
     assert make_config({}, environment).forwarders() == ("tcp://a:1",)
     assert make_config({"broker_url": ""}, environment).forwarders() == ()

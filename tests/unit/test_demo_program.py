@@ -24,7 +24,7 @@ def python(program: str) -> list[str]:
     return [sys.executable, "-c", program]
 
 
-async def test_children_are_heard_and_leave_when_the_block_ends() -> None:
+async def test_children_are_read_and_exit_when_the_block_ends() -> None:
     async with children.running() as started:
         pid = await started.start("a", python(LEAVES))
 
@@ -34,7 +34,7 @@ async def test_children_are_heard_and_leave_when_the_block_ends() -> None:
     assert not psutil.pid_exists(pid)
 
 
-async def test_child_that_stays_is_killed_and_named(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_child_that_does_not_exit_is_killed_and_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(children, "LEAVE_TIMEOUT_S", 0.2)
     pid = 0
     with pytest.raises(DemoError, match="stubborn did not leave"):
@@ -55,21 +55,21 @@ async def test_children_are_ended_when_the_block_fails() -> None:
     assert not psutil.pid_exists(pid)
 
 
-async def test_child_that_ends_early_is_an_error_with_its_last_words() -> None:
+async def test_child_that_exits_early_is_an_error_with_its_last_output() -> None:
     with pytest.raises(DemoError, match=r"a ended with status 3; its last output:\n    no luck"):
         async with children.running() as started:
             await started.start("a", python("import sys; print('no luck', file=sys.stderr); sys.exit(3)"))
             await started.next_report()
 
 
-async def test_child_that_leaves_badly_is_an_error() -> None:
+async def test_child_that_exits_with_a_failure_is_an_error() -> None:
     with pytest.raises(DemoError, match="a ended with status 4"):
         async with children.running() as started:
             await started.start("a", python(f"{LEAVES}; sys.exit(4)"))
             await started.next_report()
 
 
-async def test_line_that_is_no_report_is_an_error_that_shows_it() -> None:
+async def test_line_that_is_not_a_report_is_an_error_that_shows_it() -> None:
     with pytest.raises(DemoError, match=r"a wrote something that is no report .*surprise"):
         async with children.running() as started:
             await started.start("a", python("print('surprise', flush=True); input()"))
@@ -86,7 +86,7 @@ async def test_kill_names_the_children_that_were_left() -> None:
         await started.end()
 
 
-def test_report_is_the_same_after_its_way_through_a_pipe(capfd: pytest.CaptureFixture[str]) -> None:
+def test_report_round_trips_through_a_pipe(capfd: pytest.CaptureFixture[str]) -> None:
     sent = Found(peers=[Peer(name="a", endpoint="tcp://127.0.0.1:1", agent_types=["t"], source="mdns")])
 
     reports.send(sent)
@@ -113,7 +113,7 @@ def console() -> Console:
     return Console(file=io.StringIO(), width=120)
 
 
-def test_story_is_complete_once_all_was_told_and_shows_it(console: Console) -> None:
+def test_story_is_complete_and_shown_once_all_reports_arrive(console: Console) -> None:
     story = Story(console, "demo-1")
     for name, report in good_story():
         assert not story.complete
@@ -140,7 +140,7 @@ def test_worker_with_the_job_is_killed_once_the_first_round_is_over(console: Con
     assert [story.next_to_kill() for _ in range(2)] == ["worker-1", None]
 
 
-def test_story_fails_when_an_agent_has_forgotten_what_it_knew(console: Console) -> None:
+def test_story_fails_when_an_agent_has_lost_its_state(console: Console) -> None:
     story = Story(console, "demo-1")
     story.tell("coordinator", Answered(15, [3, 5], "worker-1", 1, 2.0))
     with pytest.raises(DemoError, match="worker/15 has forgotten"):

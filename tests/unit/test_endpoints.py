@@ -55,7 +55,7 @@ def test_endpoint_parses_and_formats_back(text: str, host: str, port: int) -> No
         ("tcp://300.1.1.1:5555", "looks like an IPv4 address"),
     ],
 )
-def test_endpoint_error_says_what_to_write(text: str, says: str) -> None:
+def test_endpoint_error_suggests_a_fix(text: str, says: str) -> None:
     with pytest.raises(ConfigError) as raised:
         parse_endpoint(text)
     assert says in str(raised.value)
@@ -83,7 +83,7 @@ def test_endpoint_of_any_text_is_parsed_or_is_a_config_error(text: str) -> None:
         ("tcp://[fe80::1%eth0]:80", "tcp://[fe80::1%eth0]:80", True),
     ],
 )
-def test_numeric_endpoint_has_one_text(text: str, shortest: str, ipv6: bool) -> None:
+def test_numeric_endpoint_has_a_canonical_form(text: str, shortest: str, ipv6: bool) -> None:
     endpoint = parse_numeric(text)
     assert str(endpoint) == shortest
     assert endpoint.is_ipv6 is ipv6

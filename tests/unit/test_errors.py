@@ -55,11 +55,11 @@ def test_error_is_caught_as_the_builtin_that_a_program_expects(cls: type[Excepti
 
 
 @pytest.mark.parametrize("cls", [PeerLost, CallTimeoutError, BackpressureError, RemoteCallError])
-def test_what_a_message_ends_with_is_a_delivery_error(cls: type[Exception]) -> None:
+def test_message_failures_are_delivery_errors(cls: type[Exception]) -> None:
     assert issubclass(cls, DeliveryError)
 
 
-def test_too_large_gives_both_figures_as_text_and_as_numbers() -> None:
+def test_too_large_gives_both_sizes_as_text_and_as_numbers() -> None:
     error = MessageTooLargeError(134_217_729, 134_217_728)
     assert "134,217,729 bytes, over the limit of 134,217,728 bytes" in str(error)
     assert (error.size_bytes, error.limit_bytes) == (134_217_729, 134_217_728)

@@ -81,7 +81,7 @@ def test_key_with_one_wrong_character_is_refused_and_not_shown(place: int, chara
     [KEY[:-1], KEY + "A", KEY + "\n", KEY[:9] + KEY[10] + KEY[9] + KEY[11:] + " "],
     ids=["shorter", "longer", "with a line's end", "two swapped"],
 )
-def test_key_that_is_not_whole_is_refused(typed: str) -> None:
+def test_truncated_key_is_refused(typed: str) -> None:
     with pytest.raises(ConfigError, match="copy it again"):
         check_key(typed, "cluster_key")
 
@@ -89,7 +89,7 @@ def test_key_that_is_not_whole_is_refused(typed: str) -> None:
 @pytest.mark.parametrize(
     "value", [None, 5, b"x" * 40, "", "x" * 31, "x" * 1_025, "with space" * 4, "x" * 40 + "\n", "é" * 40]
 )
-def test_what_is_no_key_is_refused_says_what_to_do_and_is_not_shown(value: object) -> None:
+def test_invalid_key_is_refused_with_advice_and_is_not_shown(value: object) -> None:
     with pytest.raises(ConfigError, match=r"the_setting .*`zmqagents keygen`") as caught:
         check_key(value, "the_setting")
     assert not value or str(value) not in str(caught.value)

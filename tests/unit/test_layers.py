@@ -141,5 +141,5 @@ def test_relay_contract_lists_all_of_the_protocol_but_wire_and_relay() -> None:
     }
 
 
-def test_a_circle_is_found_where_only_type_checkers_go_round_it(offended: Verdict) -> None:
+def test_import_cycle_is_found_even_under_type_checking_only(offended: Verdict) -> None:
     assert "No cycles are allowed in zmqagents.discovery." in offended.broken[CIRCLES]

@@ -20,12 +20,12 @@ def test_control_characters_are_escaped() -> None:
     assert printable("one\n\ttwo\r\x07 \ud800", lines=True) == "one\n\ttwo\\r\\x07 \\ud800"
 
 
-def test_line_of_the_log_stays_one_line_whatever_stands_in_it(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_line_stays_one_line_whatever_it_contains(caplog: pytest.LogCaptureFixture) -> None:
     get_logger().warning("%s has left", FORGED)
     assert caplog.messages == [f"{SHOWN} has left"]
 
 
-def test_traceback_in_the_log_does_nothing_to_a_terminal(caplog: pytest.LogCaptureFixture) -> None:
+def test_traceback_in_the_log_cannot_control_the_terminal(caplog: pytest.LogCaptureFixture) -> None:
     get_logger().warning("it failed", exc_info=ValueError("\x1b[2J"))
     assert r"ValueError: \x1b[2J" in caplog.text
     assert "\x1b" not in caplog.text
@@ -37,7 +37,7 @@ def test_long_text_of_an_exception_is_cut_in_the_log(caplog: pytest.LogCaptureFi
     assert len(caplog.text) < 20_000
 
 
-def test_line_whose_argument_has_no_text_does_not_disturb_who_writes_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unprintable_log_argument_does_not_raise(monkeypatch: pytest.MonkeyPatch) -> None:
     class Mute:
         def __str__(self) -> str:
             raise ValueError
@@ -49,7 +49,7 @@ def test_line_whose_argument_has_no_text_does_not_disturb_who_writes_it(monkeypa
     logger.warning("%s", Mute())
 
 
-def test_every_logger_of_the_package_has_harmless_lines() -> None:
+def test_every_logger_of_the_package_is_sanitized() -> None:
     made = logging.root.manager.loggerDict
     ours = {name: one for name, one in made.items() if name.startswith("zmqagents") and isinstance(one, logging.Logger)}
     assert {"zmqagents", "zmqagents.forwarder", "zmqagents.discovery.static"} <= set(ours)

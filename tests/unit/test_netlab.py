@@ -31,7 +31,7 @@ def test_flat_has_as_many_hosts_as_are_asked_for() -> None:
     assert len(set(named("flat", MAX_HOSTS).names)) == MAX_HOSTS
 
 
-def test_unknown_host_is_an_error_that_lists_those_there_are() -> None:
+def test_unknown_host_is_an_error_that_lists_the_available_ones() -> None:
     with pytest.raises(NetlabError, match="there is no host 'x' in flat: write one of a, b"):
         Lab("zmqa-none", flat(("a", "b"))).address("x")
 
@@ -59,7 +59,7 @@ def test_description_names_hosts_routers_and_cuts() -> None:
     ],
     ids=" ".join,
 )
-def test_wrong_arguments_end_with_status_2(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_end_with_status_2(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         main(arguments)
     assert ended.value.code == 2

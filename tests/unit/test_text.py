@@ -13,7 +13,7 @@ def test_text_within_the_bound_passes(text: str) -> None:
     assert check_text("the topic", text) == text
 
 
-def test_text_that_is_too_long_is_an_error_with_both_figures() -> None:
+def test_text_that_is_too_long_is_an_error_with_both_lengths() -> None:
     with pytest.raises(SerializationError, match=r"^the topic has 1,025 characters, over the limit of 1,024"):
         check_text("the topic", "x" * 1_025)
 

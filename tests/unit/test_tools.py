@@ -127,7 +127,7 @@ def test_test_script_passes_arguments_to_pytest(tree: Path) -> None:
 
 
 @pytest.mark.parametrize("change", ["setup.cfg", "pyproject.toml", "zmqagents/_version.py"])
-def test_environment_is_built_anew_when_its_definition_changed(tree: Path, change: str) -> None:
+def test_environment_is_built_again_when_its_definition_changed(tree: Path, change: str) -> None:
     (tree / change).write_text((tree / change).read_text() + "\n# changed\n")
     python = write_program(
         tree / "python3", '[[ $1 != -m ]] || { echo "no space left for $2"; exit 1; }; exec python3 "$@"'
@@ -149,7 +149,7 @@ def test_environment_is_built_anew_when_its_definition_changed(tree: Path, chang
         ('[[ $2 != *ensurepip* ]] && exec python3 "$@"', "sudo apt-get install python3-venv"),
     ],
 )
-def test_script_says_what_to_do_when_python_does_not_serve(tree: Path, python: str, says: str) -> None:
+def test_script_says_what_to_do_when_python_is_unsuitable(tree: Path, python: str, says: str) -> None:
     interpreter = write_program(tree / "python3", python)
 
     ran = run(["tools/demo"], tree, PYTHON=str(interpreter))
@@ -234,7 +234,7 @@ def test_demo_starts_the_conductor_in_its_own_environment(tree: Path) -> None:
 
 
 @pytest.mark.parametrize(("program", "extra"), [("bench", "bench"), ("simulate", "test"), ("make_vectors", "test")])
-def test_program_goes_on_in_the_projects_environment_where_python_lacks_its_imports(
+def test_program_reexecutes_in_the_project_environment_when_imports_are_missing(
     tree: Path, program: str, extra: str
 ) -> None:
     for name in (f"tools/{program}", "tools/lib/own_python.py"):
@@ -266,7 +266,7 @@ def test_import_that_fails_in_the_projects_environment_too_is_an_error(tree: Pat
     assert "ModuleNotFoundError: No module named 'tools.bench_program'" in ran.stderr
 
 
-def test_clean_environment_forgets_what_changes_the_result_and_keeps_the_way_to_the_index(tmp_path: Path) -> None:
+def test_clean_environment_drops_overrides_and_keeps_the_index_settings(tmp_path: Path) -> None:
     caller = {
         "PIP_TARGET": "/x",
         "PIP_NO_DEPS": "1",
@@ -475,7 +475,7 @@ def test_simulate_traces_one_run_and_gives_its_fingerprint() -> None:
         (["--trace"], "say which with --seed"),
     ],
 )
-def test_simulate_refuses_what_makes_no_sense(arguments: list[str], says: str) -> None:
+def test_simulate_refuses_invalid_arguments(arguments: list[str], says: str) -> None:
     ran = simulate(*arguments)
 
     assert ran.returncode == 2

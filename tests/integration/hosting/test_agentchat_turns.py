@@ -257,7 +257,7 @@ async def test_job_is_retried_under_its_id_and_can_be_rejoined(cluster, there, h
     assert turns[0].idempotency_key == turns[1].idempotency_key != turns[2].idempotency_key
 
 
-async def test_interrupted_job_does_not_wait_in_line_again(cluster, there, here, store):
+async def test_interrupted_job_does_not_queue_again(cluster, there, here, store):
     trap, started = Trap(), []
 
     async def step(task):

@@ -38,7 +38,7 @@ class Cluster:
         return await self.watch.look()
 
 
-async def test_rates_are_those_between_two_looks() -> None:
+async def test_rates_are_computed_between_two_polls() -> None:
     cluster = Cluster("field-1")
     await cluster.look(figures(10.0, answered=1_000, failed=100))
     look = await cluster.look(figures(12.0, answered=1_080, failed=120))
@@ -56,7 +56,7 @@ async def test_type_is_the_sum_of_its_processes() -> None:
     assert (browser.agents, browser.processes, browser.traffic.handled, browser.traffic.waiting) == (4, 2, 11, 7)
 
 
-async def test_process_that_does_not_answer_is_blocked_and_does_nothing() -> None:
+async def test_unresponsive_process_is_shown_as_blocked_without_activity() -> None:
     cluster = Cluster("field-1")
     await cluster.look(figures(1.0, 5))
     await cluster.look(figures(2.0, 9))
@@ -95,7 +95,7 @@ def called(error: str, count: int, to: str = "browser") -> Row:
     return Row(to, "Fetch", "call", "planner", error, count=count)
 
 
-async def test_calls_that_reach_nobody_are_failures_of_their_type() -> None:
+async def test_undeliverable_calls_are_failures_of_their_type() -> None:
     cluster = Cluster("field-1")
     waiting = [Waiting("nobody", "host", 7)]
     await cluster.look(figures(1.0, 5))
@@ -113,7 +113,7 @@ async def test_call_that_timed_out_is_one_failure_with_its_cancelled_handler() -
 
 
 @pytest.mark.parametrize("seconds", [0.0, 1.0])
-async def test_first_look_has_no_rates(seconds: float) -> None:
+async def test_first_poll_has_no_rates(seconds: float) -> None:
     look = await Cluster("field-1").look(figures(seconds, 5))
     assert [one.traffic.per_s for one in look.processes] == [0.0]
     assert not any(math.isnan(one.cpu) for one in look.processes)

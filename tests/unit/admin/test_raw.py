@@ -48,7 +48,7 @@ def test_message_keeps_its_text() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{", "NaN", "[Infinity]", '"\udc80'])
-def test_message_that_is_no_json_is_refused(text: str) -> None:
+def test_message_that_is_not_json_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         json_message("Ask", text)
 
@@ -70,19 +70,19 @@ def test_message_that_is_no_json_is_refused(text: str) -> None:
         (b"\x00", {"type": "bytes", "content_type": "application/octet-stream", "base64": "AA=="}),
     ],
 )
-def test_answer_is_told_as_json(answer: Any, told: dict[str, Any]) -> None:
+def test_response_is_rendered_as_json(answer: Any, told: dict[str, Any]) -> None:
     assert describe_answer(answer) == told
 
 
 @pytest.mark.parametrize(("content_type", "payload"), [(JSON, b"{"), (TAGGED_JSON, b"[]"), (JSON, b"\xff")])
-def test_answer_that_is_not_what_it_says_is_told_as_bytes(content_type: str, payload: bytes) -> None:
+def test_response_that_does_not_match_its_content_type_is_rendered_as_bytes(content_type: str, payload: bytes) -> None:
     told = describe_answer(UnknownPayload("A", content_type, payload))
     assert base64.b64decode(told["base64"]) == payload
     assert told["unreadable"]
 
 
 class TestRegistry:
-    def test_unknown_payload_is_passed_on_as_it_is(self) -> None:
+    def test_unknown_payload_is_passed_on_unchanged(self) -> None:
         registry = PayloadRegistry()
         message = UnknownPayload("Order", CBOR, b"\x01")
         assert registry.encode(message, {}) == ("Order", CBOR, b"\x01")
@@ -103,7 +103,7 @@ async def test_call_without_classes_is_answered_without_them(wired: WiredCluster
     assert answer.payload == b'{"content":"hi"}'
 
 
-async def test_event_without_a_class_reaches_whom_recipients_names(wired: WiredCluster) -> None:
+async def test_event_without_a_class_reaches_the_listed_recipients(wired: WiredCluster) -> None:
     host, caller = await wired.pair(Counter)
     topic = TopicId("numbers", "some")
     assert await caller.recipients(topic) == []
@@ -116,7 +116,7 @@ async def test_event_without_a_class_reaches_whom_recipients_names(wired: WiredC
     await eventually(lambda: instance_of(host, "counter/some").total == 4)
 
 
-async def test_peers_tell_what_is_hosted_read_and_spoken(wired: WiredCluster) -> None:
+async def test_peers_report_hosted_types_content_types_and_versions(wired: WiredCluster) -> None:
     _, caller = await wired.pair(Echo, weight=7, placements={"echo": "random"}, max_message_bytes=1 << 20)
     (peer,) = caller.peers()
     assert peer.hosted == (HostedAgents("echo", "random", 7),)

@@ -40,7 +40,7 @@ def test_help_names_all_commands_and_the_exit_statuses() -> None:
 
 
 @pytest.mark.parametrize("module", ["zmqagents", "zmqagents.cli"])
-def test_version_is_told_by_the_package_run_as_a_module(module: str) -> None:
+def test_package_run_as_a_module_prints_its_version(module: str) -> None:
     command = [sys.executable, "-m", module, "--version"]
     run = subprocess.run(command, capture_output=True, text=True, check=False, timeout=DEADLINE_S)
     assert (run.returncode, run.stdout, run.stderr) == (0, f"zmqagents {zmqagents.__version__}\n", "")
@@ -74,7 +74,7 @@ def test_help_loads_neither_autogen_nor_zeromq() -> None:
         (["peers", "--key", "secret"], "--key"),
     ],
 )
-def test_wrong_argument_is_told_and_ends_with_2(arguments: list[str], said: str) -> None:
+def test_invalid_argument_is_reported_and_exits_with_2(arguments: list[str], said: str) -> None:
     result = CliRunner().invoke(app, arguments, env={"COLUMNS": "200"})
     assert result.exit_code == 2
     assert said in result.stderr
@@ -85,7 +85,7 @@ def test_wrong_argument_is_told_and_ends_with_2(arguments: list[str], said: str)
     "environment",
     [{"ZMQAGENTS_DISCOVERY": "carrier pigeon"}, {"ZMQAGENTS_WEIGHT": "heavy"}, {"ZMQAGENTS_CLUSTER_KEY": "short"}],
 )
-def test_wrong_setting_is_told_and_ends_with_2(environment: dict[str, str]) -> None:
+def test_invalid_setting_is_reported_and_exits_with_2(environment: dict[str, str]) -> None:
     result = CliRunner().invoke(app, ["peers"], env=environment)
     assert result.exit_code == 2
     assert result.stderr.startswith("ConfigError: ")

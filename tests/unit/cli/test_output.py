@@ -15,12 +15,12 @@ from zmqagents.cli.session import CommandError, Hinted
 from zmqagents.errors import ConfigError, RemoteCallError
 
 
-def test_table_is_aligned_text_where_no_terminal_is(capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_is_aligned_text_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     print_table(("NAME", "STATE"), [("a\nb", "up"), ("longer", "[red]busy")])
     assert capsys.readouterr().out == "NAME    STATE\na\\nb    up\nlonger  [red]busy\n"
 
 
-def test_table_is_drawn_on_a_terminal_without_taking_texts_for_markup(
+def test_table_on_a_terminal_does_not_interpret_markup(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
@@ -64,7 +64,7 @@ def raising(error: BaseException) -> int:
         ),
     ],
 )
-def test_how_a_command_fails_is_told_and_is_its_exit_status(
+def test_command_failure_is_reported_and_sets_the_exit_status(
     capsys: pytest.CaptureFixture[str], error: BaseException, status: int, said: str
 ) -> None:
     assert raising(error) == status

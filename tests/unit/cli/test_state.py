@@ -53,7 +53,7 @@ def document(*arguments: str | Path) -> Any:
     return json.loads(done.stdout)
 
 
-def test_what_is_exported_can_be_imported_elsewhere(lines: Path, tmp_path: Path) -> None:
+def test_export_can_be_imported_elsewhere(lines: Path, tmp_path: Path) -> None:
     assert document("import", lines)["agents"] == 1_203
     exported = state("export")
     documents = list(map(json.loads, exported.stdout.splitlines()))
@@ -78,7 +78,7 @@ def test_store_is_the_file_of_the_cluster_unless_option_or_environment_name_anot
     assert len(document("list", "--state", f"sqlite://{file.parent}/a%252Fshop.db")["agents"]) == 1_203
 
 
-def test_list_shows_agents_and_sizes_of_those_that_begin_so(lines: Path) -> None:
+def test_list_shows_agents_and_sizes_matching_a_prefix(lines: Path) -> None:
     state("import", lines)
     shown = state("list", "cart/")
     assert shown.stdout.splitlines()[:2] == ["AGENT   BYTES", "cart/0  12"]
@@ -119,7 +119,7 @@ def test_forget_deletes_states_and_reminders_or_nothing(lines: Path) -> None:
 
 
 @pytest.mark.parametrize("command", [["list"], ["show", "a/b"], ["forget", "a/b"], ["export"]])
-def test_file_that_does_not_exist_is_told_and_not_made(command: list[str], tmp_path: Path) -> None:
+def test_missing_file_is_reported_and_not_created(command: list[str], tmp_path: Path) -> None:
     done = state(*command, "--state", f"sqlite://{tmp_path}/none.db")
     assert (done.exit_code, done.stdout) == (1, "")
     assert "none.db does not exist" in done.stderr
@@ -150,21 +150,21 @@ def test_import_names_a_line_that_is_wrong_and_writes_nothing(line: str, tmp_pat
         (["show", "a/b", "--state", "redis://:secret@127.0.0.1:1"], 1, "StoreError: redis://127.0.0.1:1: "),
     ],
 )
-def test_failure_is_told_without_passwords(arguments: list[str], status: int, said: str) -> None:
+def test_failure_is_reported_without_passwords(arguments: list[str], status: int, said: str) -> None:
     done = state(*arguments)
     assert (done.exit_code, done.stdout) == (status, "")
     assert said in done.stderr
     assert "secret" not in done.stderr
 
 
-def test_file_that_is_no_database_is_told(tmp_path: Path) -> None:
+def test_file_that_is_not_a_database_is_reported(tmp_path: Path) -> None:
     (tmp_path / "text").write_text("words " * 1_000)
     done = state("list", "--state", f"sqlite://{tmp_path}/text")
     assert done.exit_code == 1
     assert "file is not a database" in done.stderr
 
 
-def test_agent_that_was_loaded_but_never_kept_is_not_listed(lines: Path) -> None:
+def test_agent_that_was_loaded_but_never_committed_is_not_listed(lines: Path) -> None:
     state("import", lines)
     file = file_of(default_url("default"))
     assert file is not None

@@ -31,14 +31,14 @@ def test_options_left_out_come_from_the_environment() -> None:
     assert (config.cluster, config.seeds, config.port) == ("from-environment", ("tcp://10.0.0.1:5000",), 5555)
 
 
-def test_options_come_before_the_environment() -> None:
+def test_options_override_the_environment() -> None:
     given = Target(cluster="shop", seeds=["tcp://h:1", "tcp://h:2"], discovery="none", interfaces=["eth0", "lo"])
     config = given.config()
     assert (config.cluster, config.seeds) == ("shop", ("tcp://h:1", "tcp://h:2"))
     assert (config.discovery, config.interfaces) == ("none", ("eth0", "lo"))
 
 
-def test_key_file_stands_for_both_keys_of_the_environment(tmp_path: Path) -> None:
+def test_key_file_overrides_both_keys_of_the_environment(tmp_path: Path) -> None:
     key = make_key()
     file = tmp_path / "key"
     file.write_text(key + "\n")

@@ -26,7 +26,7 @@ async def first_look(watch: Watch) -> Look:
         return msgspec.json.decode(await asyncio.wait_for(anext(looks), DEADLINE_S), type=Look)
 
 
-async def test_viewer_who_comes_when_nobody_watches_gets_nothing_old() -> None:
+async def test_first_viewer_gets_no_stale_data() -> None:
     runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
     runtime.peers.return_value = []
     watch = Watch(runtime, "shop")
@@ -42,7 +42,7 @@ async def test_viewer_who_comes_when_nobody_watches_gets_nothing_old() -> None:
 
 
 @pytest.mark.parametrize("error", [UndeliverableException("gone"), msgspec.ValidationError("of another version")])
-async def test_process_that_tells_nothing_is_shown_without_figures(error: Exception) -> None:
+async def test_process_that_reports_nothing_is_shown_without_statistics(error: Exception) -> None:
     runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
     runtime.peers.return_value = [mock.Mock(node_id="1", instance_id="edge", state="up", path="direct", guest=False)]
     runtime.figures.side_effect = error
@@ -58,7 +58,7 @@ async def test_process_that_tells_nothing_is_shown_without_figures(error: Except
         (Runs(last=7, ended=[], running=[RUN], left_out=0), "EVERY_S"),
     ],
 )
-async def test_cluster_at_rest_is_looked_at_less_often(monkeypatch: pytest.MonkeyPatch, runs: Runs, pause: str) -> None:
+async def test_idle_cluster_is_polled_less_often(monkeypatch: pytest.MonkeyPatch, runs: Runs, pause: str) -> None:
     runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
     runtime.peers.return_value = [mock.Mock(node_id="1", instance_id="edge", state="up", path="direct", guest=False)]
     runtime.figures.return_value = Stats("edge", "1", runs=runs)
@@ -69,7 +69,7 @@ async def test_cluster_at_rest_is_looked_at_less_often(monkeypatch: pytest.Monke
             await asyncio.wait_for(anext(looks), DEADLINE_S)
 
 
-async def test_process_that_goes_from_a_cluster_at_rest_is_missed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_departure_from_an_idle_cluster_is_noticed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
     runtime.peers.return_value = [mock.Mock(node_id="1", instance_id="edge", state="up", path="direct", guest=False)]
     runtime.figures.return_value = Stats("edge", "1", runs=Runs(last=7, ended=[], running=[], left_out=0))

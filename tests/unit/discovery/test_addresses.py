@@ -24,25 +24,25 @@ def host(*adapters: Adapter, uplinks: Sequence[str] = (), unusable: Sequence[str
 
 
 class TestAll:
-    def test_is_the_real_interfaces_with_that_of_the_default_route_first_and_ipv4_before_ipv6(self) -> None:
+    def test_all_means_real_interfaces_with_the_default_route_first_and_ipv4_before_ipv6(self) -> None:
         there = host(LO, WLAN, ETH, DOCKER, uplinks=("10.0.0.5",))
         assert to_bind(("all",), there) == ("10.0.0.5", "192.168.1.5", "fd00::5", "127.0.0.1")
 
-    def test_is_the_bridges_where_there_is_nothing_better(self) -> None:
+    def test_all_falls_back_to_bridges(self) -> None:
         assert to_bind(("all",), host(LO, DOCKER, BARE)) == ("172.17.0.1", "127.0.0.1")
 
-    def test_is_the_bare_cable_in_the_end(self) -> None:
+    def test_all_falls_back_to_link_local_addresses_last(self) -> None:
         assert to_bind(("all",), host(LO, BARE)) == ("169.254.3.4", "127.0.0.1")
 
-    def test_is_loopback_on_a_host_without_a_network(self) -> None:
+    def test_all_means_loopback_on_a_host_without_a_network(self) -> None:
         assert to_bind(("all",), host(LO)) == ("127.0.0.1",)
 
-    def test_leaves_out_what_cannot_be_bound(self) -> None:
+    def test_all_skips_addresses_that_cannot_be_bound(self) -> None:
         assert to_bind(("all",), host(LO, WLAN, unusable=("fd00::5",))) == ("192.168.1.5", "127.0.0.1")
 
 
 class TestNames:
-    def test_interface_stands_for_its_addresses_without_link_local_ones_of_ipv6(self) -> None:
+    def test_interface_expands_to_its_addresses_except_ipv6_link_local_ones(self) -> None:
         assert to_bind(("wlan0", "loopback"), host(LO, WLAN)) == ("192.168.1.5", "fd00::5", "127.0.0.1")
         assert to_bind(("docker0", "eth0"), host(LO, ETH, DOCKER)) == ("172.17.0.1", "10.0.0.5")
 
@@ -57,12 +57,10 @@ class TestNames:
             (("0.0.0.0", "::", "127.0.0.1", "::1"), ("::",)),
         ],
     )
-    def test_wildcard_takes_the_place_of_what_it_includes(
-        self, listen: tuple[str, ...], bound: tuple[str, ...]
-    ) -> None:
+    def test_wildcard_replaces_the_addresses_it_includes(self, listen: tuple[str, ...], bound: tuple[str, ...]) -> None:
         assert to_bind(listen, host(LO, ETH)) == bound
 
-    def test_unknown_interface_is_a_config_error_that_lists_what_there_is(self) -> None:
+    def test_unknown_interface_is_a_config_error_that_lists_the_available_ones(self) -> None:
         with pytest.raises(
             ConfigError, match=r"listen='eth9': this host has no such interface: write one of lo, eth0,"
         ):
@@ -74,21 +72,21 @@ class TestNames:
 
 
 class TestTold:
-    def test_loopback_is_told_to_nobody_unless_there_is_nothing_else(self) -> None:
+    def test_loopback_is_advertised_only_if_there_is_nothing_else(self) -> None:
         both = ("tcp://10.0.0.5:7000", "tcp://127.0.0.1:7000", "tcp://[::1]:7000")
         assert to_advertise(both, host(LO, ETH)) == both[:1]
         assert to_advertise(both[1:], host(LO, ETH)) == both[1:]
 
-    def test_wildcard_is_told_as_the_suitable_addresses_of_its_families(self) -> None:
+    def test_wildcard_is_advertised_as_the_suitable_addresses_of_its_families(self) -> None:
         there = host(LO, WLAN, DOCKER)
         assert to_advertise(("tcp://0.0.0.0:7000",), there) == ("tcp://192.168.1.5:7000",)
         assert to_advertise(("tcp://[::]:7000",), there) == ("tcp://192.168.1.5:7000", "tcp://[fd00::5]:7000")
 
-    def test_wildcard_on_a_host_without_a_network_is_told_as_loopback(self) -> None:
+    def test_wildcard_on_a_host_without_a_network_is_advertised_as_loopback(self) -> None:
         assert to_advertise(("tcp://0.0.0.0:7000",), host(LO)) == ("tcp://127.0.0.1:7000",)
         assert to_advertise(("tcp://[::]:7000",), host(LO)) == ("tcp://127.0.0.1:7000", "tcp://[::1]:7000")
 
-    def test_advertised_addresses_take_the_place_of_those_bound_with_their_port(self) -> None:
+    def test_advertised_addresses_replace_the_bound_ones_and_keep_their_port(self) -> None:
         bound = ("tcp://0.0.0.0:7000",)
         assert advertised_as(("203.0.113.7", "fd00::7"), bound, gossip=False) == (
             "tcp://203.0.113.7:7000",
@@ -96,7 +94,7 @@ class TestTold:
         )
 
     @pytest.mark.parametrize("text", ["203.0.113.7:9000", "tcp://203.0.113.7:9000", " 203.0.113.7:9000 "])
-    def test_advertised_port_is_one_of_data_alone(self, text: str) -> None:
+    def test_advertised_port_applies_only_to_data(self, text: str) -> None:
         bound = ("tcp://0.0.0.0:7000",)
         assert advertised_as((text, "10.0.0.5"), bound, gossip=False) == (
             "tcp://203.0.113.7:9000",
@@ -105,7 +103,7 @@ class TestTold:
         assert advertised_as((text, "10.0.0.5"), bound, gossip=True) == ("tcp://10.0.0.5:7000",)
 
 
-async def test_names_are_looked_up_before_they_are_told() -> None:
+async def test_names_are_resolved_before_they_are_advertised() -> None:
     expected = {str(answer[4][0]) for answer in socket.getaddrinfo("localhost", None, type=socket.SOCK_STREAM)}
     assert set(await resolved(["localhost"])) == expected
     assert {text.rpartition(":")[2] for text in await resolved(["localhost:7000"])} == {"7000"}
@@ -128,7 +126,7 @@ async def test_names_are_looked_up_before_they_are_told() -> None:
         ("", "write addresses or names that others can dial"),
     ],
 )
-async def test_what_nobody_can_dial_is_a_config_error(text: str, reason: str) -> None:
+async def test_undiallable_address_is_a_config_error(text: str, reason: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(reason)):
         await resolved([text])
 

@@ -46,7 +46,7 @@ clusters = st.text(min_size=1, max_size=40).filter(lambda text: text.encode("utf
 
 
 @given(clusters, st.text(), st.lists(st.tuples(addresses, ports), max_size=MAX_ENDPOINTS, unique=True))
-def test_record_reads_back_as_it_was_written(cluster: str, label: str, pairs: list[tuple[object, int]]) -> None:
+def test_record_round_trips(cluster: str, label: str, pairs: list[tuple[object, int]]) -> None:
     endpoints = tuple(f"tcp://[{ip}]:{port}" if ":" in str(ip) else f"tcp://{ip}:{port}" for ip, port in pairs)
     text = packed(write_txt(Advertisement(cluster, PEER.node_id, label, endpoints)))
     record = read_txt(text)
@@ -56,7 +56,7 @@ def test_record_reads_back_as_it_was_written(cluster: str, label: str, pairs: li
 
 
 @given(st.binary(max_size=1500))
-def test_any_bytes_are_read_or_malformed(text: bytes) -> None:
+def test_any_bytes_parse_or_are_malformed(text: bytes) -> None:
     by = sieve()
     try:
         read_txt(text)
@@ -89,7 +89,7 @@ def test_any_bytes_are_read_or_malformed(text: bytes) -> None:
         {f"x{n}": b"y" * 250 for n in range(6)},
     ],
 )
-def test_record_with_something_wrong_is_malformed(changes: dict[str, bytes | None]) -> None:
+def test_invalid_record_is_malformed(changes: dict[str, bytes | None]) -> None:
     keys = {key: value for key, value in {**write_txt(PEER), **changes}.items() if value is not None}
     with pytest.raises(MalformedRecordError):
         read_txt(packed(keys))
@@ -119,7 +119,7 @@ def test_malformed_records_are_counted_and_logged_once(caplog: pytest.LogCapture
     assert "\n" not in record.getMessage()
 
 
-def test_sieve_shows_a_peer_once_until_it_changes_or_goes() -> None:
+def test_filter_reports_a_peer_once_until_it_changes_or_leaves() -> None:
     by = sieve()
     text = packed(write_txt(PEER))
     assert by.sighting_of("Peer", text) is not None
@@ -129,14 +129,14 @@ def test_sieve_shows_a_peer_once_until_it_changes_or_goes() -> None:
     assert by.sighting_of("peer", text) is not None
 
 
-def test_sieve_lets_neither_ourselves_nor_another_cluster_through() -> None:
+def test_filter_drops_own_node_and_other_clusters() -> None:
     by = sieve()
     assert by.sighting_of("own", packed(write_txt(OWN))) is None
     assert by.sighting_of("other", packed(write_txt(advertisement("d")))) is None
     assert by.malformed == 0
 
 
-def test_sieve_remembers_a_bounded_number_of_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_filter_remembers_a_bounded_number_of_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(advert_module, "MAX_PEERS", 3)
     by = sieve()
     text = packed(write_txt(PEER))
@@ -166,7 +166,7 @@ def test_peer_on_this_host_is_shown_with_its_loopback() -> None:
     assert shown(sieve("127.0.0.1", "10.0.0.5"), *near[:1]) == near[:1]
 
 
-def test_node_that_keeps_to_loopback_is_shown_this_host_only() -> None:
+def test_loopback_only_node_discovers_only_this_host() -> None:
     by = sieve("127.0.0.1", "10.0.0.5", loopback_only=True)
     assert shown(by, "tcp://[::1]:5", "tcp://10.0.0.5:6", "tcp://10.0.0.9:7") == ("tcp://[::1]:5", "tcp://10.0.0.5:6")
     assert shown(by, "tcp://10.0.0.9:7") == ()
@@ -178,7 +178,7 @@ def test_link_local_endpoint_gets_the_zone_of_the_one_interface_used() -> None:
     assert shown(sieve(), endpoint) == ()
 
 
-def test_record_without_endpoints_stands_for_its_addresses_with_the_srv_port() -> None:
+def test_record_without_endpoints_uses_its_addresses_with_the_srv_port() -> None:
     text = packed(write_txt(Advertisement("c", PEER.node_id, "plain", ())))
     by = sieve()
     assert by.sighting_of("x", text) is None

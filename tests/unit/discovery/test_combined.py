@@ -33,7 +33,7 @@ class Broken:
     def close_now(self) -> None: ...
 
 
-async def test_combined_shows_what_each_part_sees() -> None:
+async def test_combined_reports_what_each_source_discovers() -> None:
     network, seen = MemoryNetwork(), Seen()
     peer, own = advertisement("c"), advertisement("c", "tcp://127.0.0.1:1")
     other = MemoryDiscovery(network)

@@ -58,7 +58,7 @@ def test_names_and_addresses_are_taken_as_given(wanted: tuple[str, ...], address
 
 
 @pytest.mark.parametrize("wanted", ["eth9", "10.0.0.9"])
-def test_unknown_interface_is_a_config_error_that_lists_what_there_is(wanted: str) -> None:
+def test_unknown_interface_is_a_config_error_that_lists_the_available_ones(wanted: str) -> None:
     with pytest.raises(ConfigError, match=r"wlan0 \(192\.168\.1\.5\)"):
         choose(("lo", wanted), HOST, works)
 
@@ -91,7 +91,7 @@ def test_all_on_a_host_with_fifty_bridges_stays_under_the_cap() -> None:
     assert len(choose(("all",), [LO, ETH, *bridges], works).addresses) == 4
 
 
-def test_multicast_error_is_the_systems_reason_when_an_address_is_not_here() -> None:
+def test_multicast_error_gives_the_os_reason_for_a_non_local_address() -> None:
     assert multicast_error(LocalAddress("lo", 1, "127.0.0.1")) is None
     assert multicast_error(LocalAddress("eth0", 2, "203.0.113.77")) is not None
     assert multicast_error(LocalAddress("eth0", 2, "2001:db8::77")) is not None

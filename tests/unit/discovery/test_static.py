@@ -60,7 +60,7 @@ async def begin(running: list[StaticDiscovery], seen: Seen, names: Names, *seeds
     return discovery
 
 
-async def test_seed_address_is_shown_without_a_look_up(running: list[StaticDiscovery], seen: Seen) -> None:
+async def test_seed_address_is_reported_without_dns(running: list[StaticDiscovery], seen: Seen) -> None:
     names = Names()
     await begin(running, seen, names, "tcp://127.0.0.1:7000", "tcp://[::1]:7000", "tcp://127.0.0.1:7000")
     assert seen.sightings == [
@@ -70,19 +70,19 @@ async def test_seed_address_is_shown_without_a_look_up(running: list[StaticDisco
     assert names.asked == 0
 
 
-async def test_seed_name_means_all_its_addresses(running: list[StaticDiscovery], seen: Seen) -> None:
+async def test_seed_name_expands_to_all_its_addresses(running: list[StaticDiscovery], seen: Seen) -> None:
     names = Names(workers=["10.0.0.2", "10.0.0.3", "fd00::2", "10.0.0.2"])
     await begin(running, seen, names, "tcp://workers:7000")
     assert seen.endpoints == ["tcp://10.0.0.2:7000", "tcp://10.0.0.3:7000", "tcp://[fd00::2]:7000"]
 
 
-async def test_seed_that_is_ourselves_is_not_shown(running: list[StaticDiscovery], seen: Seen) -> None:
+async def test_own_address_as_a_seed_is_not_reported(running: list[StaticDiscovery], seen: Seen) -> None:
     names = Names(workers=["10.0.0.1", "10.0.0.2"])
     await begin(running, seen, names, "tcp://workers:7000", "tcp://10.0.0.1:7000", "tcp://10.0.0.1:7001")
     assert sorted(seen.endpoints) == ["tcp://10.0.0.1:7001", "tcp://10.0.0.2:7000"]
 
 
-async def test_seed_name_shows_the_addresses_that_come_later(running: list[StaticDiscovery], seen: Seen) -> None:
+async def test_seed_name_reports_addresses_that_appear_later(running: list[StaticDiscovery], seen: Seen) -> None:
     names = Names(workers=["10.0.0.2"])
     await begin(running, seen, names, "tcp://workers:7000")
     names.answers["workers"] = ["10.0.0.3", "10.0.0.2"]
@@ -91,9 +91,7 @@ async def test_seed_name_shows_the_addresses_that_come_later(running: list[Stati
     assert seen.endpoints == ["tcp://10.0.0.2:7000", "tcp://10.0.0.3:7000"]
 
 
-async def test_seed_address_is_shown_again_when_it_went_and_came_back(
-    running: list[StaticDiscovery], seen: Seen
-) -> None:
+async def test_seed_address_is_reported_again_when_it_reappears(running: list[StaticDiscovery], seen: Seen) -> None:
     names = Names(workers=["10.0.0.2"])
     await begin(running, seen, names, "tcp://workers:7000")
     names.answers["workers"] = []
@@ -142,7 +140,7 @@ async def test_name_with_too_many_addresses_is_cut_with_one_warning(
     ]
 
 
-async def test_stop_ends_the_look_ups_and_shows_nothing_more(seen: Seen) -> None:
+async def test_stop_ends_dns_lookups_and_reports_nothing_more(seen: Seen) -> None:
     before = asyncio.all_tasks()
     names = Names(workers=["10.0.0.2"])
     discovery = StaticDiscovery(["tcp://workers:7000", "tcp://10.0.0.9:1"], resolve_every_s=SOON_S, resolver=names)
@@ -159,12 +157,12 @@ async def test_resolve_finds_the_addresses_of_localhost() -> None:
 
 
 @pytest.mark.parametrize("seed", ["workers:7000", "tcp://workers", "tcp://0.0.0.0:7000", "tcp://[::]:7000"])
-def test_wrong_seed_is_a_config_error_when_it_is_given(seed: str) -> None:
+def test_invalid_seed_is_a_config_error_at_construction(seed: str) -> None:
     with pytest.raises(ConfigError, match="write"):
         StaticDiscovery([seed])
 
 
-def test_seeds_given_as_one_text_are_a_config_error_that_shows_the_list() -> None:
+def test_seeds_given_as_one_string_are_a_config_error_that_shows_the_list() -> None:
     with pytest.raises(ConfigError, match=r"seeds=\['tcp://workers:7000'\]"):
         StaticDiscovery("tcp://workers:7000")
 

@@ -82,7 +82,7 @@ async def started(finder: Finder, found: Found) -> ThreadedDiscovery:
     return discovery
 
 
-async def test_finder_works_while_the_program_computes_and_what_it_finds_is_shown_afterwards() -> None:
+async def test_discovery_runs_while_the_program_computes_and_reports_afterwards() -> None:
     finder, seen = Finder(), Seen()
     discovery = await started(finder, seen)
     finder.show(sighting(1), sighting(2))  # blocks this event loop until the other one has done it
@@ -93,7 +93,7 @@ async def test_finder_works_while_the_program_computes_and_what_it_finds_is_show
     await discovery.stop()
 
 
-async def test_busy_program_is_shown_a_bounded_number_of_sightings_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_busy_program_gets_only_the_newest_discovered_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threaded_module, "MAX_NEWS", 3)
     finder, seen = Finder(), Seen()
     discovery = await started(finder, seen)
@@ -102,7 +102,7 @@ async def test_busy_program_is_shown_a_bounded_number_of_sightings_the_newest(mo
     await discovery.stop()
 
 
-async def test_nothing_is_shown_after_the_stop() -> None:
+async def test_nothing_is_reported_after_stop() -> None:
     finder, seen = Finder(), Seen()
     discovery = await started(finder, seen)
     finder.show(sighting(1))
@@ -142,7 +142,7 @@ async def test_error_of_the_stop_is_logged(caplog: pytest.LogCaptureFixture) -> 
     assert "can't stop" in caplog.text
 
 
-async def test_who_waits_for_it_to_settle_goes_on_when_it_is_stopped() -> None:
+async def test_stop_releases_tasks_waiting_for_it_to_settle() -> None:
     finder = Finder()
     discovery = await started(finder, Seen())
     settling = asyncio.create_task(discovery.settled())
@@ -159,7 +159,7 @@ def test_it_can_be_closed_after_the_event_loop() -> None:
     assert finder.calls == ["start", "stop"]
 
 
-def test_thread_keeps_no_event_loop_from_being_collected_and_ends_with_it() -> None:
+def test_thread_lets_the_event_loop_be_collected_and_ends_with_it() -> None:
     finder, loop = Finder(), asyncio.new_event_loop()
     found = partial(print, loop)
     discovery = loop.run_until_complete(started(finder, found))

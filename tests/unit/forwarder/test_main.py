@@ -79,7 +79,7 @@ def test_environment_fills_in_what_the_arguments_leave_open(served: list[Forward
         ("ZMQAGENTS_CLUSTER_KEY", "short"),
     ],
 )
-def test_variable_that_is_wrong_ends_it_with_2(
+def test_invalid_variable_exits_with_2(
     served: list[ForwarderSettings], capsys: pytest.CaptureFixture[str], variable: str, value: str
 ) -> None:
     assert program.main([], {variable: value}) == 2

@@ -14,7 +14,7 @@ KEY, OTHER = make_key(), make_key()
 @pytest.mark.parametrize(
     "endpoint", ["tcp://0.0.0.0:50051", "tcp://127.0.0.1:0", "tcp://[::]:1", "tcp://[::1]:65535", "tcp://10.0.0.1:80"]
 )
-def test_endpoint_of_a_numeric_address_is_taken(endpoint: str) -> None:
+def test_numeric_endpoint_is_accepted(endpoint: str) -> None:
     address, port = parse_bind(endpoint)
     assert endpoint.endswith(f":{port}")
     assert str(address) in endpoint
@@ -39,7 +39,7 @@ def test_endpoint_of_a_numeric_address_is_taken(endpoint: str) -> None:
         "x" * 10_000,
     ],
 )
-def test_other_endpoint_is_an_error_that_says_what_to_write(endpoint: str) -> None:
+def test_other_endpoint_is_an_error_that_suggests_a_fix(endpoint: str) -> None:
     with pytest.raises(ConfigError, match=r"--bind.*tcp://0\.0\.0\.0:50051") as caught:
         ForwarderSettings(bind=(endpoint,))
     assert len(str(caught.value)) < 400
@@ -52,7 +52,7 @@ def test_health_address_is_numeric(text: str) -> None:
     assert parse_health("[::1]:8080") == ("::1", 8080)
 
 
-def test_beyond_loopback_needs_a_key_or_the_word() -> None:
+def test_listening_beyond_loopback_needs_a_key_or_the_insecure_flag() -> None:
     for bind in ("tcp://0.0.0.0:1", "tcp://[::]:1", "tcp://192.168.0.1:1"):
         with pytest.raises(ConfigError, match="keygen"):
             ForwarderSettings(bind=("tcp://127.0.0.1:1", bind))

@@ -44,7 +44,7 @@ def news(identity: str) -> TypeSubscription:
     return TypeSubscription("news", "reader", id=identity)
 
 
-async def test_registrations_are_told_to_each_new_member_of_a_client() -> None:
+async def test_registrations_are_replayed_to_each_new_member_of_a_client() -> None:
     client = Client("one", 0.0)
     await client.add_type("reader")
     await client.add_subscription(news("a"))
@@ -69,7 +69,7 @@ async def test_equal_subscriptions_hold_until_the_last_is_removed() -> None:
         await client.remove_subscription("b")
 
 
-async def test_registering_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_registrations_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "MAX_REGISTERED", 2)
     client = Client("one", 0.0)
     for name in ("a", "b", "a"):

@@ -8,7 +8,7 @@ from tests.timeouts import DEADLINE_S
 from zmqagents.gateway.outbox import Outbox
 
 
-async def test_messages_leave_in_order_and_waiters_are_told() -> None:
+async def test_messages_leave_in_order_and_waiters_are_notified() -> None:
     taken: list[bytes] = []
     room = asyncio.Semaphore(0)
 
@@ -33,7 +33,7 @@ async def test_messages_leave_in_order_and_waiters_are_told() -> None:
     running.cancel()
 
 
-async def test_end_lets_waiters_go_and_drops_what_comes() -> None:
+async def test_close_releases_waiters_and_drops_later_messages() -> None:
     async def fail(_: bytes) -> None:
         raise ConnectionError
 

@@ -21,7 +21,7 @@ def test_loopback_needs_no_protection(bind: str) -> None:
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:50051", "[::]:50051", "10.0.0.5:50051", "gateway.example:50051"])
-def test_other_places_need_a_token_or_tls(bind: str) -> None:
+def test_other_addresses_need_a_token_or_tls(bind: str) -> None:
     with pytest.raises(ConfigError, match=r"ZMQAGENTS_GATEWAY_TOKEN.*--cert and --tls-key.*--bind 127\.0\.0\.1:50051"):
         GatewaySettings(bind=bind)
     assert GatewaySettings(bind=bind, token=TOKEN).bind == bind
@@ -45,12 +45,12 @@ def test_other_places_need_a_token_or_tls(bind: str) -> None:
     ],
     ids=str,
 )
-def test_wrong_setting_is_refused_with_what_to_write(settings: dict[str, Any], text: str) -> None:
+def test_invalid_setting_is_refused_with_a_suggested_fix(settings: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         GatewaySettings(**settings)
 
 
-def test_certificate_that_is_none_is_refused(tmp_path: Path) -> None:
+def test_invalid_certificate_is_refused(tmp_path: Path) -> None:
     missing = GatewaySettings(cert=str(tmp_path / "cert.pem"), tls_key=str(tmp_path / "key.pem"))
     with pytest.raises(ConfigError, match=r"--tls-key .*key\.pem can't be read: No such file"):
         missing.certificate()

@@ -123,7 +123,7 @@ def rules() -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize("frame", FRAMES, ids=lambda frame: kind_name(type(frame)))
-def test_frame_is_taken_or_not_as_the_table_says(frame: Any) -> None:
+def test_frame_is_accepted_or_refused_according_to_the_table(frame: Any) -> None:
     name = "data frames" if isinstance(frame, f.DataFrame) else kind_name(type(frame))
     stranger, known, greeting, up = rules()[name]
     assert [fate(frame, state) for state in STATES] == [stranger, known, greeting, greeting, up]

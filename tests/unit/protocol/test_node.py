@@ -121,7 +121,7 @@ def pushed_records(frame: f.Frame) -> list[Record]:
 
 
 class TestMeeting:
-    def test_peer_that_greets_is_welcomed_asked_and_listened_to(self) -> None:
+    def test_greeting_peer_is_welcomed_pulled_from_and_listened_to(self) -> None:
         wire = Wire()
         wire.say(wire.hello())
         assert [type(frame) for frame in wire.frames()] == [f.Welcome, f.SyncPull]
@@ -157,7 +157,7 @@ class TestMeeting:
             wire.pass_time(1.0)
             assert not any(isinstance(frame, f.Hello) for frame in wire.frames())
 
-    def test_greeting_is_repeated_soon_on_a_new_path_however_long_the_waits_were(self) -> None:
+    def test_greeting_backoff_resets_on_a_new_path(self) -> None:
         wire = Wire()
         wire.node.sighted(("data://peer",), PEER, wire.now_s)
         wire.node.path_up(1, wire.now_s)
@@ -170,7 +170,7 @@ class TestMeeting:
         wire.pass_time(0.5)
         assert len(wire.hear()) == 1
 
-    def test_ping_to_whoever_reads_it_is_answered_with_who_reads_it(self) -> None:
+    def test_unaddressed_ping_is_answered_with_the_node_id(self) -> None:
         wire = Wire()
         wire.say(f.Ping(5, 0), source=node_id("seeker"), destination=ANYONE)
         [envelope] = wire.hear()
@@ -192,7 +192,7 @@ class TestMeeting:
         wire.say(f.Bye(1, ""), destination=node_id("gone"))
         assert wire.hear() == []
 
-    def test_seed_that_answers_is_greeted_even_when_the_answer_comes_on_another_path(self) -> None:
+    def test_seed_that_answers_is_greeted_even_when_the_response_comes_on_another_path(self) -> None:
         wire = Wire()
         wire.node.sighted(("data://seed",), None, wire.now_s)
         [opened] = wire.effects(e.OpenPath)
@@ -206,7 +206,7 @@ class TestMeeting:
         assert path == opened.path
         assert isinstance(decode_envelope(parts).frames[0], f.Hello)
 
-    def test_endpoint_of_a_seed_at_which_some_have_died_is_dialled_once(self) -> None:
+    def test_seed_endpoint_shared_by_dead_members_is_dialled_once(self) -> None:
         """Each connection would end the one before, which would come back, before anybody could answer."""
         wire = Wire()
         node = wire.node
@@ -222,7 +222,7 @@ class TestMeeting:
         asked = [path for path, parts in wire.node.transmit(wire.now_s) if isinstance(path, int)]
         assert asked == [seed]
 
-    def test_members_that_are_said_to_be_at_one_endpoint_are_looked_for_there_in_turn(self) -> None:
+    def test_members_that_share_an_endpoint_are_dialled_there_in_turn(self) -> None:
         wire = Wire()
         node = wire.node
         ids = [node_id(name) for name in ("one", "two")]
@@ -248,7 +248,7 @@ class TestMeeting:
 
 
 class TestPaths:
-    def test_own_dialled_path_is_better_than_the_peers_connection(self, wire: Wire) -> None:
+    def test_dialled_path_is_preferred_to_the_peers_connection(self, wire: Wire) -> None:
         node = wire.node
         node._lost.send_failed(PEER, wire.now_s)
         node._dialling.sighted(("data://peer",), PEER, wire.now_s)
@@ -261,7 +261,7 @@ class TestPaths:
         paths.append(path_to_peer(wire))
         assert paths == [None, 1, 1, PEER]
 
-    def test_peer_of_smaller_id_is_reached_by_its_own_connection_while_that_takes_what_comes(self, wire: Wire) -> None:
+    def test_peer_with_the_smaller_id_is_reached_by_its_connection_while_that_accepts_sends(self, wire: Wire) -> None:
         peer = wire.node._state.peers[PEER]
         peer.yields = True
         wire.node._dialling.dial(peer, ("data://peer",), wire.now_s)
@@ -274,7 +274,7 @@ class TestPaths:
         assert any(isinstance(frame, f.Hello) for frame in wire.frames())  # so that what was lost is sent again at once
         assert paths == [PEER, 1]
 
-    def test_connection_that_took_nothing_is_no_path_until_the_peer_is_heard_again(self, wire: Wire) -> None:
+    def test_connection_that_refused_a_send_is_unused_until_the_peer_is_heard_again(self, wire: Wire) -> None:
         paths = [path_to_peer(wire)]
         wire.node.send_failed(PEER, wire.now_s)
         paths.append(path_to_peer(wire))
@@ -296,7 +296,7 @@ class TestPaths:
         assert request(1) in wire.frames()
 
 
-def test_node_that_has_yet_to_say_that_an_event_is_done_is_not_quiet(wire: Wire) -> None:
+def test_node_with_an_unreported_finished_event_is_not_quiet(wire: Wire) -> None:
     wire.send(event("e", ["worker/a"]))
     [came] = wire.effects(e.Incoming)
     assert isinstance(came, e.Incoming)
@@ -315,7 +315,7 @@ def test_node_whose_events_are_unfinished_where_it_has_no_path_is_not_quiet(wire
 
 
 class TestTime:
-    def test_heartbeat_is_published_every_second_and_tells_of_the_table(self) -> None:
+    def test_heartbeat_is_published_every_second_with_the_table_digest(self) -> None:
         wire = Wire()
         wire.pass_time(0.0)
         [first] = published(wire.node.take_effects())
@@ -326,7 +326,7 @@ class TestTime:
         assert len(published(wire.node.take_effects())) == 1
 
     @pytest.mark.parametrize(("passed_s", "along"), [(0.49, False), (0.51, True)])
-    def test_heartbeat_goes_along_with_that_of_another_when_half_the_time_has_passed(
+    def test_heartbeat_synchronises_with_another_after_half_its_interval(
         self, wire: Wire, passed_s: float, along: bool
     ) -> None:
         wire.pass_time(1.0)  # ours
@@ -337,7 +337,7 @@ class TestTime:
         wire.pass_time(0.52)
         assert [type(gossip) for gossip in published(wire.node.take_effects())] == [Heartbeat] * (not along)
 
-    def test_heartbeat_behind_the_rest_of_a_torn_message_is_read(self, wire: Wire) -> None:
+    def test_heartbeat_after_the_remainder_of_a_torn_message_is_read(self, wire: Wire) -> None:
         wire.pass_time(1.0)  # ours
         wire.node.take_effects()
         wire.now_s += 0.51
@@ -392,19 +392,19 @@ class TestTime:
 
 
 class TestCalls:
-    def test_answer_goes_to_who_waits_for_it(self, wire: Wire) -> None:
+    def test_response_goes_to_the_waiting_caller(self, wire: Wire) -> None:
         wire.send(request(7))
         assert wire.effects(e.Incoming) == [e.Incoming(PEER, None, request(7))]
         wire.node.answer(PEER, reply(7))
         wire.node.answer(PEER, reply(7))
         assert wire.frames() == [reply(7)]
 
-    def test_answer_that_nobody_waits_for_is_not_sent(self, wire: Wire) -> None:
+    def test_response_that_nobody_waits_for_is_not_sent(self, wire: Wire) -> None:
         wire.node.answer(PEER, reply(7))
         wire.node.answer(node_id("unknown"), reply(7))
         assert wire.hear() == []
 
-    def test_late_answer_is_counted(self, wire: Wire) -> None:
+    def test_late_response_is_counted(self, wire: Wire) -> None:
         wire.send(reply(3), f.Error(4, 1, "E", "", b""))
         assert wire.node.pending.late_answers == 2
         assert wire.effects(e.CallEnded) == []
@@ -436,14 +436,14 @@ class TestEvents:
         assert wire.node.can_publish(PEER)
         assert wire.node.unfinished_events == 0
 
-    def test_finished_events_are_told_with_their_sequence_numbers_once(self, wire: Wire) -> None:
+    def test_finished_events_are_reported_once_by_sequence_number(self, wire: Wire) -> None:
         wire.send(f.Cancel(1), event("e1"), event("e2"))
         events = [effect for effect in wire.effects(e.Incoming) if isinstance(effect, e.Incoming)][1:]
         for incoming in (*events, *events):
             wire.node.event_done(PEER, incoming.receipt, "worker/a")
         assert wire.frames() == [f.EventDone([2, 3])]
 
-    def test_many_finished_events_are_told_in_several_frames(self, wire: Wire) -> None:
+    def test_many_finished_events_are_reported_in_several_frames(self, wire: Wire) -> None:
         for _ in range(15):
             wire.send(*(event("e") for _ in range(100)))
         for incoming in wire.effects(e.Incoming):
@@ -482,7 +482,7 @@ class TestNews:
             assert wire.hear() == []
         assert wire.node._state.peers[PEER].controls == []
 
-    def test_several_changes_between_two_transmissions_are_told_as_one(self, wire: Wire) -> None:
+    def test_several_changes_between_two_transmissions_are_sent_as_one(self, wire: Wire) -> None:
         for number in range(5):
             wire.node.publish_record(make_record("own", types=[f"type{number}"]))
         [push] = wire.frames()
@@ -490,7 +490,7 @@ class TestNews:
         deltas = [one for one in published(wire.node.take_effects()) if isinstance(one, Delta)]
         assert len(deltas) == 5
 
-    def test_record_that_changed_during_the_greeting_is_told_once_the_link_is_up(self) -> None:
+    def test_record_changed_during_the_greeting_is_sent_once_the_link_is_up(self) -> None:
         wire = Wire()
         wire.node.sighted(("data://peer",), PEER, wire.now_s)
         wire.node.path_up(1, wire.now_s)
@@ -515,13 +515,13 @@ class TestNews:
             wire.say(f.SyncPull(1, []))
         assert [len(envelope.frames) for envelope in wire.hear()] == [MAX_CONTROLS, 1]
 
-    def test_node_that_leaves_tells_its_record_and_then_goodbye(self, wire: Wire) -> None:
+    def test_leaving_node_sends_its_record_and_then_goodbye(self, wire: Wire) -> None:
         wire.node.leave()
         push, bye = wire.frames()
         assert [record.phase for record in pushed_records(push)] == [Phase.LEFT]
         assert bye == f.Bye(0, "left")
 
-    def test_member_that_others_take_for_dead_is_told_so_that_it_can_object(self, wire: Wire) -> None:
+    def test_member_reported_dead_is_notified_so_that_it_can_refute(self, wire: Wire) -> None:
         wire.node.receive_gossip(encode_gossip(Delta(node_id("third"), [], [(PEER, 1)])), wire.now_s)
         pushes = [frame for frame in wire.frames() if isinstance(frame, f.SyncPush)]
         assert [push.dead for push in pushes] == [[(PEER, 1)]]
@@ -537,7 +537,7 @@ class TestNews:
             wire.node.receive_gossip(encode_gossip(same), wire.now_s)
             assert not any(isinstance(frame, f.SyncPull) for frame in wire.frames())
 
-    def test_peer_that_comes_back_from_the_dead_is_told_so_that_it_can_object(self, wire: Wire) -> None:
+    def test_returning_dead_peer_is_notified_so_that_it_can_refute(self, wire: Wire) -> None:
         wire.node._bury(PEER, wire.now_s)
         wire.node_session = 0
         wire.say(wire.hello())
@@ -591,7 +591,7 @@ class TestGoodbye:
             wire.pass_time(0.5)
             assert not any(isinstance(frame, f.Hello) for frame in wire.frames())
 
-    def test_link_that_the_peer_closed_is_greeted_anew_a_little_later(self, wire: Wire) -> None:
+    def test_link_that_the_peer_closed_is_greeted_again_a_little_later(self, wire: Wire) -> None:
         wire.say(f.Bye(WireCode.BAD_FIELD, "what was that?"))
         assert wire.effects(e.PeerRefused) == [e.PeerRefused(PEER, WireCode.BAD_FIELD, "what was that?")]
         assert not wire.is_up
@@ -599,13 +599,13 @@ class TestGoodbye:
         wire.pass_time(0.5)
         assert any(isinstance(frame, f.Hello) for frame in wire.frames())
 
-    def test_link_that_the_peer_refused_is_not_greeted_anew_on_the_same_path(self, wire: Wire) -> None:
+    def test_link_that_the_peer_refused_is_not_greeted_again_on_the_same_path(self, wire: Wire) -> None:
         wire.say(f.Bye(WireCode.VERSION_MISMATCH, "too old"))
         for _ in range(40):
             wire.pass_time(0.5)
             assert wire.hear() == []
 
-    def test_goodbye_about_an_earlier_life_of_the_link_changes_nothing(self, wire: Wire) -> None:
+    def test_goodbye_for_an_earlier_session_changes_nothing(self, wire: Wire) -> None:
         wire.session += 1
         wire.say(f.Bye(WireCode.BAD_FIELD, "old"))
         assert wire.is_up
@@ -631,7 +631,7 @@ class TestBrokenRules:
         assert not wire.is_up
         assert wire.node.membership.get(PEER) is not None, "it is a member all the same"
 
-    def test_stranger_that_does_not_greet_is_dropped_and_counted(self) -> None:
+    def test_unidentified_peer_that_does_not_greet_is_dropped_and_counted(self) -> None:
         wire = Wire()
         wire.say(f.SyncPull(1, []))
         assert wire.hear() == []
@@ -648,7 +648,7 @@ class TestBrokenRules:
         assert wire.effects(e.Incoming) == []
 
 
-def test_stranger_whose_record_cannot_be_decoded_is_refused_as_an_incompatible_version():
+def test_unidentified_peer_with_an_undecodable_record_is_refused_as_an_incompatible_version():
     wire = Wire()
     wire.say(f.Hello(1, 1, "default", 0, b"\x91\x01"))
     [bye], [refused] = wire.frames(), wire.effects(e.PeerRefused)

@@ -49,13 +49,13 @@ async def test_calls_of_one_handler_have_one_chain() -> None:
     assert current_chain() == await asyncio.create_task(_call())
 
 
-async def test_handler_of_a_nested_call_goes_on_with_its_chain() -> None:
+async def test_handler_of_a_nested_call_continues_its_chain() -> None:
     running(Chains(NODE_ID), "a/b", 7)
 
     assert current_chain() == 7
 
 
-async def test_what_a_handler_leaves_running_makes_calls_of_its_own() -> None:
+async def test_background_task_of_a_handler_makes_independent_calls() -> None:
     handler = running(Chains(NODE_ID), "a/b", 7)
     handler.end()
 
@@ -110,7 +110,7 @@ class Relay(RoutedAgent):
         await self.send_message(Number(0), agent("relay", "0"))
 
 
-async def test_chain_goes_along_through_agents_of_several_processes(wired: WiredCluster) -> None:
+async def test_chain_propagates_through_agents_of_several_processes(wired: WiredCluster) -> None:
     _, caller = await wired.host(Relay), await wired.host(Relay)
     await eventually(lambda: joined_peers(caller) == 1)
     Relay.chains.clear()
@@ -121,7 +121,7 @@ async def test_chain_goes_along_through_agents_of_several_processes(wired: Wired
     assert len(set(Relay.chains)) == 1
 
 
-async def test_calls_of_an_event_s_handler_have_a_chain(wired: WiredCluster) -> None:
+async def test_calls_of_an_event_handler_have_a_chain(wired: WiredCluster) -> None:
     runtime = await wired.host(Relay)
     Relay.chains.clear()
 

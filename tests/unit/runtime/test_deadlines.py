@@ -12,7 +12,7 @@ from zmqagents.runtime.context import call_timeout, current_deadline_s, earliest
 @pytest.mark.parametrize(
     ("one_s", "other_s", "expected_s"), [(None, None, None), (1.0, None, 1.0), (None, 2.0, 2.0), (2.0, 1.0, 1.0)]
 )
-def test_earliest_takes_none_for_no_deadline(
+def test_earliest_treats_none_as_no_deadline(
     one_s: float | None, other_s: float | None, expected_s: float | None
 ) -> None:
     assert earliest(one_s, other_s) == expected_s
@@ -22,13 +22,13 @@ def test_earliest_takes_none_for_no_deadline(
     ("own_s", "default_s", "expected_s"),
     [(None, None, None), (5.0, None, 105.0), (None, 7.0, 107.0), (5.0, 7.0, 105.0)],
 )
-def test_own_timeout_of_a_call_comes_before_the_default(
+def test_call_timeout_overrides_the_default(
     own_s: float | None, default_s: float | None, expected_s: float | None
 ) -> None:
     assert current_deadline_s(own_s, default_s, 100.0) == expected_s
 
 
-async def test_timeout_holds_within_its_block_only() -> None:
+async def test_timeout_applies_only_within_its_block() -> None:
     loop = asyncio.get_running_loop()
     with call_timeout(5):
         deadline_s = current_deadline_s(None, None, loop.time())
@@ -54,7 +54,7 @@ async def test_timeout_is_inherited_by_tasks_that_are_started_within_it() -> Non
     assert await task is not None
 
 
-async def test_until_replaces_whatever_deadline_is_around_it() -> None:
+async def test_until_replaces_the_enclosing_deadline() -> None:
     with call_timeout(5):
         with until(10.0**9):
             assert current_deadline_s(None, None, 0.0) == 10.0**9
@@ -62,7 +62,7 @@ async def test_until_replaces_whatever_deadline_is_around_it() -> None:
             assert current_deadline_s(None, None, 0.0) is None
 
 
-async def test_task_that_forgets_its_deadline_leaves_that_of_its_starter_alone() -> None:
+async def test_task_that_clears_its_deadline_does_not_affect_its_parent() -> None:
     async def forgetful() -> float | None:
         set_deadline(None)
         return current_deadline_s(None, None, 0.0)

@@ -31,7 +31,7 @@ def test_environment_fills_in_the_instance_id(monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.parametrize("how", ["argument", "environment"])
 @pytest.mark.parametrize("url", ["localhost", "http://host:1", "tcp://host"])
-def test_broker_url_that_cannot_be_used_says_what_to_write(monkeypatch: pytest.MonkeyPatch, how: str, url: str) -> None:
+def test_broker_url_that_cannot_be_used_suggests_a_fix(monkeypatch: pytest.MonkeyPatch, how: str, url: str) -> None:
     arguments: dict[str, Any] = {}
     if how == "argument":
         arguments["broker_url"] = url
@@ -52,7 +52,7 @@ def test_empty_broker_url_in_the_environment_is_none(monkeypatch: pytest.MonkeyP
     assert create_distributed_runtime().config.cluster == "default"
 
 
-def test_wrong_setting_is_a_config_error() -> None:
+def test_invalid_setting_is_a_config_error() -> None:
     with pytest.raises(ConfigError, match="unknown setting 'clutser'"):
         create_distributed_runtime(clutser="x")
 
@@ -72,7 +72,7 @@ async def test_runtime_may_be_awaited_and_used_with_async_with() -> None:
         await within(another.publish_message("hi", DefaultTopicId()))
 
 
-def test_states_are_kept_in_a_file_of_the_cluster_while_it_is_this_machine_alone(
+def test_states_persist_in_a_cluster_file_on_a_single_machine(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv("ZMQAGENTS_STATE", raising=False)
@@ -90,7 +90,7 @@ def test_states_are_in_memory_with_a_warning_if_others_may_join(
     assert "Set ZMQAGENTS_STATE to a store that all of them reach" in caplog.text
 
 
-def test_states_are_in_memory_with_a_warning_if_there_is_no_place_for_a_file(
+def test_states_are_in_memory_with_a_warning_if_no_directory_is_writable(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.delenv("ZMQAGENTS_STATE", raising=False)

@@ -78,7 +78,7 @@ async def ended(senders: Iterable[asyncio.Future[None]]) -> list[Any]:
     return await asyncio.wait_for(asyncio.gather(*senders, return_exceptions=True), DEADLINE_S)
 
 
-async def test_all_that_there_is_room_for_is_sent_at_once_and_in_order() -> None:
+async def test_messages_within_capacity_are_sent_at_once_and_in_order() -> None:
     senders = Senders()
     waiting = [senders.wait(name) for name in "abcd"]
     senders.link.give(ONE, 3)
@@ -98,7 +98,7 @@ async def test_each_node_and_each_kind_of_message_has_a_queue_of_its_own() -> No
     assert senders.sent == ["b", "c"]
 
 
-async def test_later_message_waits_behind_those_that_wait_though_there_is_room() -> None:
+async def test_later_message_queues_behind_waiting_ones_despite_capacity() -> None:
     senders = Senders()
     sender = senders.wait("a")
     senders.link.room[ONE] = 1
@@ -108,7 +108,7 @@ async def test_later_message_waits_behind_those_that_wait_though_there_is_room()
     assert senders.queues.must_wait(ONE, senders.kind), "its room is used up"
 
 
-async def test_sender_that_has_given_up_is_left_out() -> None:
+async def test_cancelled_sender_is_skipped() -> None:
     senders = Senders()
     waiting = [senders.wait(name) for name in "abc"]
     waiting[1].cancel()
@@ -117,14 +117,14 @@ async def test_sender_that_has_given_up_is_left_out() -> None:
     assert senders.sent == ["a", "c"]
 
 
-async def test_message_that_cannot_be_sent_is_its_senders_affair_and_no_others() -> None:
+async def test_unsendable_message_fails_only_its_sender() -> None:
     senders = Senders()
     waiting = [senders.wait(name) for name in (UNREADABLE, "b")]
     senders.link.give(ONE, 1)
     assert [type(outcome) for outcome in await ended(waiting)] == [SerializationError, type(None)]
 
 
-async def test_waiting_too_long_raises_with_the_node_and_sends_nothing_afterwards() -> None:
+async def test_send_timeout_names_the_node_and_sends_nothing_afterwards() -> None:
     senders = Senders(timeout_s=0.05)
     outcomes = await ended([senders.wait(name) for name in "ab"])
     assert [type(outcome) for outcome in outcomes] == [BackpressureError] * 2
@@ -134,7 +134,7 @@ async def test_waiting_too_long_raises_with_the_node_and_sends_nothing_afterward
     assert senders.link.on_change is None
 
 
-async def test_those_that_came_later_wait_their_whole_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_later_senders_get_their_full_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     clock, senders = Clock(monkeypatch), Senders(timeout_s=2.0)
     first = senders.wait("a")
     await clock.advance(1.0)
@@ -148,7 +148,7 @@ async def test_those_that_came_later_wait_their_whole_time(monkeypatch: pytest.M
     assert senders.sent == ["b"]
 
 
-async def test_those_that_came_later_are_given_up_in_their_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_later_senders_time_out_at_their_own_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
     clock, senders = Clock(monkeypatch), Senders(timeout_s=2.0)
     first = senders.wait("a")
     await clock.advance(1.0)
@@ -160,7 +160,7 @@ async def test_those_that_came_later_are_given_up_in_their_time(monkeypatch: pyt
     assert [type(outcome) for outcome in outcomes] == [BackpressureError] * 2
 
 
-async def test_nobody_has_waited_too_long_while_the_node_takes_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_sender_times_out_while_the_node_accepts_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     clock, senders = Clock(monkeypatch), Senders(timeout_s=2.0)
     waiting = [senders.wait(name) for name in "abc"]
     for sender in waiting:
@@ -169,7 +169,7 @@ async def test_nobody_has_waited_too_long_while_the_node_takes_messages(monkeypa
         assert await ended([sender]) == [None]
 
 
-async def test_messages_of_a_kind_that_goes_first_are_sent_ahead_of_those_that_wait_for_longer() -> None:
+async def test_priority_messages_are_sent_ahead_of_older_ones() -> None:
     senders = Senders()
     senders.wait("a")
     senders.wait("b", kind=senders.kind._replace(first=True))
@@ -177,7 +177,7 @@ async def test_messages_of_a_kind_that_goes_first_are_sent_ahead_of_those_that_w
     assert senders.sent == ["b", "a"]
 
 
-async def test_who_waits_when_the_runtime_is_stopped_is_told() -> None:
+async def test_waiting_senders_fail_when_the_runtime_stops() -> None:
     senders = Senders()
     sender = senders.wait("a")
     senders.link.closed = True

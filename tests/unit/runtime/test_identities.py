@@ -12,12 +12,12 @@ from zmqagents.runtime.identities import MessageIds, agent_id, agent_key
 
 
 @pytest.mark.parametrize("key", ["default", "", "a/b/c", "ü", " "])
-def test_id_survives_the_way_there_and_back(key: str) -> None:
+def test_id_round_trips(key: str) -> None:
     assert agent_id(agent_key(AgentId("worker", key))) == AgentId("worker", key)
 
 
 @pytest.mark.parametrize("text", ["", "worker", "no type!/key", "/key"])
-def test_text_that_is_no_id_is_a_value_error(text: str) -> None:
+def test_invalid_id_string_is_a_value_error(text: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         agent_id(text)
 
@@ -40,6 +40,6 @@ def test_message_ids_of_many_runtimes_all_differ() -> None:
     assert len(set(ids)) == len(ids)
 
 
-def test_message_ids_are_written_as_uuids_are() -> None:
+def test_message_ids_are_formatted_as_uuids() -> None:
     identity = MessageIds().next()
     assert str(uuid.UUID(identity)) == identity

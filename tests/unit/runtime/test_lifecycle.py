@@ -25,7 +25,7 @@ async def test_starting_twice_is_a_runtime_error(wired: WiredCluster) -> None:
         runtime.start()
 
 
-async def test_what_needs_a_running_runtime_says_so_before_start(wired: WiredCluster) -> None:
+async def test_operations_that_need_a_running_runtime_fail_clearly_before_start(wired: WiredCluster) -> None:
     runtime = wired.make()
     with pytest.raises(RuntimeNotStartedError, match=r"call runtime.start\(\) first"):
         runtime.peers()
@@ -39,7 +39,7 @@ async def test_what_needs_a_running_runtime_says_so_before_start(wired: WiredClu
             await use
 
 
-async def test_failed_start_is_the_reason_that_later_errors_give(wired: WiredCluster) -> None:
+async def test_later_errors_cite_the_failed_start(wired: WiredCluster) -> None:
     await wired.host(port=7_000)
     runtime = wired.make(port=7_000)
     with pytest.raises(ConfigError, match="taken"):
@@ -58,7 +58,7 @@ async def test_call_after_a_failed_start_raises_and_does_not_wait_for_another(wi
         await within(runtime.send_message(Text("hi"), agent("echo")))
 
 
-async def test_stop_when_signal_stops_at_one_of_its_signals_and_gives_them_back(wired: WiredCluster) -> None:
+async def test_stop_when_signal_stops_on_a_signal_and_restores_the_handlers(wired: WiredCluster) -> None:
     runtime = await wired.host(Echo)
     before = signal.getsignal(signal.SIGUSR1)
     stopped = asyncio.ensure_future(runtime.stop_when_signal((signal.SIGUSR1,)))
@@ -143,7 +143,7 @@ async def test_event_after_stop_waits_for_the_next_start_and_says_so_each_time(
         await eventually(lambda: runtime.dead_letters_count == 1)  # nobody is subscribed
 
 
-async def test_dead_letters_are_counted_from_start_to_start(wired: WiredCluster) -> None:
+async def test_dead_letter_count_resets_at_each_start(wired: WiredCluster) -> None:
     runtime = await wired.host()
     await within(runtime.publish_message(Text("hi"), DefaultTopicId()))
     await within(runtime.stop())
@@ -207,7 +207,7 @@ async def test_uses_in_another_event_loop_say_how_to_reach_the_right_one(wired: 
     assert answer == Text("hi")
 
 
-async def test_seed_that_does_not_answer_is_told_of_and_not_waited_for_for_ever(
+async def test_unresponsive_seed_is_logged_and_the_wait_is_bounded(
     wired: WiredCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     await wired.host()
@@ -232,7 +232,7 @@ async def test_process_is_announced_when_it_joins_and_when_it_leaves(
     assert any(line.startswith("node-1 (") and line.endswith("left") for line in said)
 
 
-async def test_stop_that_is_cancelled_goes_on(wired: WiredCluster) -> None:
+async def test_stop_that_is_cancelled_continues(wired: WiredCluster) -> None:
     host, caller = await wired.pair(Patient, drain_timeout_s=0.3)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
     await eventually(lambda: "patient/default" in host._registry.catalog.instances)
@@ -244,7 +244,7 @@ async def test_stop_that_is_cancelled_goes_on(wired: WiredCluster) -> None:
     call.cancelled() or call.exception()
 
 
-async def test_call_that_finds_its_agent_while_its_own_process_leaves_ends_with_that(
+async def test_call_that_finds_its_agent_while_its_own_process_leaves_ends_with_an_error(
     wired: WiredCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caller = await wired.host()
@@ -264,7 +264,7 @@ async def test_call_that_finds_its_agent_while_its_own_process_leaves_ends_with_
         await within(call)
 
 
-async def test_runtime_that_gave_way_is_as_patient_as_before_when_it_starts_again(wired: WiredCluster) -> None:
+async def test_superseded_runtime_restores_its_timeouts_when_restarted(wired: WiredCluster) -> None:
     host = await wired.host(Echo, drain_timeout_s=5.0)
     await within(host._lifecycle.give_way())
     assert host._lifecycle.config.drain_timeout_s == 5.0

@@ -23,7 +23,7 @@ def loop(request: pytest.FixtureRequest) -> asyncio.AbstractEventLoop:
     return make()
 
 
-def test_loop_that_is_closed_tells_at_once(loop: asyncio.AbstractEventLoop) -> None:
+def test_closed_loop_notifies_at_once(loop: asyncio.AbstractEventLoop) -> None:
     told: list[bool] = []
     LoopEnd(loop, lambda: told.append(loop.is_closed()))
     loop.run_until_complete(asyncio.sleep(0))
@@ -32,7 +32,7 @@ def test_loop_that_is_closed_tells_at_once(loop: asyncio.AbstractEventLoop) -> N
     assert told == [True]
 
 
-def test_loop_tells_nothing_after_it_was_dismissed(loop: asyncio.AbstractEventLoop) -> None:
+def test_dismissed_watcher_is_not_notified(loop: asyncio.AbstractEventLoop) -> None:
     told: list[str] = []
     LoopEnd(loop, lambda: told.append("closed")).dismiss()
     loop.close()
@@ -40,7 +40,7 @@ def test_loop_tells_nothing_after_it_was_dismissed(loop: asyncio.AbstractEventLo
 
 
 @pytest.mark.filterwarnings("ignore:unclosed event loop:ResourceWarning")
-def test_loop_that_is_collected_tells() -> None:
+def test_garbage_collected_loop_notifies() -> None:
     told: list[str] = []
     loop = asyncio.new_event_loop()
     LoopEnd(loop, lambda: told.append("collected"))
@@ -49,7 +49,7 @@ def test_loop_that_is_collected_tells() -> None:
     assert told == ["collected"]
 
 
-def test_error_of_who_is_told_is_logged(loop: asyncio.AbstractEventLoop, caplog: pytest.LogCaptureFixture) -> None:
+def test_callback_error_is_logged(loop: asyncio.AbstractEventLoop, caplog: pytest.LogCaptureFixture) -> None:
     def fail() -> None:
         raise ZeroDivisionError
 

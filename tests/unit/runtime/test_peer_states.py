@@ -16,7 +16,7 @@ def states(runtime: ZmqAgentRuntime) -> dict[str, str]:
     return {peer.instance_id: peer.state for peer in runtime.peers()}
 
 
-async def test_peer_is_up_unreachable_while_only_another_has_a_connection_with_it_and_up_again(
+async def test_peer_is_unreachable_while_only_another_node_is_connected_and_then_recovers(
     wired: WiredCluster,
 ) -> None:
     a, b, c = [await wired.host(instance_id=name) for name in "abc"]
@@ -28,7 +28,7 @@ async def test_peer_is_up_unreachable_while_only_another_has_a_connection_with_i
     await eventually(lambda: states(a)["b"] == states(b)["a"] == "up")
 
 
-async def test_process_started_again_with_an_instance_id_that_lives_is_warned_of(
+async def test_restart_with_the_instance_id_of_a_live_process_logs_a_warning(
     wired: WiredCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     watcher = await wired.host(instance_id="watcher")

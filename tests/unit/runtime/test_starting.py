@@ -74,7 +74,7 @@ async def host(wired: WiredCluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
 
 
 @pytest.mark.parametrize("made", [True, False])
-async def test_handler_does_not_start_when_its_cancel_is_read_right_behind_its_request(host: Host, made: bool) -> None:
+async def test_handler_does_not_start_when_its_cancel_directly_follows_its_request(host: Host, made: bool) -> None:
     if made:
         await host.answered()
         host.answers.clear()
@@ -83,7 +83,7 @@ async def test_handler_does_not_start_when_its_cancel_is_read_right_behind_its_r
     assert "1" not in host.begun
 
 
-async def test_handler_does_not_start_when_it_is_cancelled_while_its_agent_is_made(host: Host) -> None:
+async def test_handler_does_not_start_when_cancelled_during_activation(host: Host) -> None:
     host.feed(request(1), request(2))
     await within(host.asked.wait())
     host.feed(f.Cancel(1))
@@ -92,7 +92,7 @@ async def test_handler_does_not_start_when_it_is_cancelled_while_its_agent_is_ma
     assert sorted(host.begun) == ["2", "99"]
 
 
-async def test_handler_does_not_start_after_its_deadline_when_its_agent_took_long_to_make(host: Host) -> None:
+async def test_handler_does_not_start_after_its_deadline_when_activation_was_slow(host: Host) -> None:
     host.feed(request(1, timeout_ms=20), request(2, timeout_ms=60_000))
     await within(host.asked.wait())
     await asyncio.sleep(0.03)

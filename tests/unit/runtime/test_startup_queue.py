@@ -48,7 +48,7 @@ async def door() -> AsyncIterator[Door]:
     await made.room.close(RuntimeError("the test has ended"))
 
 
-async def test_messages_wait_until_the_room_is_opened_and_leave_in_order(door: Door) -> None:
+async def test_messages_wait_until_the_queue_opens_and_leave_in_order(door: Door) -> None:
     for name in "abc":
         await door.enter(name)
     assert (len(door.room), door.room.busy, door.out) == (3, True, [])
@@ -58,7 +58,7 @@ async def test_messages_wait_until_the_room_is_opened_and_leave_in_order(door: D
     assert door.changes == 3
 
 
-async def test_message_leaves_in_the_context_of_who_sent_it(door: Door) -> None:
+async def test_message_is_sent_in_the_context_of_its_sender(door: Door) -> None:
     _place.set("here")
     await door.enter("a")
     _place.set("there")
@@ -66,7 +66,7 @@ async def test_message_leaves_in_the_context_of_who_sent_it(door: Door) -> None:
     await eventually(lambda: door.out == ["a from here"])
 
 
-async def test_room_is_busy_while_a_message_is_on_its_way_out(door: Door) -> None:
+async def test_queue_is_busy_while_a_message_is_being_sent(door: Door) -> None:
     door.hold.clear()
     door.room.open()
     await door.enter("a")
@@ -76,7 +76,7 @@ async def test_room_is_busy_while_a_message_is_on_its_way_out(door: Door) -> Non
     await eventually(lambda: not door.room.busy)
 
 
-async def test_message_that_cannot_leave_tells_its_sender_and_lets_the_next_one_go(door: Door) -> None:
+async def test_unsendable_message_fails_its_sender_and_unblocks_the_next(door: Door) -> None:
     door.room.open()
     await door.enter("a", ValueError("no"))
     await door.enter("b")
@@ -85,7 +85,7 @@ async def test_message_that_cannot_leave_tells_its_sender_and_lets_the_next_one_
 
 
 @pytest.mark.skipif(not HAS_TASK_CANCELLING, reason="needs Python 3.11")
-async def test_message_that_cancels_itself_on_the_way_out_lets_the_next_one_go(door: Door) -> None:
+async def test_message_that_cancels_itself_while_being_sent_unblocks_the_next(door: Door) -> None:
     door.room.open()
     await door.enter("first", asyncio.CancelledError())
     await door.enter("second")
@@ -93,7 +93,7 @@ async def test_message_that_cancels_itself_on_the_way_out_lets_the_next_one_go(d
     assert isinstance(door.refused["first"], RemoteCallError)
 
 
-async def test_closing_refuses_who_waits_and_who_is_on_the_way_out(door: Door) -> None:
+async def test_closing_refuses_queued_and_departing_messages(door: Door) -> None:
     door.hold.clear()
     door.room.open()
     await door.enter("a")
@@ -105,7 +105,7 @@ async def test_closing_refuses_who_waits_and_who_is_on_the_way_out(door: Door) -
     assert not door.room.busy
 
 
-async def test_room_may_be_opened_again_after_it_was_closed(door: Door) -> None:
+async def test_queue_may_be_reopened_after_close(door: Door) -> None:
     door.room.open()
     await within(door.room.close(RuntimeError("closed")))
     await door.enter("a")
@@ -114,7 +114,7 @@ async def test_room_may_be_opened_again_after_it_was_closed(door: Door) -> None:
     await eventually(lambda: door.out == ["a from nowhere"])
 
 
-async def test_sender_waits_at_the_door_of_a_full_room(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sender_waits_while_the_queue_is_full(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting_room, "MAX_WAITING", 2)
     await door.enter("a")
     await door.enter("b")
@@ -126,7 +126,7 @@ async def test_sender_waits_at_the_door_of_a_full_room(door: Door, monkeypatch: 
     await eventually(lambda: len(door.out) == 3)
 
 
-async def test_closing_refuses_who_waits_at_the_door(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_closing_refuses_senders_waiting_for_capacity(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting_room, "MAX_WAITING", 1)
     await door.enter("a")
     second = asyncio.ensure_future(door.enter("b"))

@@ -15,7 +15,7 @@ async def tasks():
     return Tasks(lambda: None)
 
 
-async def test_all_tasks_are_cut_off_but_those_that_are_spared(tasks):
+async def test_all_tasks_are_cancelled_except_the_exempt_ones(tasks):
     done = asyncio.Event()
     spared, other = tasks.spawn(done.wait()), tasks.spawn(done.wait())
     tasks.spare(spared)

@@ -68,7 +68,7 @@ USES: dict[str, tuple[Callable[[Any], Awaitable[Any]], str]] = {
 
 
 @pytest.mark.parametrize(("use", "told"), USES.values(), ids=USES)
-async def test_wrong_type_is_a_type_error_that_says_what_to_write(
+async def test_wrong_type_is_a_type_error_that_suggests_a_fix(
     runtime: Any, use: Callable[[Any], Awaitable[Any]], told: str
 ) -> None:
     with pytest.raises(TypeError, match=told):
@@ -85,7 +85,7 @@ async def test_condition_that_would_have_to_be_awaited_does_not_stop_the_runtime
 
 
 @pytest.mark.parametrize("given", ["csv", Text, [Text]])
-async def test_what_is_no_serializer_is_refused(runtime: Any, given: object) -> None:
+async def test_non_serializer_is_refused(runtime: Any, given: object) -> None:
     with pytest.raises(TypeError, match=r"serializer=.*: write an instance"):
         runtime.add_message_serializer(given)
 
@@ -101,7 +101,7 @@ async def test_what_is_no_serializer_is_refused(runtime: Any, given: object) -> 
     ],
     ids=["handler", "handler class", "tracer", "exception", "hook"],
 )
-def test_runtime_is_not_made_with_wrong_hooks(wrong: dict[str, Any]) -> None:
+def test_constructor_refuses_invalid_hooks(wrong: dict[str, Any]) -> None:
     [name] = wrong
     with pytest.raises(TypeError, match=f"{name}=.*: write a "):
         ZmqAgentRuntime(**wrong)

@@ -37,7 +37,7 @@ def sizes(store: MemoryStore) -> list[int]:
     return [len(changes) for changes in store.commits]
 
 
-async def test_what_comes_while_the_store_is_busy_goes_there_together(front: GroupCommit, store: MemoryStore) -> None:
+async def test_requests_made_while_the_store_is_busy_are_batched(front: GroupCommit, store: MemoryStore) -> None:
     rows = await front.claim([f"cart/{number}" for number in range(100)])
     store.data.delay_s = 0.01
     first = asyncio.ensure_future(front.commit([change(rows[0])]))
@@ -90,9 +90,7 @@ async def test_commit_of_a_row_fails_with_the_one_before(front: GroupCommit, sto
     assert sizes(store) == [2]
 
 
-async def test_process_that_stood_still_for_longer_than_the_timeout_gets_the_answer(
-    front: GroupCommit, store: MemoryStore
-) -> None:
+async def test_process_stalled_beyond_the_timeout_still_gets_the_result(front: GroupCommit, store: MemoryStore) -> None:
     await front.open()
     store.data.delay_s = 0.01
     claim = asyncio.ensure_future(front.claim(["cart/1"]))
@@ -110,7 +108,7 @@ async def test_store_that_hangs_fails_its_callers_in_time(front: GroupCommit, st
     assert len(await front.claim(["cart/1"])) == 1
 
 
-async def test_other_data_than_at_the_beginning_is_refused(front: GroupCommit, store: MemoryStore) -> None:
+async def test_store_with_a_changed_identity_is_refused(front: GroupCommit, store: MemoryStore) -> None:
     await front.claim(["cart/1"])
     store.data.is_away = True
     with pytest.raises(StoreError):
@@ -121,7 +119,7 @@ async def test_other_data_than_at_the_beginning_is_refused(front: GroupCommit, s
             await front.claim(["cart/1"])
 
 
-async def test_exception_of_a_store_of_ones_own_is_a_store_error(front: GroupCommit, store: MemoryStore) -> None:
+async def test_exception_of_a_custom_store_is_a_store_error(front: GroupCommit, store: MemoryStore) -> None:
     store.data.rows = None  # type: ignore[assignment]
     with pytest.raises(StoreError, match=r"^shop\.db: AttributeError: 'NoneType'"):
         await front.claim(["cart/1"])
@@ -135,7 +133,7 @@ async def test_text_that_no_store_can_write_fails_its_caller_alone(front: GroupC
     assert [isinstance(one, StoreError) for one in ended] == [True, True, False, True]
 
 
-async def test_close_finishes_what_was_begun(front: GroupCommit, store: MemoryStore) -> None:
+async def test_close_finishes_pending_work(front: GroupCommit, store: MemoryStore) -> None:
     rows = await front.claim(["cart/1", "cart/2"])
     commits = [asyncio.ensure_future(front.commit([change(row)])) for row in rows]
     await asyncio.sleep(0)
@@ -143,7 +141,7 @@ async def test_close_finishes_what_was_begun(front: GroupCommit, store: MemorySt
     assert await asyncio.gather(*commits) == [[True], [True]]
 
 
-def test_nobody_waits_for_ever_if_all_other_tasks_are_cancelled(caplog: pytest.LogCaptureFixture) -> None:
+def test_nobody_waits_forever_if_all_other_tasks_are_cancelled(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         store = MemoryStore()
         store.data.delay_s = 60

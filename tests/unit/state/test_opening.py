@@ -63,7 +63,7 @@ def test_sqlite_url_names_a_file(url: str, path: str) -> None:
         (dict, "pass a store of your own"),
     ],
 )
-def test_wrong_state_is_an_error_that_says_what_to_write(state: str, text: str) -> None:
+def test_invalid_state_is_an_error_that_suggests_a_fix(state: str, text: str) -> None:
     with pytest.raises(ConfigError, match=text) as raised:
         open_store(state)
     assert "secret" not in str(raised.value)
@@ -105,14 +105,14 @@ def test_default_is_a_file_for_each_cluster_in_the_folder_of_states(
     assert path_of(open_store(default_url("../a%b?"))).parent == tmp_path / "my states/zmqagents"
 
 
-async def test_store_of_ones_own_is_taken_as_instance_or_class() -> None:
+async def test_custom_store_is_accepted_as_instance_or_class() -> None:
     engine = MemoryStore()
     await open_store(engine).claim(["cart/1"])
     assert set(engine.data.rows) == {"cart/1"}
     await open_store(MemoryStore).claim(["cart/1"])
 
 
-def test_open_store_is_taken_as_it_is() -> None:
+def test_open_store_is_used_unchanged() -> None:
     store = open_store(MemoryStore)
     assert open_store(store) is store
 
@@ -128,7 +128,7 @@ def test_missing_extra_is_named(url: str, package: str, extra: str, monkeypatch:
 
 
 @pytest.mark.parametrize(("url", "name"), [("sqlite:///.{}/shop.db", "shop.db"), ("sqlite://{}/shop.db ", "shop.db ")])
-def test_file_that_an_earlier_release_took_the_url_for_is_still_opened(url, name, tmp_path, caplog):
+def test_file_that_an_earlier_release_derived_from_the_url_is_still_opened(url, name, tmp_path, caplog):
     assert path_of(open_store(url.format(tmp_path))) != tmp_path / name
     (tmp_path / name).touch()
     assert path_of(open_store(url.format(tmp_path))) == tmp_path / name

@@ -46,7 +46,7 @@ def test_messages_wait_in_order(backlog: Backlog) -> None:
     assert (A in backlog, backlog.waiting, backlog.size_bytes, backlog.destinations()) == (False, 0, 0, [])
 
 
-def test_destination_has_its_bound_and_later_ones_what_is_left(backlog: Backlog) -> None:
+def test_each_destination_is_bounded_and_later_ones_get_the_remainder(backlog: Backlog) -> None:
     assert fill(backlog, A) == 4
     assert fill(backlog, B) == 3
     assert fill(backlog, C) == 2
@@ -84,7 +84,7 @@ def test_large_messages_count_until_libzmq_is_done_with_them(backlog: Backlog) -
     assert backlog.size_bytes == 0
 
 
-def test_reap_forgets_what_has_left(backlog: Backlog) -> None:
+def test_reap_forgets_sent_messages(backlog: Backlog) -> None:
     tracker = Tracker()
     backlog.add_in_flight(A, tracker, 12_000)
     assert not backlog.has_room(B, 1)

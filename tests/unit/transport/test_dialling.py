@@ -146,7 +146,7 @@ OURS, OTHER = KeyPair(b"o" * 32), KeyPair(b"x" * 32)
         ((), (ENDED, 32), "ended the handshake: it has a cluster key and this process has none"),
     ],
 )
-async def test_peer_with_other_keys_is_dialled_a_few_times_then_told_of_and_left_alone(
+async def test_peer_with_other_keys_is_dialled_a_few_times_then_reported_and_left_alone(
     pairs: tuple[KeyPair, ...], failure: tuple[int, int], text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("zmqagents.transport.zeromq.dialling._QUICK_S", (0.0, 0.001, 0.001, 0.001))
@@ -165,7 +165,9 @@ async def test_peer_with_other_keys_is_dialled_a_few_times_then_told_of_and_left
     assert not dialled.connection.up
 
 
-async def test_mismatch_seen_once_is_told_though_the_peer_hangs_up_first_later(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_mismatch_seen_once_is_reported_though_the_peer_hangs_up_first_later(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("zmqagents.transport.zeromq.dialling._QUICK_S", (0.0,))
     dialled = Dialled(OURS)
     mismatch = (PROTOCOL, zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH)
@@ -201,7 +203,7 @@ async def test_waits_for_a_peer_with_other_keys_grow_to_a_minute(monkeypatch: py
     assert set(waits[8:]) == {60.0}
 
 
-async def test_other_key_is_tried_at_once_and_kept_while_it_is_taken() -> None:
+async def test_other_key_is_tried_at_once_and_kept_while_it_is_accepted() -> None:
     dialled = Dialled(OURS, OTHER)
     dialled.hear((CONNECTED, 7), (ENDED, 32), (DISCONNECTED, 7), (RETRIED, 50))
     await eventually(lambda: len(dialled.socket.keys) == 2, "a dial with the other key")
@@ -211,7 +213,7 @@ async def test_other_key_is_tried_at_once_and_kept_while_it_is_taken() -> None:
     assert dialled.said[:2] == ["up", "down"]
 
 
-async def test_failures_that_come_in_one_go_count_once() -> None:
+async def test_simultaneous_failures_count_once() -> None:
     dialled = Dialled(OURS)
     dialled.hear(*[(CONNECTED, 7), (ENDED, 32), (DISCONNECTED, 7), (RETRIED, 50)] * 20)
     await eventually(lambda: "connect " + ENDPOINT in dialled.socket.calls, "another dial")
@@ -219,7 +221,7 @@ async def test_failures_that_come_in_one_go_count_once() -> None:
 
 
 @pytest.mark.parametrize("was_up", [False, True])
-async def test_handshake_that_nobody_answers_is_reported_of_who_never_answered_one(
+async def test_unanswered_handshake_is_reported_only_for_a_peer_that_never_completed_one(
     dialled: Dialled, monkeypatch: pytest.MonkeyPatch, was_up: bool
 ) -> None:
     if was_up:  # it is stopped for a while
@@ -233,7 +235,7 @@ async def test_handshake_that_nobody_answers_is_reported_of_who_never_answered_o
     assert all("another program listens there" in line for line in dialled.said)
 
 
-async def test_closed_connection_says_and_dials_nothing(dialled: Dialled) -> None:
+async def test_closed_connection_reports_and_dials_nothing(dialled: Dialled) -> None:
     witness = Dialled()
     dialled.hear((CONNECTED, 7), (DISCONNECTED, 7))
     dialled.connection.close()

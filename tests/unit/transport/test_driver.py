@@ -150,7 +150,7 @@ async def test_many_messages_of_one_turn_do_not_wait_for_its_end(pair: tuple[Sta
     assert len(one.sent) == 1
 
 
-async def test_node_is_told_of_a_path_that_takes_nothing(
+async def test_node_is_notified_of_a_path_that_refuses_sends(
     pair: tuple[Station, Station], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, two = pair
@@ -198,7 +198,7 @@ async def test_input_before_there_is_an_application_is_logged_as_our_own_fault(
     await station.driver.close()
 
 
-async def test_what_the_transport_calls_stray_is_counted_and_logged(
+async def test_invalid_transport_input_is_counted_and_logged(
     pair: tuple[Station, Station], caplog: pytest.LogCaptureFixture
 ) -> None:
     pair[0].driver.on_stray("a message of 5,001 parts")
@@ -319,14 +319,14 @@ async def test_waiting_that_is_cancelled_leaves_nothing(pair: tuple[Station, Sta
     assert not pair[0].driver._waiters
 
 
-async def test_node_that_takes_no_more_is_named(pair: tuple[Station, Station]) -> None:
+async def test_node_that_stops_accepting_messages_is_named(pair: tuple[Station, Station]) -> None:
     one, two = pair
     error = one.driver.no_room(two.node.node_id, 0.01)
     assert re.match(r"two \(\w{8}\) has accepted no messages for 0.01 s", str(error))
     assert (error.peer or "").startswith("two")
 
 
-async def test_who_waits_is_woken_when_what_is_queued_has_left(pair: tuple[Station, Station]) -> None:
+async def test_waiter_is_woken_when_the_queue_drains(pair: tuple[Station, Station]) -> None:
     one, two = pair
     link = one.node._state.peers[two.node.node_id].link
     sent = link._highest_sent
@@ -338,7 +338,7 @@ async def test_who_waits_is_woken_when_what_is_queued_has_left(pair: tuple[Stati
     assert waiting.done()
 
 
-async def test_many_who_wait_look_again_when_hosts_change_and_not_with_every_message(
+async def test_waiters_recheck_when_hosts_change_and_not_on_every_message(
     pair: tuple[Station, Station], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, two = pair
@@ -379,14 +379,14 @@ async def test_quiet_means_that_all_is_acknowledged(pair: tuple[Station, Station
 # -- closing ---------------------------------------------------------------------------------------------------------
 
 
-async def test_leaving_is_told_before_the_sockets_close(pair: tuple[Station, Station]) -> None:
+async def test_departure_is_announced_before_the_sockets_close(pair: tuple[Station, Station]) -> None:
     one, two = pair
     await one.driver.leave(timeout_s=1)
     await one.driver.close()
     await two.until(lambda: two.node.membership.get(one.node.node_id) is None)
 
 
-async def test_close_may_come_twice_and_leaves_no_timer(pair: tuple[Station, Station]) -> None:
+async def test_close_is_idempotent_and_leaves_no_timer(pair: tuple[Station, Station]) -> None:
     driver = pair[0].driver
     await driver.close()
     await driver.close()

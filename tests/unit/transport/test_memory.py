@@ -62,7 +62,7 @@ async def test_path_goes_down_but_is_not_refused_when_a_cut_outlasts_the_heartbe
     assert not net.a.seen.named("refused")
 
 
-async def test_one_way_cut_lets_answers_pass(net: Net) -> None:
+async def test_one_way_cut_lets_responses_pass(net: Net) -> None:
     net.a.send(1, b"hello")
     await net.b.seen.got(1)
     net.hub.cut(net.a.id, net.b.id, one_way=True)
@@ -122,7 +122,7 @@ async def test_short_freeze_loses_nothing(net: Net) -> None:
     assert net.a.seen.events == [("up", 1)]
 
 
-async def test_killed_node_is_down_then_refused_and_tells_nothing(net: Net) -> None:
+async def test_killed_node_is_down_then_refused_and_reports_nothing(net: Net) -> None:
     await net.b.dial(1, net.c.endpoint)
     net.a.send(1, b"never read")
     before = list(net.b.seen.events)
@@ -135,7 +135,7 @@ async def test_killed_node_is_down_then_refused_and_tells_nothing(net: Net) -> N
     assert net.b.seen.events == before
 
 
-async def test_place_of_a_killed_node_can_be_taken(net: Net) -> None:
+async def test_address_of_a_killed_node_can_be_reused(net: Net) -> None:
     net.hub.kill(net.b.id)
     await net.a.seen.saw("refused", 1)
     heir = Node(net.hub.transport, "heir", at_ports_of(net.b.bound, QUICK))

@@ -53,7 +53,7 @@ async def test_address_that_cannot_be_reached_is_not_refused() -> None:
     assert not refusals
 
 
-async def test_cancelled_probe_says_nothing(port: socket.socket, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancelled_probe_reports_nothing(port: socket.socket, monkeypatch: pytest.MonkeyPatch) -> None:
     refusals: list[None] = []
     loop = asyncio.get_running_loop()
     cancelled = Probe(loop, endpoint_of(port), lambda: refusals.append(None))

@@ -14,7 +14,7 @@ def strays() -> StrayLog:
     return StrayLog(logging.getLogger("zmqagents.test"))
 
 
-def test_first_one_of_a_sender_is_reported_at_once_with_who_and_why(
+def test_first_invalid_message_of_a_sender_is_logged_at_once_with_the_reason(
     strays: StrayLog, caplog: pytest.LogCaptureFixture
 ) -> None:
     strays.report("node-1", "not msgpack", 0.0)
@@ -46,7 +46,7 @@ def test_senders_beyond_the_bound_share_one_line(strays: StrayLog, caplog: pytes
     assert len(strays._senders) == MAX_SENDERS + 1
 
 
-def test_host_that_was_turned_away_gets_one_line_a_minute(strays: StrayLog, caplog: pytest.LogCaptureFixture) -> None:
+def test_refused_host_is_logged_once_a_minute(strays: StrayLog, caplog: pytest.LogCaptureFixture) -> None:
     for number in range(3):
         strays.report_turned_away("10.0.0.2", "it has another key", float(number))
     strays.report_turned_away("10.0.0.3", "it has none", 3.0)

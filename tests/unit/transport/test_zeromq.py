@@ -85,7 +85,7 @@ def test_every_socket_has_its_options_set(make_socket: MakeSocket, kind: int) ->
 
 
 @pytest.mark.parametrize(("heartbeat_ms", "ttl_ms"), [(20, 100), (60, 200), (200, 400)])
-def test_ttl_is_rounded_up_to_tenths_of_a_second_for_less_is_none(
+def test_ttl_is_rounded_up_to_tenths_of_a_second_because_less_disables_it(
     make_socket: MakeSocket, heartbeat_ms: int, ttl_ms: int
 ) -> None:
     dealer = make_socket(zmq.DEALER)
@@ -97,7 +97,7 @@ def test_dealer_has_the_node_id_as_its_routing_id(make_socket: MakeSocket) -> No
     assert make_socket(zmq.DEALER).get(zmq.ROUTING_ID) == NODE_ID
 
 
-def test_context_has_one_io_thread_and_room_for_a_whole_cluster(make_socket: MakeSocket) -> None:
+def test_context_has_one_io_thread_and_enough_sockets_for_a_whole_cluster(make_socket: MakeSocket) -> None:
     context = make_socket(zmq.DEALER).context
     assert context.get(zmq.IO_THREADS) == 1
     assert context.get(zmq.MAX_SOCKETS) == 32_768
@@ -138,7 +138,7 @@ async def test_gossip_is_whole_when_an_endpoint_is_left_after_a_slow_message(nod
     assert all(len(parts) == 2 and parts[1] in others for _, parts in a.seen.named("gossip"))
 
 
-async def test_flood_leaves_other_work_its_turns(node: MakeNode) -> None:
+async def test_flood_does_not_starve_other_work(node: MakeNode) -> None:
     a, b = node("a"), node("b")
     await a.dial(1, b.endpoint)
     for _ in range(4_000):

@@ -39,7 +39,7 @@ def page_faults(case: str) -> int:
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="of glibc")
-def test_memory_that_large_messages_take_again_and_again_is_kept() -> None:
+def test_memory_of_repeated_large_messages_is_retained() -> None:
     kept, given_back = page_faults("kept"), page_faults("as it is")
     assert kept < given_back / 10
 

@@ -29,7 +29,7 @@ def held(call_id: int, peer: bytes = PEER) -> HeldMessage:
 
 
 @pytest.mark.parametrize(("before", "after"), list(itertools.product(ActivationState, ActivationState)))
-def test_resident_allows_only_the_transitions_of_the_table(before: ActivationState, after: ActivationState) -> None:
+def test_activation_allows_only_the_transitions_of_the_table(before: ActivationState, after: ActivationState) -> None:
     resident = ActivationEntry("worker/a", before)
     if (before, after) in LEGAL:
         resident.become(after)
@@ -39,7 +39,7 @@ def test_resident_allows_only_the_transitions_of_the_table(before: ActivationSta
             resident.become(after)
 
 
-def test_resident_is_claimed_unless_it_is_awaited_or_was_sent_to_the_asker() -> None:
+def test_activation_is_claimed_unless_it_is_awaited_or_was_sent_to_the_requester() -> None:
     assert not ActivationEntry("worker/a", ActivationState.AWAITED).is_claimed(PEER)
     resident = ActivationEntry("worker/a", ActivationState.PACKED)
     assert resident.is_claimed(PEER)
@@ -62,7 +62,7 @@ def test_agent_is_found_by_its_key_and_its_type_until_it_is_removed() -> None:
     assert len(residents) == 1
 
 
-def test_adding_a_resident_twice_is_refused() -> None:
+def test_adding_an_activation_twice_is_refused() -> None:
     residents = Residents()
     residents.add("worker/a", ActivationState.ACTIVE)
     with pytest.raises(LocalProtocolError, match="here already"):

@@ -31,7 +31,7 @@ def meeting(wiring: Wiring) -> tuple[Site, Site, Site]:
 
 
 class TestHeld:
-    def test_call_waits_for_the_census_and_is_served_with_what_is_left_of_its_time(
+    def test_call_waits_for_the_census_and_is_served_with_its_remaining_time(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site]
     ) -> None:
         caller, one, two = meeting
@@ -51,7 +51,7 @@ class TestHeld:
         wiring.settle()
         assert call.outcomes == ["1:a"]
 
-    def test_call_whose_time_is_over_is_not_served(self, wiring: Wiring, meeting: tuple[Site, Site, Site]) -> None:
+    def test_expired_call_is_not_served(self, wiring: Wiring, meeting: tuple[Site, Site, Site]) -> None:
         caller, one, two = meeting
         [key] = keys_at(one)
         call = caller.call(key, "a", timeout_s=0.5)
@@ -65,7 +65,7 @@ class TestHeld:
         assert call.outcomes == ["DEADLINE"]
         assert not one.handled
 
-    def test_call_that_is_given_up_is_not_served_and_the_next_one_is(
+    def test_abandoned_call_is_not_served_and_the_next_one_is(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site]
     ) -> None:
         caller, one, two = meeting
@@ -107,7 +107,7 @@ class TestHeld:
         wiring.settle()
         assert one.handled == [(key, "e")]
 
-    def test_event_whose_publisher_has_left_is_dead_if_its_holder_gives_up(
+    def test_event_whose_publisher_has_left_is_dead_lettered_if_its_holder_gives_up(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site]
     ) -> None:
         publisher, one, _ = meeting
@@ -122,7 +122,7 @@ class TestHeld:
         one.work()
         assert one.dead == [("of 0", "its agent's process has stopped")]
 
-    def test_calls_and_events_are_taken_in_the_order_in_which_they_came(
+    def test_calls_and_events_are_admitted_in_arrival_order(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site]
     ) -> None:
         caller, one, two = meeting
@@ -135,7 +135,7 @@ class TestHeld:
         wiring.settle()
         assert one.seen(key) == ["a", "b", "c"]
 
-    def test_agent_whose_home_becomes_another_is_asked_for_there(self, wiring: Wiring) -> None:
+    def test_agent_whose_home_changes_is_looked_up_at_the_new_home(self, wiring: Wiring) -> None:
         caller, one, two = wiring.join(0), wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
         key = key_that_goes(one, node_id(3))
         wiring.hold(one, two)
@@ -153,7 +153,7 @@ class TestHeld:
         assert wiring.sent["Disclaim"] == 1
         assert sorted(three.seen(key)) == ["a", "b"]
 
-    def test_call_of_the_same_process_waits_too(self, wiring: Wiring, meeting: tuple[Site, Site, Site]) -> None:
+    def test_local_call_also_waits_for_the_census(self, wiring: Wiring, meeting: tuple[Site, Site, Site]) -> None:
         _, one, two = meeting
         [key] = keys_at(one)
         call = one.call(key, "a")
@@ -165,7 +165,7 @@ class TestHeld:
 
 
 class TestSentOn:
-    def test_caller_is_told_where_the_agent_is_and_asks_there_from_then_on(self, wiring: Wiring) -> None:
+    def test_caller_is_redirected_and_caches_the_location(self, wiring: Wiring) -> None:
         one = wiring.join(1, ["worker"])
         key = key_that_goes(one, node_id(2))
         one.call(key)
@@ -187,7 +187,7 @@ class TestSentOn:
         assert not call.outcomes
         assert caller.node.agents.locations.target("clerk/a") is None
 
-    def test_answer_reaches_a_caller_that_is_taken_for_dead(self, wiring: Wiring) -> None:
+    def test_response_reaches_a_caller_that_is_considered_dead(self, wiring: Wiring) -> None:
         caller, one, two = wiring.join(0), wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
         [key] = keys_at(two)
         wiring.hold(caller, one)
@@ -203,7 +203,9 @@ class TestSentOn:
         wiring.settle()
         assert [frame.code for frame in answers] == [f.ErrorCode.MOVED]
 
-    def test_event_for_nobody_is_dead_where_that_is_found_out_and_finished_for_its_sender(self, wiring: Wiring) -> None:
+    def test_undeliverable_event_is_dead_lettered_where_detected_and_finished_for_its_sender(
+        self, wiring: Wiring
+    ) -> None:
         caller, one = wiring.join(0), wiring.join(1, ["worker"])
         caller.node.agents.locations.learn("clerk/a", one.node_id)
         caller.publish("a", "clerk/a")
@@ -253,7 +255,7 @@ class TestUnbound:
 
 
 class TestEntering:
-    def test_handler_of_this_process_counts_until_it_has_left(self, wiring: Wiring) -> None:
+    def test_local_handler_counts_until_it_has_exited(self, wiring: Wiring) -> None:
         one = wiring.join(1, ["worker"])
         arrivals = one.node.agents.arrivals
         assert arrivals.enter("worker/a", wiring.now_s) == one.node_id
@@ -263,14 +265,14 @@ class TestEntering:
         arrivals.left("worker/a")
         assert resident.running == 0
 
-    def test_call_of_this_process_learns_where_else_its_agent_is(self, wiring: Wiring) -> None:
+    def test_local_call_is_redirected_to_its_agents_host(self, wiring: Wiring) -> None:
         one, two = wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
         [key] = keys_at(two)
         one.node.agents.locations.learn(key, one.node_id)
         assert one.node.agents.arrivals.enter(key, wiring.now_s) == two.node_id
         assert one.node.agents.locations.target(key) == two.node_id
 
-    def test_nobody_enters_before_the_census_nor_where_nobody_hosts_the_type(
+    def test_no_message_is_admitted_before_the_census_or_without_a_host(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site]
     ) -> None:
         _, one, _ = meeting
@@ -280,7 +282,7 @@ class TestEntering:
         assert one.node.agents.arrivals.enter("clerk/a", wiring.now_s) is None
 
 
-def test_event_that_comes_too_late_for_a_node_that_leaves_goes_to_the_next_home(wiring: Wiring) -> None:
+def test_late_event_for_a_leaving_node_goes_to_the_next_home(wiring: Wiring) -> None:
     publisher, host = wiring.join(0), wiring.join(1, ["worker"])
     host.node.agents.refuse_events()
     publisher.publish("e", "worker/a")

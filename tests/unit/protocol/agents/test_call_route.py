@@ -77,7 +77,7 @@ def test_node_that_refused_is_asked_again_after_a_while(wiring: Wiring, caller: 
     assert way.next(1.0 + RETRY_S) == node_id(1)
 
 
-def test_call_waits_for_a_host_without_counting_the_time_of_answers(caller: Site) -> None:
+def test_wait_for_a_host_excludes_time_spent_awaiting_responses(caller: Site) -> None:
     way = way_from(caller, "clerk/a")
     assert way.next(10.0) == Wait(10.0 + PATIENCE_S)
     caller.node.agents.locations.learn("clerk/a", node_id(1))
@@ -105,7 +105,7 @@ def test_deadline_ends_the_wait_with_a_reason_of_its_own(caller: Site) -> None:
     assert way.next(2.0) is End.LATE
 
 
-def test_agent_of_this_node_lets_the_call_in_when_its_census_is_complete(wiring: Wiring, caller: Site) -> None:
+def test_local_agent_admits_the_call_when_its_census_is_complete(wiring: Wiring, caller: Site) -> None:
     host, other = wiring.sites[node_id(1)], wiring.sites[node_id(2)]
     [key] = keys_at(host)
     wiring.hold(host, other)

@@ -83,7 +83,7 @@ class TestCensus:
         wiring.settle()
         assert wiring.sent["Census"] == 1  # node 2 is the only other host that is left
 
-    def test_everybody_is_asked_anew_by_a_node_that_becomes_a_host(self, wiring: Wiring) -> None:
+    def test_node_that_becomes_a_host_repeats_the_census(self, wiring: Wiring) -> None:
         one, two = wiring.join(1), wiring.join(2, ["worker"])
         key = key_that_goes(two, one.node_id)
         two.call(key, "a")
@@ -96,7 +96,7 @@ class TestCensus:
         wiring.settle()
         assert call.outcomes == ["2:b"]
 
-    def test_answer_about_many_agents_is_found_in_turns_that_follow_each_other_at_once(self, wiring: Wiring) -> None:
+    def test_census_response_for_many_agents_is_built_in_consecutive_slices(self, wiring: Wiring) -> None:
         one, two = wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
         for key in keys_at(two, 20):
             two.call(key)
@@ -142,7 +142,7 @@ class TestCensus:
         wiring.pass_time(0.6)
         assert call.outcomes == ["1:a"]
 
-    def test_member_whose_path_came_back_in_between_is_waited_for_anew(self, wiring: Wiring) -> None:
+    def test_census_wait_restarts_when_the_members_path_recovers(self, wiring: Wiring) -> None:
         caller, one, two = wiring.join(0), wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
         [key] = keys_at(one)
         wiring.hold(one, two)
@@ -187,7 +187,7 @@ class TestCensus:
         wiring.pass_time(0.1)
         assert call.outcomes == ["1:a"]
 
-    def test_asker_with_another_view_is_told_every_agent_that_may_be_its_own(self, wiring: Wiring) -> None:
+    def test_requester_with_another_view_is_sent_every_agent_that_may_be_its_own(self, wiring: Wiring) -> None:
         one, two = wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
         own = keys_at(two, 3)
         for key in own:
@@ -208,7 +208,7 @@ class TestCensus:
         assert different == f.Claim(8, True, [])  # the scores say that they are node 2's, whoever else there may be
         assert stranger == f.Claim(9, True, own)
 
-    def test_long_answer_is_split_into_claims_and_the_last_is_marked(self) -> None:
+    def test_long_response_is_split_into_claims_and_the_last_is_marked(self) -> None:
         keys = [f"worker/{number:05}" for number in range(2 * MAX_AGENTS + 1)]
         chunks = _chunks(keys)
         assert [key for chunk in chunks for key in chunk] == keys
@@ -245,7 +245,7 @@ class TestEntries:
         wiring.pass_time(1.0)
         assert entry(two, key) == one.node_id
 
-    def test_claim_that_was_lost_with_its_link_is_told_again(self, wiring: Wiring) -> None:
+    def test_claim_lost_with_its_link_is_resent(self, wiring: Wiring) -> None:
         one = wiring.join(1, ["worker"])
         key = key_that_goes(one, node_id(2))
         one.call(key)
@@ -258,7 +258,7 @@ class TestEntries:
         wiring.pass_time(1.0)
         assert entry(two, key) == one.node_id
 
-    def test_home_is_told_when_the_agent_has_gone_elsewhere(self, wiring: Wiring) -> None:
+    def test_home_is_notified_when_the_agent_has_gone_elsewhere(self, wiring: Wiring) -> None:
         one = wiring.join(1, ["worker"])
         key = key_that_goes(one, node_id(2))
         one.call(key)
@@ -271,7 +271,7 @@ class TestEntries:
         wiring.settle()
         assert entry(two, key) is None
 
-    def test_claim_that_was_taken_back_for_a_move_is_told_again_if_the_agent_stays(self, wiring: Wiring) -> None:
+    def test_claim_withdrawn_for_a_migration_is_resent_if_the_agent_stays(self, wiring: Wiring) -> None:
         one = wiring.join(1, ["worker"])
         key = key_that_goes(one, node_id(2))
         one.call(key)
@@ -364,7 +364,7 @@ class TestTwoActivations:
         wiring.settle()
         assert call.outcomes == ["1:c"]
 
-    def test_handlers_end_before_the_agent_gives_way(self, wiring: Wiring) -> None:
+    def test_handlers_end_before_the_agent_yields(self, wiring: Wiring) -> None:
         one, two, key = self.two_activations(wiring)
         two.slow.add(key)
         running = two.call(key, "slow")
@@ -412,7 +412,7 @@ class TestTwoActivations:
         wiring.settle()
         assert wiring.sent["Disclaim"] == 1
 
-    def test_agent_that_gives_way_stays_after_all_when_the_winner_dies_first(self, wiring: Wiring) -> None:
+    def test_yielding_agent_stays_when_the_winner_dies_first(self, wiring: Wiring) -> None:
         one, two, key = self.two_activations(wiring)
         two.slow.add(key)
         two.call(key, "slow")
@@ -425,7 +425,7 @@ class TestTwoActivations:
         assert active_at(wiring, key) == [2]
         assert two.seen(key) == ["b", "slow"]
 
-    def test_home_to_which_the_agent_comes_gives_way_to_another_that_has_it(self, wiring: Wiring) -> None:
+    def test_home_receiving_an_agent_yields_to_another_activation(self, wiring: Wiring) -> None:
         one, two = wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
         home = wiring.join(3, ["worker"])
         [key] = keys_at(home)
@@ -439,7 +439,7 @@ class TestTwoActivations:
         wiring.pass_time(3.0)
         assert active_at(wiring, key) == [1]
 
-    def test_agent_that_gives_way_keeps_its_state_when_the_other_comes_to_it(self, wiring: Wiring) -> None:
+    def test_yielding_agent_keeps_its_state_when_the_rival_migrates_to_it(self, wiring: Wiring) -> None:
         one, two, key = self.two_activations(wiring)
         two.slow.add(key)
         two.call(key, "slow")
@@ -456,7 +456,7 @@ class TestTwoActivations:
         assert not two.evicted
 
     @pytest.mark.parametrize("order", list(itertools.permutations((1, 2))))
-    def test_activation_on_the_lowest_node_id_survives_of_three(self, wiring: Wiring, order: tuple[int, int]) -> None:
+    def test_activation_on_the_lowest_of_three_node_ids_survives(self, wiring: Wiring, order: tuple[int, int]) -> None:
         wiring.join(1, ["worker"])
         wiring.join(2, ["worker"])
         home = wiring.join(3, ["worker"])

@@ -42,7 +42,7 @@ def test_event_is_handled_once_though_its_forwarder_is_lost(
     assert (host.seen(key), publisher.node.unfinished_events) == (["first", "e"], 0)
 
 
-def test_event_that_came_again_goes_to_the_next_home_if_its_handler_is_cut_off(
+def test_redelivered_event_goes_to_the_next_home_if_its_handler_is_interrupted(
     wiring: Wiring, sites: tuple[Site, Site, Site, str]
 ) -> None:
     publisher, host, home, key = sites
@@ -81,7 +81,7 @@ def test_same_message_id_on_another_topic_is_another_event(wiring: Wiring, sites
 
 
 @pytest.mark.parametrize("ended", [False, True])
-def test_forwarded_event_that_comes_behind_its_copy_is_not_handled_again(
+def test_forwarded_event_that_arrives_after_its_copy_is_not_handled_again(
     wiring: Wiring, sites: tuple[Site, Site, Site, str], *, ended: bool
 ) -> None:
     publisher, host, home, key = sites
@@ -118,7 +118,7 @@ def test_copy_that_comes_when_the_handler_has_ended_is_done_at_once(
 
 
 @pytest.mark.parametrize("ended", [False, True])
-def test_event_is_handled_once_though_the_link_of_two_that_live_is_lost(wiring: Wiring, *, ended: bool) -> None:
+def test_event_is_handled_once_though_the_link_between_two_live_nodes_is_lost(wiring: Wiring, *, ended: bool) -> None:
     publisher, host = wiring.join(0), wiring.join(1, ["worker"])
     host.slow.add("worker/a")
     publisher.publish("e", "worker/a")
@@ -135,7 +135,7 @@ def test_event_is_handled_once_though_the_link_of_two_that_live_is_lost(wiring: 
     assert (host.seen("worker/a"), publisher.node.unfinished_events) == (["e"], 0)
 
 
-def test_own_event_that_is_sent_back_behind_its_copy_is_not_handled_again(
+def test_own_event_sent_back_after_its_copy_is_not_handled_again(
     wiring: Wiring, sites: tuple[Site, Site, Site, str]
 ) -> None:
     _, host, home, key = sites
@@ -177,7 +177,7 @@ def test_copies_beyond_the_limit_are_handled() -> None:
     assert finished == [origin] * MAX_COPIES
 
 
-def test_events_that_are_done_are_forgotten_by_number_and_by_time() -> None:
+def test_finished_events_are_evicted_by_count_and_age() -> None:
     repeats = Duplicates(lambda *_: None, limit=2)
 
     def known() -> list[str]:
@@ -203,7 +203,7 @@ def test_event_is_remembered_as_long_as_its_handler_runs() -> None:
     assert repeats.is_copy(replace(event("e"), losses=1), "worker/a", None)
 
 
-def test_what_came_again_is_forgotten_by_number_and_by_time() -> None:
+def test_redelivered_events_are_evicted_by_count_and_age() -> None:
     repeats = Duplicates(lambda *_: None, limit=2)
     for number in "123":
         repeats.is_copy(replace(event(number), losses=1), "worker/a", None)

@@ -54,7 +54,7 @@ def test_event_too_large_for_the_node_that_has_its_agent_is_a_dead_letter_and_co
     assert two.node._state.peers[one.node_id].link.session == session
 
 
-def test_event_waits_while_an_earlier_one_is_unfinished_on_the_old_way(wiring: Wiring) -> None:
+def test_event_waits_while_an_earlier_one_is_unfinished_on_the_old_route(wiring: Wiring) -> None:
     caller, one, _, key = settled(wiring)
     one.slow.add(key)
     caller.publish("a", key)
@@ -69,7 +69,7 @@ def test_event_waits_while_an_earlier_one_is_unfinished_on_the_old_way(wiring: W
     assert one.seen(key) == ["first", "a", "b"]
 
 
-def test_events_of_others_do_not_wait_for_that(wiring: Wiring) -> None:
+def test_events_of_other_publishers_do_not_wait_for_the_old_route(wiring: Wiring) -> None:
     caller, one, two, key = settled(wiring)
     one.slow.add(key)
     caller.publish("a", key)
@@ -127,7 +127,7 @@ def test_event_that_comes_back_does_not_wait_for_itself(wiring: Wiring) -> None:
     assert one.node.unfinished_events == 0
 
 
-def test_event_comes_behind_those_before_it_when_the_agent_comes_to_its_forwarder(wiring: Wiring) -> None:
+def test_event_keeps_its_order_when_the_agent_migrates_to_its_forwarder(wiring: Wiring) -> None:
     caller, one, two, key = settled(wiring)
     one.slow.add(key)
     one.call(key, "running")
@@ -147,7 +147,7 @@ def test_event_comes_behind_those_before_it_when_the_agent_comes_to_its_forwarde
     assert caller.node.unfinished_events == 0
 
 
-def test_event_that_comes_back_by_the_same_way_does_not_wait_and_what_follows_it_does(wiring: Wiring) -> None:
+def test_event_returning_by_the_same_route_does_not_wait_but_its_successors_do(wiring: Wiring) -> None:
     caller, one, two = wiring.join(0), wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
     routes, locations = caller.node.agents.routes, caller.node.agents.locations
     sent: list[tuple[bytes, str]] = []
@@ -181,7 +181,7 @@ def test_unfinished_events_of_a_lost_node_go_to_the_next_one_in_order(wiring: Wi
     assert caller.node.unfinished_events == 0
 
 
-def test_event_that_was_sent_on_too_often_is_dead_and_finished_for_its_sender(wiring: Wiring) -> None:
+def test_event_forwarded_too_often_is_dead_lettered_and_finished_for_its_sender(wiring: Wiring) -> None:
     caller, one, two = wiring.join(0), wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
     [key] = keys_at(two)
     tired = replace(event("e", [key], "e"), hops=MAX_EVENT_HOPS)
@@ -222,7 +222,7 @@ def test_publisher_that_leaves_sends_the_events_that_wait_for_a_slow_one(wiring:
     assert two.seen(key) == ["a", "b"]
 
 
-def test_event_whose_way_was_lost_too_often_is_dead(wiring: Wiring) -> None:
+def test_event_dead_lettered_after_max_link_resets(wiring: Wiring) -> None:
     """As it may be what ends each process that handles it."""
     caller, host = wiring.join(0), wiring.join(1, ["worker"])
     host.slow.add("worker/a")
@@ -238,7 +238,7 @@ def test_event_whose_way_was_lost_too_often_is_dead(wiring: Wiring) -> None:
     assert caller.dead == [("e", "the link with its home was lost each time")]
 
 
-def test_event_has_no_way_left_when_the_last_host_is_gone(wiring: Wiring) -> None:
+def test_event_has_no_route_when_the_last_host_is_gone(wiring: Wiring) -> None:
     caller, one = wiring.join(0), wiring.join(1, ["worker"])
     one.slow.add("worker/a")
     caller.publish("a", "worker/a")
@@ -270,7 +270,7 @@ def test_events_wait_for_the_next_host_in_order_when_the_last_one_dies(wiring: W
     assert (caller.dead, caller.node.unfinished_events, caller.node.agents.is_empty) == ([], 0, True)
 
 
-def test_events_published_while_the_only_host_leaves_wait_for_its_next_life(wiring: Wiring) -> None:
+def test_events_published_while_the_only_host_leaves_wait_for_its_restart(wiring: Wiring) -> None:
     caller, one = wiring.join(0, limits=PATIENT), wiring.join(1, ["worker"])
     one.slow.add("worker/a")
     caller.publish("a", "worker/a")
@@ -286,7 +286,7 @@ def test_events_published_while_the_only_host_leaves_wait_for_its_next_life(wiri
     assert two.handled == [("worker/a", "b")]
 
 
-def test_event_is_dead_when_no_host_has_come_in_time(wiring: Wiring) -> None:
+def test_event_is_dead_lettered_when_no_host_appears_in_time(wiring: Wiring) -> None:
     caller = wiring.join(0, limits=PATIENT)
     caller.publish("a", "worker/a")
     wiring.pass_time(3.0)

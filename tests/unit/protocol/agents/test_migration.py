@@ -26,7 +26,7 @@ def meeting(wiring: Wiring) -> tuple[Site, Site, Site, str]:
 
 
 class TestLeaving:
-    def test_agent_moves_with_its_state_when_its_node_leaves(
+    def test_agent_migrates_with_its_state_when_its_node_leaves(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site, str]
     ) -> None:
         caller, one, two, key = meeting
@@ -41,7 +41,7 @@ class TestLeaving:
         assert one.node.agents.is_empty
         assert one.node.agents.state_bytes == 0
 
-    def test_agent_activated_on_the_last_leaving_host_moves_to_a_new_one(self, wiring: Wiring) -> None:
+    def test_agent_activated_on_the_last_leaving_host_migrates_to_a_new_one(self, wiring: Wiring) -> None:
         one = wiring.join(1, ["worker"])
         one.become(Phase.LEAVING)
         call = one.call("worker/new", "first")
@@ -82,7 +82,7 @@ class TestLeaving:
         assert active_at(wiring, key) == [2]
         assert two.seen(key) == ["first", "second", "event"]
 
-    def test_agent_without_state_moves_without_adopt(
+    def test_agent_without_state_migrates_without_adopt(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site, str]
     ) -> None:
         caller, one, two, key = meeting
@@ -165,7 +165,7 @@ class TestLeaving:
         wiring.settle()
         assert one.seen(key) == ["first", "slow", "calls back from here", "calls back"]
 
-    def test_draining_agent_opens_for_everything_from_time_to_time(
+    def test_draining_agent_periodically_admits_all_calls(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site, str]
     ) -> None:
         caller, one, _, key = meeting
@@ -189,7 +189,7 @@ class TestLeaving:
         assert one.seen(key)[-1] == "d"
 
     @pytest.mark.parametrize("handler_s", [0.4, 3.0, 9.0])
-    def test_steady_stream_of_calls_does_not_keep_the_agent(
+    def test_steady_stream_of_calls_does_not_prevent_migration(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site, str], handler_s: float
     ) -> None:
         caller, one, _, key = meeting
@@ -225,7 +225,7 @@ class TestLeaving:
         assert caller.node.unfinished_events == 0
         assert one.node.agents.is_empty
 
-    def test_number_of_agents_that_move_at_the_same_time_is_bounded(self, wiring: Wiring) -> None:
+    def test_concurrent_migrations_are_bounded(self, wiring: Wiring) -> None:
         one = wiring.join(1, ["worker"])
         wiring.join(2, ["worker"])
         keys = keys_at(one, AT_ONCE + 10)
@@ -242,7 +242,7 @@ class TestLeaving:
             assert len(one.packing) <= AT_ONCE
         assert len(one.evicted) == len(keys)
 
-    def test_many_agents_are_looked_at_in_turns_that_follow_each_other_at_once(self, wiring: Wiring) -> None:
+    def test_many_agents_are_scanned_in_consecutive_slices(self, wiring: Wiring) -> None:
         one = wiring.join(1, ["worker"])
         wiring.join(2, ["worker"])
         keys = keys_at(one, 24)
@@ -269,7 +269,7 @@ class TestLeaving:
         wiring.settle()
         assert not call.outcomes
 
-    def test_agents_of_the_last_host_move_when_another_one_joins_in_time(self, wiring: Wiring) -> None:
+    def test_agents_of_the_last_host_migrate_when_another_joins_in_time(self, wiring: Wiring) -> None:
         one = wiring.join(1, ["worker"])
         one.slow.add("worker/a")
         one.call("worker/a", "first")
@@ -280,7 +280,7 @@ class TestLeaving:
         assert active_at(wiring, "worker/a") == [2]
         assert two.seen("worker/a") == ["first"]
 
-    def test_agent_that_arrives_at_a_leaving_home_moves_on(self, wiring: Wiring) -> None:
+    def test_agent_that_arrives_at_a_leaving_home_migrates_again(self, wiring: Wiring) -> None:
         one, two, three = (wiring.join(name, ["worker"]) for name in (1, 2, 3))
         key = next(key for key in keys_at(one, 50) if _home_without(one, two, three, key) == two.node_id)
         one.call(key, "first")
@@ -336,7 +336,7 @@ class TestAdoption:
         assert call.outcomes == ["2:second"]
         assert two.seen(key) == ["second"]
 
-    def test_agent_moves_to_the_next_home_when_the_first_dies_during_adopt(self, wiring: Wiring) -> None:
+    def test_agent_migrates_to_the_next_home_when_the_first_dies_during_adopt(self, wiring: Wiring) -> None:
         caller, (one, two, three) = wiring.join(0), [wiring.join(name, ["worker"]) for name in (1, 2, 3)]
         key = next(key for key in keys_at(one, 50) if _home_without(one, two, three, key) == two.node_id)
         caller.call(key, "first")
@@ -367,7 +367,7 @@ class TestAdoption:
         assert one.seen(key) == ["first", "held"]
         assert not one.evicted
 
-    def test_state_is_given_up_when_the_agent_is_active_at_its_new_home(
+    def test_state_is_discarded_when_the_agent_is_active_at_its_new_home(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site, str]
     ) -> None:
         _, one, two, key = meeting
@@ -377,7 +377,7 @@ class TestAdoption:
         assert active_at(wiring, key) == [2]
         assert [gone.lost for gone in one.evicted] in (["it is active there already"], [""])
 
-    def test_agent_gives_way_while_the_home_that_has_its_state_does_not_answer(self, wiring: Wiring) -> None:
+    def test_agent_yields_while_the_home_that_has_its_state_does_not_respond(self, wiring: Wiring) -> None:
         caller, (one, two, three) = wiring.join(0), [wiring.join(name, ["worker"]) for name in (1, 2, 3)]
         key = next(key for key in keys_at(two, 50) if _home_without(two, one, three, key) == three.node_id)
         caller.call(key, "first")
@@ -393,7 +393,7 @@ class TestAdoption:
         assert two.state(key) is None
         assert held.outcomes == ["1:held"]
 
-    def test_agent_whose_state_is_being_loaded_goes_on_when_its_new_home_leaves(
+    def test_agent_whose_state_is_loading_migrates_again_when_its_new_home_leaves(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site, str]
     ) -> None:
         _, one, two, key = meeting
@@ -408,7 +408,7 @@ class TestAdoption:
         assert active_at(wiring, key) == [3]
         assert three.seen(key) == ["first"]
 
-    def test_agent_whose_state_is_being_loaded_gives_way_afterwards(self, wiring: Wiring) -> None:
+    def test_agent_whose_state_is_loading_yields_afterwards(self, wiring: Wiring) -> None:
         one, two, three = (wiring.join(name, ["worker"]) for name in (1, 2, 3))
         key = next(key for key in keys_at(three, 50) if _home_without(three, one, two, key) == two.node_id)
         three.call(key, "first")
@@ -440,7 +440,7 @@ class TestRebalance:
         wiring.settle()
         assert two.seen(key) == ["first", "second"]
 
-    def test_events_of_one_publisher_keep_their_order_while_the_agent_goes(self, wiring: Wiring) -> None:
+    def test_events_of_one_publisher_keep_their_order_during_migration(self, wiring: Wiring) -> None:
         caller, one = wiring.join(0), wiring.join(1, ["worker"], policy="rebalance")
         key = key_that_goes(one, node_id(2))
         one.slow.add(key)

@@ -44,7 +44,7 @@ def test_handler_stops_when_its_reader_reads_nothing(scene: Scene) -> None:
     assert not scene.has_credit
 
 
-def test_reader_that_goes_on_renews_the_credit(scene: Scene) -> None:
+def test_reading_renews_the_credit(scene: Scene) -> None:
     scene.send(AHEAD_BYTES)
     scene.wiring.settle()
     assert not scene.has_credit
@@ -62,7 +62,7 @@ def test_caller_ends_the_link_with_a_node_that_ignores_its_credit(scene: Scene) 
     assert strays == [WireCode.TOO_LARGE]
 
 
-def test_parts_of_a_call_that_was_given_up_are_dropped(scene: Scene) -> None:
+def test_parts_of_an_abandoned_call_are_dropped(scene: Scene) -> None:
     scene.send()
     scene.caller.cancel(scene.call)
     scene.wiring.settle()
@@ -78,7 +78,7 @@ def test_plain_call_gets_no_parts() -> None:
     assert (scene.call.parts, scene.call.outcomes) == ([], ["1:"])
 
 
-def test_credit_of_an_ended_call_is_not_that_of_the_next(scene: Scene) -> None:
+def test_credit_of_an_ended_call_does_not_carry_over(scene: Scene) -> None:
     scene.host.finish("worker/a")
     scene.caller.node._state.peer(scene.host.node_id).link.send(f.Credit(scene.call.sent_as, AHEAD_BYTES))
     call = scene.caller.call("worker/a")
@@ -86,7 +86,7 @@ def test_credit_of_an_ended_call_is_not_that_of_the_next(scene: Scene) -> None:
     assert not scene.host.node.parts.are_wanted(scene.caller.node_id, call.sent_as)
 
 
-def test_call_that_is_sent_on_takes_its_credit_along(scene: Scene) -> None:
+def test_redirected_call_keeps_its_credit(scene: Scene) -> None:
     other = scene.wiring.join(2, {"worker": 10**9})  # the home of all agents from now on
     other.slow.add("worker/a")
     call = Call(scene.caller, "worker/a", "", None)

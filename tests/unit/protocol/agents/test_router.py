@@ -19,7 +19,7 @@ def test_agents_that_are_active_here_are_listed(wiring: Wiring) -> None:
     assert sorted(one.node.agents.active()) == sorted(keys)
 
 
-def test_moved_is_learned_if_it_names_a_member_and_else_makes_the_sender_look_anew(wiring: Wiring) -> None:
+def test_moved_is_cached_if_it_names_a_member_and_otherwise_triggers_a_new_lookup(wiring: Wiring) -> None:
     caller, _, two = wiring.join(0), wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
     [key] = keys_at(two)
     agency = caller.node.agents
@@ -29,7 +29,7 @@ def test_moved_is_learned_if_it_names_a_member_and_else_makes_the_sender_look_an
     assert agency.locations.target(key) == node_id(2)
 
 
-def test_node_is_empty_once_nothing_is_left_that_another_could_take(wiring: Wiring) -> None:
+def test_node_is_empty_once_nothing_migratable_is_left(wiring: Wiring) -> None:
     one, two = wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
     [key] = keys_at(one)
     one.slow.add(key)
@@ -46,7 +46,7 @@ def test_node_is_empty_once_nothing_is_left_that_another_could_take(wiring: Wiri
     assert two.seen(key) == [""]
 
 
-def test_agents_go_once_though_leaving_is_published_twice(wiring: Wiring) -> None:
+def test_agents_migrate_once_though_leaving_is_published_twice(wiring: Wiring) -> None:
     one, _ = wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
     [key] = keys_at(one)
     one.call(key)
@@ -57,7 +57,7 @@ def test_agents_go_once_though_leaving_is_published_twice(wiring: Wiring) -> Non
     assert len(one.evicted) == 1
 
 
-def test_draws_differ_between_nodes_and_lie_below_one() -> None:
+def test_random_draws_differ_between_nodes_and_are_below_one() -> None:
     mine, others = (list(islice(_draws(node_id(name)), 200)) for name in (1, 2))
     assert mine != others
     assert all(0 <= number < 1 for number in mine)

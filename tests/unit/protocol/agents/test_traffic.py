@@ -26,7 +26,7 @@ def pair() -> tuple[Wiring, Site, Site]:
     return wiring, wiring.join(0, limits=NARROW), wiring.join(1, ["worker"])
 
 
-def test_call_to_who_is_no_member_is_refused_and_nothing_is_done(pair: tuple[Wiring, Site, Site]) -> None:
+def test_call_to_a_non_member_is_refused_without_effects(pair: tuple[Wiring, Site, Site]) -> None:
     wiring, caller, _ = pair
     assert not caller.node.call(node_id(9), request(1), "token", None, wiring.now_s)
     assert not caller.node._traffic._send_event(node_id(9), event("e"), None)
@@ -34,7 +34,7 @@ def test_call_to_who_is_no_member_is_refused_and_nothing_is_done(pair: tuple[Wir
     assert caller.node.unfinished_events == 0
 
 
-def test_call_ends_once_with_its_answer(pair: tuple[Wiring, Site, Site]) -> None:
+def test_call_ends_once_with_its_response(pair: tuple[Wiring, Site, Site]) -> None:
     wiring, caller, host = pair
     host.slow.add("worker/a")
     call = caller.call("worker/a", "x")
@@ -76,7 +76,7 @@ def test_calls_in_flight_end_as_lost_when_the_link_is_reset(pair: tuple[Wiring, 
     assert call.outcomes == ["PEER_LOST"]
 
 
-def test_call_window_is_told_of(pair: tuple[Wiring, Site, Site]) -> None:
+def test_call_window_state_is_reported(pair: tuple[Wiring, Site, Site]) -> None:
     wiring, caller, host = pair
     host.slow.add("worker/a")
     assert caller.node.can_send(host.node_id)
@@ -89,7 +89,7 @@ def test_call_window_is_told_of(pair: tuple[Wiring, Site, Site]) -> None:
     assert caller.node.can_send(host.node_id)
 
 
-def test_event_window_is_told_of_and_what_is_beyond_it_follows_in_order(pair: tuple[Wiring, Site, Site]) -> None:
+def test_event_window_state_is_reported_and_overflow_follows_in_order(pair: tuple[Wiring, Site, Site]) -> None:
     wiring, caller, host = pair
     host.slow.add("worker/a")
     for text in "abcd":
@@ -106,7 +106,7 @@ def test_event_window_is_told_of_and_what_is_beyond_it_follows_in_order(pair: tu
     assert caller.node.unfinished_events == 0
 
 
-def test_event_goes_straight_to_its_nodes_only_if_nothing_is_in_its_way(pair: tuple[Wiring, Site, Site]) -> None:
+def test_event_takes_the_fast_path_only_if_nothing_is_queued_ahead(pair: tuple[Wiring, Site, Site]) -> None:
     wiring, caller, host = pair
     host.slow.add("worker/a")
 
@@ -124,7 +124,7 @@ def test_event_goes_straight_to_its_nodes_only_if_nothing_is_in_its_way(pair: tu
     assert (host.seen("worker/a"), caller.node.unfinished_events) == (["a", "b"], 2)
 
 
-def test_event_goes_straight_to_no_other_node_than_those_before_it(pair: tuple[Wiring, Site, Site]) -> None:
+def test_event_takes_the_fast_path_only_to_the_nodes_of_its_predecessors(pair: tuple[Wiring, Site, Site]) -> None:
     wiring, caller, host = pair
     other = wiring.join(2, ["worker"])
     host.slow.add("worker/a")
@@ -151,7 +151,7 @@ def test_events_that_a_lost_peer_had_are_counted_and_those_of_others_are_not() -
     assert abandoned == [e.EventsAbandoned(two.node_id, 1)]
 
 
-def test_cancel_of_a_call_that_runs_is_for_the_application(pair: tuple[Wiring, Site, Site]) -> None:
+def test_cancel_of_a_running_call_is_passed_to_the_application(pair: tuple[Wiring, Site, Site]) -> None:
     wiring, caller, host = pair
     host.slow.add("worker/a")
     call = caller.call("worker/a")
@@ -185,7 +185,7 @@ def test_link_comes_up_again_when_both_ends_have_closed_it_at_once(pair: tuple[W
     assert call.outcomes == ["1:x"]
 
 
-def test_events_beyond_the_window_follow_as_soon_as_there_is_room(pair: tuple[Wiring, Site, Site]) -> None:
+def test_events_beyond_the_window_follow_as_soon_as_there_is_capacity(pair: tuple[Wiring, Site, Site]) -> None:
     wiring, caller, host = pair
     host.slow.add("worker/a")
     for text in "abcdef":
@@ -197,7 +197,7 @@ def test_events_beyond_the_window_follow_as_soon_as_there_is_room(pair: tuple[Wi
         host.finish("worker/a", 2)
 
 
-def test_publisher_waits_when_too_many_events_wait_for_their_way(pair: tuple[Wiring, Site, Site]) -> None:
+def test_publisher_waits_when_too_many_events_wait_for_a_route(pair: tuple[Wiring, Site, Site]) -> None:
     wiring, caller, host = pair
     wiring.join(2, ["worker"])
     [key] = keys_at(host)

@@ -130,19 +130,19 @@ class TestTheDead:
         assert bench.wait(DEAD.first_wait_s - 0.25) == []
         assert bench.wait(0.25) == ["x"]
 
-    def test_refused_dead_are_dialled_less_and_less_often(self, bench: Bench) -> None:
+    def test_dead_members_that_refuse_are_dialled_with_backoff(self, bench: Bench) -> None:
         bench.die("a", "x")
         bench.wait(DEAD.first_wait_s)
         assert bench.waits(6) == [2.0, 4.0, 8.0, 16.0, 16.0, 16.0]
 
-    def test_dial_that_nobody_refuses_goes_on(self, bench: Bench) -> None:
+    def test_dial_continues_unless_refused(self, bench: Bench) -> None:
         bench.die("a", "x")
         bench.wait(DEAD.first_wait_s)
         path = bench.path()
         bench.wait(60)
         assert bench.path() == path
 
-    def test_member_that_is_back_is_not_looked_for(self, bench: Bench) -> None:
+    def test_returned_member_is_no_longer_redialled(self, bench: Bench) -> None:
         bench.die("a", "x")
         assert bench.wait(DEAD.first_wait_s) == ["x"]
         change = bench.state.membership.merge(encode_record(make_record("a", 2, endpoints=("x",))), bench.now_s)
@@ -150,14 +150,16 @@ class TestTheDead:
         bench.dialling.changed(change, bench.now_s)
         assert bench.wait(60) == []
 
-    def test_dead_that_discovery_shows_are_dialled_at_once_where_it_shows_them(self, bench: Bench) -> None:
+    def test_rediscovered_dead_members_are_dialled_at_once_at_the_new_address(self, bench: Bench) -> None:
         bench.die("a", "x")
         bench.die("b", "y")
         bench.dialling.sighted(("x",), node_id("a"), bench.now_s)
         bench.dialling.sighted(("new",), node_id("b"), bench.now_s)
         assert bench.dialled() == ["x", "new"]
 
-    def test_silent_dead_are_dialled_now_and_then_after_their_tombstone_until_refused(self, bench: Bench) -> None:
+    def test_silent_dead_members_are_dialled_periodically_after_their_tombstone_until_refused(
+        self, bench: Bench
+    ) -> None:
         bench.die("a", "x")
         assert bench.wait(TOMBSTONE_LIFE_S - 1) == ["x"]
         bench.state.membership.expire(bench.now_s + 1)
@@ -166,7 +168,7 @@ class TestTheDead:
         bench.refuse()
         assert not any(bench.wait(1) for _ in range(60))
 
-    def test_newest_of_the_dead_are_looked_for_when_there_are_too_many(self, bench: Bench) -> None:
+    def test_newest_dead_members_are_redialled_when_there_are_too_many(self, bench: Bench) -> None:
         for number in range(DEAD.most + 1):
             bench.die(number, f"x{number}")
         assert bench.wait(60) == [f"x{number}" for number in range(1, DEAD.most + 1)]
@@ -179,7 +181,7 @@ class TestTheDead:
 
 
 class TestMembersAtForwarders:
-    def test_member_at_a_forwarder_is_dialled_at_once_and_then_less_and_less_often(self, bench: Bench) -> None:
+    def test_member_at_a_forwarder_is_dialled_at_once_and_then_with_backoff(self, bench: Bench) -> None:
         bench.forward("a", "x")
         assert bench.wait(0.25) == ["x"]
         assert bench.waits(6) == [5.0, 10.0, 20.0, 40.0, 60.0, 60.0]
@@ -197,7 +199,7 @@ class TestMembersAtForwarders:
         assert bench.wait(FORWARDED.try_s - 0.25) == ["x"]
         assert bench.wait(0.25) == []
 
-    def test_few_are_dialled_at_a_time(self, bench: Bench) -> None:
+    def test_concurrent_dials_are_bounded(self, bench: Bench) -> None:
         for number in range(2 * FORWARDED.most):
             bench.forward(number, f"x{number}")
         assert bench.wait(0.25) == [f"x{number}" for number in range(FORWARDED.most)]
@@ -210,7 +212,7 @@ class TestMembersAtForwarders:
         bench.candidates.hurry(node_id("a"), bench.now_s)
         assert bench.wait(0.25) == ["x"]
 
-    def test_another_process_at_the_members_address_is_no_peer_of_that_name(self, bench: Bench) -> None:
+    def test_another_process_at_the_members_address_is_not_taken_for_the_member(self, bench: Bench) -> None:
         bench.forward("a", "x")
         bench.wait(0.25)
         bench.candidates.answered(bench.path(), node_id("b"), bench.now_s)

@@ -73,7 +73,7 @@ def bench() -> Bench:
 
 class TestData:
     @pytest.mark.parametrize("source", [OWN, OTHER], ids=["ourselves", "another"])
-    def test_endpoint_of_somebody_else_gives_way_to_the_next_and_buries_nobody(
+    def test_endpoint_of_another_node_falls_back_to_the_next_without_declaring_a_death(
         self, bench: Bench, source: NodeId
     ) -> None:
         bench.reach()
@@ -82,7 +82,7 @@ class TestData:
         assert bench.buried == []
         assert bench.state.peers[PEER].path is None
 
-    def test_member_whose_endpoints_are_all_of_others_is_judged_and_dialled_again_later(self, bench: Bench) -> None:
+    def test_member_whose_endpoints_all_reach_other_nodes_is_judged_and_redialled_later(self, bench: Bench) -> None:
         bench.reach()
         bench.wrong(OTHER)
         bench.done()
@@ -94,7 +94,7 @@ class TestData:
         bench.pass_time(0.3)
         assert bench.done() == ["dial data://1"]
 
-    def test_member_that_was_there_is_gone_when_another_answers(self, bench: Bench) -> None:
+    def test_previously_connected_member_is_gone_when_another_node_answers(self, bench: Bench) -> None:
         bench.reach()
         path = bench.state.peers[PEER].dialled
         assert path is not None
@@ -103,7 +103,7 @@ class TestData:
         bench.lost.wrong_node(path, OTHER, bench.now_s)
         assert bench.buried == [PEER]
 
-    def test_stranger_whose_endpoints_are_all_of_others_is_forgotten(self, bench: Bench) -> None:
+    def test_unidentified_peer_whose_endpoints_all_reach_other_nodes_is_forgotten(self, bench: Bench) -> None:
         bench.dialling.sighted(("data://9",), OTHER, bench.now_s)
         path = bench.state.peers[OTHER].dialled
         assert path is not None
@@ -117,14 +117,14 @@ class TestData:
         bench.reach()
         assert bench.done() == ["dial data://2"]
 
-    def test_silent_endpoint_gives_way_to_the_next(self, bench: Bench) -> None:
+    def test_silent_endpoint_falls_back_to_the_next(self, bench: Bench) -> None:
         bench.reach()
         bench.pass_time(TRY_S + 0.3)
         assert bench.done() == ["dial data://1", "close", "dial data://2"]
 
 
 class TestGossip:
-    def test_pub_from_which_the_member_is_not_heard_gives_way_to_the_next(self, bench: Bench) -> None:
+    def test_silent_pub_falls_back_to_the_next(self, bench: Bench) -> None:
         bench.dialling.gossip.subscribe(bench.record, bench.now_s)
         bench.dialling.gossip_up("pub://1", bench.now_s)
         bench.pass_time(SILENT_BEATS + 0.3)

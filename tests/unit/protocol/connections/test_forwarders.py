@@ -104,10 +104,10 @@ def greeted(said: list[f.Frame]) -> int:
 
 
 class TestAttaching:
-    def test_forwarder_is_asked_as_soon_as_it_answers_the_dial(self, wire: Wire) -> None:
+    def test_attach_is_sent_as_soon_as_the_forwarder_answers_the_dial(self, wire: Wire) -> None:
         assert wire.up() == [f.Attach(1, 1, "default", 1)]
 
-    def test_question_goes_to_whoever_reads_it(self, wire: Wire) -> None:
+    def test_attach_is_addressed_to_any_receiver(self, wire: Wire) -> None:
         wire.node.add_forwarder("f1", wire.now_s)
         wire.settle()
         wire.node.path_up(wire.paths["f1"], wire.now_s)
@@ -115,20 +115,20 @@ class TestAttaching:
         assert path == wire.paths["f1"]
         assert decode_envelope(parts).destination == ANYONE
 
-    def test_question_is_repeated_until_it_is_answered(self, wire: Wire) -> None:
+    def test_attach_is_repeated_until_it_is_answered(self, wire: Wire) -> None:
         wire.up()
         assert len([frame for frame in wire.pass_time(3 * ASK_AGAIN_S) if isinstance(frame, f.Attach)]) == 3
         wire.listing()
         assert not any(isinstance(frame, f.Attach) for frame in wire.pass_time(SILENT_AFTER_S))
 
-    def test_node_is_synchronised_once_a_forwarder_has_told_who_is_there(self, wire: Wire) -> None:
+    def test_node_is_synchronised_once_a_forwarder_has_sent_its_roster(self, wire: Wire) -> None:
         wire.up()
         assert not wire.node.is_synchronised()
         wire.listing()
         assert wire.node.is_synchronised()
 
     @pytest.mark.parametrize("code", [WireCode.WRONG_CLUSTER, WireCode.VERSION_MISMATCH])
-    def test_forwarder_that_can_not_serve_us_is_not_asked_again_before_its_connection_is_new(
+    def test_forwarder_that_cannot_serve_us_is_not_retried_until_it_reconnects(
         self, wire: Wire, code: WireCode
     ) -> None:
         wire.up()
@@ -140,13 +140,13 @@ class TestAttaching:
         wire.node.path_up(wire.paths["f1"], wire.now_s)
         assert wire.said() == [f.Attach(1, 1, "default", 2)]
 
-    def test_full_forwarder_is_asked_again_later(self, wire: Wire) -> None:
+    def test_full_forwarder_is_retried_later(self, wire: Wire) -> None:
         wire.up()
         wire.hear(f.Bye(WireCode.FULL, "full"))
         assert wire.pass_time(ASK_LATER_S - 0.5) == []
         assert wire.pass_time(1.0) == [f.Attach(1, 1, "default", 2)]
 
-    def test_forwarder_that_has_forgotten_us_is_asked_at_once(self, wire: Wire) -> None:
+    def test_forwarder_that_has_forgotten_us_is_reattached_at_once(self, wire: Wire) -> None:
         wire.up()
         wire.listing()
         wire.pass_time(1.0)
@@ -170,7 +170,7 @@ class TestAttaching:
                 wire.hear(f.Pong(0))
         assert wire.attached
 
-    def test_no_more_forwarders_are_dialled_than_there_is_room_for(self, wire: Wire) -> None:
+    def test_number_of_dialled_forwarders_is_bounded(self, wire: Wire) -> None:
         for number in range(MAX_FORWARDERS):
             wire.up(f"f{number}")
         wire.node.add_forwarder("f16", wire.now_s)
@@ -178,7 +178,7 @@ class TestAttaching:
         assert len(wire.node._dialling.attachments) == MAX_FORWARDERS
         assert "f16" not in wire.paths
 
-    def test_forwarder_that_is_away_gives_way_to_one_that_a_name_leads_to_now(self, wire: Wire) -> None:
+    def test_unreachable_forwarder_is_replaced_by_a_newly_resolved_one(self, wire: Wire) -> None:
         for number in range(MAX_FORWARDERS):
             wire.up(f"f{number}")
         wire.node.path_down(wire.paths["f3"], wire.now_s)
@@ -187,7 +187,7 @@ class TestAttaching:
 
 
 class TestRoster:
-    def test_strangers_are_greeted(self, wire: Wire) -> None:
+    def test_unknown_nodes_are_greeted(self, wire: Wire) -> None:
         wire.up()
         wire.listing(PEER, node_id("b"))
         assert greeted(wire.said()) == 2
@@ -213,7 +213,7 @@ class TestRoster:
         wire.hear(f.Roster(1, True, True, [node_id("b")], []))
         assert greeted(wire.said()) == 2
 
-    def test_listing_replaces_what_was_known(self, wire: Wire) -> None:
+    def test_listing_replaces_the_previous_roster(self, wire: Wire) -> None:
         wire.up()
         wire.listing(PEER)
         wire.meet()
@@ -230,7 +230,7 @@ class TestRoster:
         wire.change([node_id(f"x{number}") for number in range(4_096)], [])
         assert len(attachment.roster) <= MAX_ROSTER
 
-    def test_node_can_not_speak_for_the_forwarder(self, wire: Wire) -> None:
+    def test_node_cannot_speak_for_the_forwarder(self, wire: Wire) -> None:
         wire.up()
         wire.listing(PEER)
         wire.said()
@@ -267,7 +267,7 @@ class TestPaths:
         assert path == wire.paths["f1"]
         assert decode_envelope(parts).destination == PEER
 
-    def test_what_is_unacknowledged_goes_to_the_other_forwarder_after_a_greeting(self, wire: Wire) -> None:
+    def test_unacknowledged_frames_go_to_the_other_forwarder_after_a_greeting(self, wire: Wire) -> None:
         wire.up("f1")
         wire.up("f2")
         wire.listing(PEER, endpoint="f1")
@@ -296,12 +296,12 @@ class TestPaths:
         assert wire.node._state.peers[PEER].load == 3
         assert wire.strays() == []
 
-    def test_gossip_on_another_path_is_stray(self, wire: Wire) -> None:
+    def test_gossip_on_another_path_is_invalid(self, wire: Wire) -> None:
         wire.node.receive(PEER, encode_gossip(Heartbeat(PEER, 1, 1, b"8 bytes.", 3)), wire.now_s)
         wire.settle()
         assert len(wire.strays()) == 1
 
-    def test_gossip_of_a_member_that_is_not_heard_is_asked_for(self, wire: Wire) -> None:
+    def test_gossip_of_an_unheard_member_is_requested(self, wire: Wire) -> None:
         wire.up()
         wire.listing(PEER)
         wire.meet()
@@ -315,7 +315,7 @@ class TestPaths:
                 return
         raise AssertionError("it was not told to stop")
 
-    def test_envelope_that_can_not_be_read_ends_the_link_of_its_author(self, wire: Wire) -> None:
+    def test_envelope_that_cannot_be_read_ends_the_link_of_its_author(self, wire: Wire) -> None:
         wire.up()
         wire.listing(PEER)
         wire.meet()

@@ -69,7 +69,7 @@ def test_member_without_endpoints_is_not_listened_to(bench: Bench) -> None:
     assert bench.gossip.dial_to(A) is None
 
 
-def test_refused_endpoint_gives_way_to_the_next(bench: Bench) -> None:
+def test_refused_endpoint_falls_back_to_the_next(bench: Bench) -> None:
     bench.want("a", "x", "y")
     bench.gossip.refused(A, NOW_S)
     assert bench.done() == [Unsubscribe("x"), Subscribe("y")]
@@ -98,7 +98,7 @@ class TestSharedEndpoint:
         assert bench.want("b", "x") == [], "it is connected"
         return bench
 
-    def test_connection_tells_of_neither_member_since_it_is_shared(self, bench: Bench) -> None:
+    def test_shared_connection_is_evidence_for_neither_member(self, bench: Bench) -> None:
         for member in (A, B):
             dial = bench.dial(member)
             assert (dial.up, dial.since_s) == (False, NOW_S)
@@ -106,7 +106,7 @@ class TestSharedEndpoint:
             assert not is_out_of_reach([dial], NOW_S + 3, NOW_S + NEVER_UP_AFTER_S), "this one is heard"
 
     @pytest.mark.parametrize(("dead", "alive"), [(A, B), (B, A)])
-    def test_connection_tells_of_the_one_that_is_left(self, bench: Bench, dead: NodeId, alive: NodeId) -> None:
+    def test_connection_is_evidence_for_the_remaining_member(self, bench: Bench, dead: NodeId, alive: NodeId) -> None:
         assert bench.drop(dead) == [], "the other is still listened to there"
         assert bench.dial(alive).up
         assert bench.drop(alive) == [Unsubscribe("x")]

@@ -60,7 +60,7 @@ def bring_up(side: Side, session: int = 1) -> None:
     sent(side)
 
 
-def test_hello_says_who_we_are_and_what_we_know(side: Side) -> None:
+def test_hello_carries_our_identity_and_known_session(side: Side) -> None:
     side.greeter.greet(side.peer, PATH, NOW_S)
     [(path, envelope)] = sent(side)
     own = side.state.membership
@@ -78,7 +78,7 @@ def test_hello_names_the_session_that_is_known_unless_it_is_to_be_forgotten(side
     assert known == [7, 0]
 
 
-def test_hello_is_repeated_with_growing_waits_until_it_is_answered(side: Side) -> None:
+def test_hello_is_repeated_with_backoff_until_it_is_answered(side: Side) -> None:
     side.greeter.greet(side.peer, PATH, NOW_S)
     waits = []
     now_s = NOW_S
@@ -121,7 +121,7 @@ def test_hello_is_answered_with_welcome_on_the_path_on_which_it_came(side: Side)
     assert side.peer.link.up
 
 
-def test_highest_version_that_both_speak_is_taken() -> None:
+def test_highest_common_version_is_chosen() -> None:
     side = make_side(protocol=(1, 3))
     side.greeter.hello(side.peer, PATH, 1, hello(versions=(2, 9)), NOW_S)
     [(_, envelope)] = sent(side)
@@ -141,7 +141,7 @@ def test_hello_of_a_newer_session_resets_the_link_first(side: Side) -> None:
     assert (side.peer.link.status, side.peer.link.peer_session) == (Status.UP, 2)
 
 
-def test_hello_that_speaks_of_a_lost_link_is_answered_with_hello(side: Side) -> None:
+def test_hello_that_refers_to_a_lost_link_is_answered_with_hello(side: Side) -> None:
     assert not side.greeter.hello(side.peer, PATH, 4, hello(known_session=99), NOW_S)
     [(_, envelope)] = sent(side)
     assert envelope.frames == [f.Hello(1, 1, "default", 0, side.state.membership.own_encoded)]
@@ -172,7 +172,7 @@ def test_welcome_that_names_an_old_session_changes_nothing(side: Side) -> None:
         (hello(versions=(2, 5)), WireCode.VERSION_MISMATCH, ["1 to 1", "2 to 5", "upgrade"]),
     ],
 )
-def test_hello_of_who_cannot_talk_with_us_is_refused_and_reported(
+def test_hello_of_an_incompatible_peer_is_refused_and_reported(
     side: Side, frame: f.Hello, code: WireCode, words: list[str]
 ) -> None:
     with pytest.raises(RemoteProtocolError) as error:

@@ -76,14 +76,14 @@ def bench() -> Bench:
     return Bench()
 
 
-def test_own_connection_of_a_peer_is_tried_when_the_pair_has_been_calm(bench: Bench) -> None:
+def test_peers_connection_is_probed_when_the_pair_has_been_idle(bench: Bench) -> None:
     bench.wait(CALM_S - 0.25)
     assert bench.take() == []
     bench.wait(0.5)
     assert bench.take() == [(bench.node_id, f.Ping(0, 0))]
 
 
-def test_dialled_connection_is_closed_and_the_peer_greeted_when_its_own_answers(bench: Bench) -> None:
+def test_dialled_connection_is_closed_and_the_peer_greeted_when_its_connection_responds(bench: Bench) -> None:
     bench.done()
     bench.wait(CALM_S + 0.5)
     bench.take()
@@ -95,7 +95,7 @@ def test_dialled_connection_is_closed_and_the_peer_greeted_when_its_own_answers(
     assert bench.peer.path == bench.node_id
 
 
-def test_nothing_is_closed_without_an_answer_on_the_peers_own_connection(bench: Bench) -> None:
+def test_nothing_is_closed_without_a_response_on_the_peers_own_connection(bench: Bench) -> None:
     bench.wait(CALM_S + 0.5)
     bench.answer(bench.dialled)
     bench.wait(60.0)
@@ -104,7 +104,7 @@ def test_nothing_is_closed_without_an_answer_on_the_peers_own_connection(bench: 
     assert 25 <= len(bench.take()) <= 31
 
 
-def test_answer_that_nobody_asked_for_closes_nothing(bench: Bench) -> None:
+def test_unsolicited_response_closes_nothing(bench: Bench) -> None:
     bench.answer()
     bench.wait(CALM_S / 2)
     bench.answer()
@@ -112,7 +112,7 @@ def test_answer_that_nobody_asked_for_closes_nothing(bench: Bench) -> None:
     assert (bench.peer.dialled, bench.peer.dialled_up) == (bench.dialled, True)
 
 
-def test_answer_that_comes_when_the_pair_is_at_work_again_closes_nothing(bench: Bench) -> None:
+def test_response_closes_nothing_once_the_pair_is_busy_again(bench: Bench) -> None:
     bench.wait(CALM_S + 0.5)
     bench.peer.link.send(request(1))
     bench.answer()
@@ -130,7 +130,7 @@ def test_node_with_the_lower_id_keeps_what_it_has_dialled() -> None:
 
 
 @pytest.mark.parametrize("lack", ["own connection", "gossip", "membership", "direct meeting"])
-def test_connection_is_kept_where_it_is_not_a_mere_spare(bench: Bench, lack: str) -> None:
+def test_connection_is_kept_unless_it_is_redundant(bench: Bench, lack: str) -> None:
     if lack == "own connection":
         bench.peer.accepted = False
     elif lack == "gossip":
@@ -147,7 +147,7 @@ def test_connection_is_kept_where_it_is_not_a_mere_spare(bench: Bench, lack: str
     assert bench.peer.dialled == bench.dialled
 
 
-def test_data_frames_put_off_the_end_of_the_spare(bench: Bench) -> None:
+def test_data_frames_postpone_closing_the_redundant_connection(bench: Bench) -> None:
     link = bench.peer.link
     for number in range(1, 9):
         bench.wait(CALM_S / 2)
@@ -157,7 +157,7 @@ def test_data_frames_put_off_the_end_of_the_spare(bench: Bench) -> None:
     assert not any(type(frame) is f.Ping for _, frame in bench.take())
 
 
-def test_peer_is_dialled_at_once_when_its_own_connection_takes_nothing(bench: Bench) -> None:
+def test_peer_is_dialled_at_once_when_its_connection_refuses_a_send(bench: Bench) -> None:
     bench.spare()
 
     bench.lost.send_failed(bench.node_id, bench.now_s)
@@ -182,7 +182,7 @@ def test_peer_that_is_listened_to_no_more_is_dialled_soon(bench: Bench) -> None:
     assert [effect.endpoint for effect in bench.done() if isinstance(effect, OpenPath)] == [DATA]
 
 
-def test_spare_is_closed_again_after_the_trouble(bench: Bench) -> None:
+def test_redundant_connection_is_closed_again_after_recovery(bench: Bench) -> None:
     bench.spare()
     bench.lost.send_failed(bench.node_id, bench.now_s)
     bench.dialling.path_up(bench.peer.dialled or 0, bench.now_s)
@@ -191,7 +191,7 @@ def test_spare_is_closed_again_after_the_trouble(bench: Bench) -> None:
     bench.spare()
 
 
-def test_member_at_rest_is_not_dialled_again_when_discovery_shows_it(bench: Bench) -> None:
+def test_idle_member_is_not_redialled_when_rediscovered(bench: Bench) -> None:
     bench.spare()
 
     bench.dialling.sighted((DATA,), bench.node_id, bench.now_s)

@@ -210,7 +210,7 @@ class TestJoining:
         assert 8 <= len(subscribed(effects)) <= 20
         assert not any(isinstance(effect, e.Unsubscribe) for effect in effects)
 
-    def test_newcomer_is_synchronised_after_three_answers(self) -> None:
+    def test_newcomer_is_synchronised_after_three_responses(self) -> None:
         newcomer = Listener(1)
         for name in "abcde":
             newcomer.greet(member(name, label=name))
@@ -229,7 +229,7 @@ class TestJoining:
         sent = member_of_it.greet(member("new", label="new"))
         assert [type(frame) for frame in sent] == [f.Welcome]
 
-    def test_member_of_a_large_cluster_does_not_dial_sighted_members(self) -> None:
+    def test_member_of_a_large_cluster_does_not_dial_discovered_members(self) -> None:
         listener = Listener(LARGE)
         listener.node.sighted(("data://new",), node_id("new"), listener.now_s)
         listener.node.sighted(("data://3",), node_id(3), listener.now_s)
@@ -237,21 +237,21 @@ class TestJoining:
         listener.hear(member("new"))
         assert not any(isinstance(effect, e.OpenPath) for effect in listener.pass_time(60.0))
 
-    def test_member_of_a_large_cluster_dials_sighted_nodes_that_gossip_does_not_know(self) -> None:
+    def test_member_of_a_large_cluster_dials_discovered_nodes_unknown_to_gossip(self) -> None:
         listener = Listener(LARGE)
         listener.node.sighted(("data://new",), node_id("new"), listener.now_s)
         assert not any(isinstance(effect, e.OpenPath) for effect in listener.pass_time(4.5))
         dials = [effect.endpoint for effect in listener.pass_time(10.0) if isinstance(effect, e.OpenPath)]
         assert dials == ["data://new"]
 
-    def test_newcomer_does_not_dial_all_sighted_nodes_at_once(self) -> None:
+    def test_newcomer_does_not_dial_all_discovered_nodes_at_once(self) -> None:
         newcomer = Listener(1)
         for number in range(500):
             newcomer.node.sighted((f"data://{number}",), node_id(number), newcomer.now_s)
         dials = [effect for effect in newcomer.pass_time(1.0) if isinstance(effect, e.OpenPath)]
         assert len(dials) == FULL_MESH_MAX
 
-    def test_unknown_sighted_nodes_are_dialled_at_a_bounded_rate(self) -> None:
+    def test_unknown_discovered_nodes_are_dialled_at_a_bounded_rate(self) -> None:
         node = Listener(1)
         dials = 0
         for number in range(5_000):
@@ -320,7 +320,7 @@ class TestDeaths:
         assert listener.node.membership.get(accused) is not None
         assert deltas(listener.pass_time(1.0)) == []
 
-    def test_only_the_latest_of_a_death_and_its_denial_is_published(self) -> None:
+    def test_only_the_latest_of_a_death_and_its_refutation_is_published(self) -> None:
         listener = Listener(LARGE)
         strangers = [number for number in range(LARGE - 1) if node_id(number) not in listener.node._listening._heard]
         denies, dies = strangers[:2]

@@ -26,7 +26,7 @@ class TestPendingCalls:
         calls.abandon(2)
         assert calls.next_id() == 3
 
-    def test_answer_ends_a_call_once_and_a_second_one_is_counted(self) -> None:
+    def test_response_ends_a_call_once_and_a_second_one_is_counted(self) -> None:
         calls = pending_calls(None)
         ended = calls.end(1, A)
         assert ended is not None
@@ -34,12 +34,12 @@ class TestPendingCalls:
         assert calls.end(1, A) is None
         assert (len(calls), calls.late_answers) == (0, 1)
 
-    def test_answer_of_another_peer_is_ignored(self) -> None:
+    def test_response_of_another_peer_is_ignored(self) -> None:
         calls = pending_calls(None)
         assert calls.end(1, B) is None
         assert (len(calls), calls.late_answers) == (1, 1)
 
-    def test_abandoned_call_has_no_other_end(self) -> None:
+    def test_abandoned_call_has_no_other_outcome(self) -> None:
         calls = pending_calls(5.0)
         assert calls.abandon(1) is not None
         assert calls.abandon(1) is None
@@ -93,13 +93,13 @@ class TestCallWindow:
         return calls
 
     @pytest.mark.parametrize("weights", [(0, 0, 0), (600, 400), (9_999,)])
-    def test_window_is_full_of_calls_or_of_bytes(self, weights: tuple[int, ...]) -> None:
+    def test_window_fills_by_calls_or_by_bytes(self, weights: tuple[int, ...]) -> None:
         calls = self.calls_of(*weights)
         assert not calls.has_room(A)
         assert calls.has_room(B), "each peer has a window of its own"
 
     @pytest.mark.parametrize("weights", [(), (0, 0), (600, 399)])
-    def test_window_has_room_below_both_bounds(self, weights: tuple[int, ...]) -> None:
+    def test_window_has_capacity_below_both_bounds(self, weights: tuple[int, ...]) -> None:
         assert self.calls_of(*weights).has_room(A)
 
     def test_full_window_does_not_block_calls_of_other_windows(self) -> None:
@@ -109,20 +109,20 @@ class TestCallWindow:
         assert has_room == {Window.SMALL: False, Window.MEDIUM: True, Window.LARGE: False, Window.NESTED: True}
         assert calls.unanswered(A) == 4
 
-    def test_window_of_nested_calls_is_full_with_several_times_as_many(self) -> None:
+    def test_nested_call_window_is_several_times_larger(self) -> None:
         calls = self.calls_of()
         while calls.has_room(A, Window.NESTED):
             calls.begin(calls.next_id(), A, "", None, 0, Window.NESTED)
         assert calls.unanswered(A) == LIMITS.nested * LIMITS.window_calls
 
-    def test_answer_makes_room(self) -> None:
+    def test_response_frees_capacity(self) -> None:
         calls = self.calls_of(400, 600)
         assert calls.end(1, A) is not None
         assert calls.has_room(A)
         assert calls.unanswered(A) == 1
 
     @pytest.mark.parametrize("give_up", ["abandon", "expire", "abandon_all"])
-    def test_abandoned_call_makes_room_when_it_is_answered(self, give_up: str) -> None:
+    def test_abandoned_call_frees_capacity_when_it_is_answered(self, give_up: str) -> None:
         calls = self.calls_of(0, 0, 0)
         if give_up == "abandon":
             calls.abandon(2)
@@ -177,12 +177,12 @@ class TestServedCalls:
         assert not served.end(A, 1)
         assert len(served) == 1
 
-    def test_call_served_with_nothing_to_keep_ends_too(self) -> None:
+    def test_served_call_without_context_also_ends(self) -> None:
         calls: ServedCalls[None] = ServedCalls()
         calls.arrived(A, 1, 0)
         assert calls.end(A, 1)
 
-    def test_loss_of_a_peer_ends_what_is_served_for_it(self, served: ServedCalls[str]) -> None:
+    def test_loss_of_a_peer_ends_its_incoming_calls(self, served: ServedCalls[str]) -> None:
         assert served.lose_peer(A) == ["a1"]
         assert not served.end(A, 1)
         assert served.end(B, 1)
@@ -217,7 +217,7 @@ class TestArrivedCalls:
         served.end(A, 1)
         served.arrived(A, 1, 0)
 
-    def test_loss_of_the_peer_forgets_what_it_has_asked(self) -> None:
+    def test_loss_of_the_peer_forgets_its_requests(self) -> None:
         served = self.served_of(6)
         served.lose_peer(A)
         served.arrived(A, 1, 0)

@@ -43,21 +43,21 @@ def test_outbox_takes_a_finish_once() -> None:
     assert outbox.has_room(), "the bytes were given back once"
 
 
-def test_outbox_has_no_room_when_its_window_is_full_of_events() -> None:
+def test_outbox_is_full_at_its_event_limit() -> None:
     outbox = outbox_with(0, 0, 0, payload_bytes=10_000)
     assert not outbox.has_room()
     outbox.done([2])
     assert outbox.has_room()
 
 
-def test_outbox_has_no_room_when_its_window_is_full_of_bytes() -> None:
+def test_outbox_is_full_at_its_byte_limit() -> None:
     outbox = outbox_with(60, 60)
     assert not outbox.has_room()
     outbox.done([1])
     assert outbox.has_room()
 
 
-def test_empty_outbox_has_room_for_an_event_of_any_size() -> None:
+def test_empty_outbox_accepts_an_event_of_any_size() -> None:
     assert outbox_with(window_events=1, payload_bytes=-2 * EMPTY_WEIGHT).has_room()
 
 
@@ -65,13 +65,13 @@ def test_events_of_no_size_fill_a_window_too() -> None:
     assert not outbox_with(0, 0, window_events=9, payload_bytes=0).has_room()
 
 
-def test_drained_outbox_gives_its_events_in_order_and_starts_anew() -> None:
+def test_drained_outbox_returns_its_events_in_order_and_resets() -> None:
     outbox = outbox_with(50, 50, 50)
     assert [kept.event.message_id for kept in outbox.drain()] == ["e1", "e2", "e3"]
     assert (len(outbox), outbox.has_room(), outbox.drain()) == (0, True, [])
 
 
-def test_one_event_of_each_count_of_hops_has_room_if_none_has_come_farther() -> None:
+def test_one_event_per_hop_count_exceeds_the_window_if_none_has_more_hops() -> None:
     outbox = outbox_with(0, 0, 0, payload_bytes=10_000)
     rooms = []
     for number, hops in enumerate((3, 1, 2, 5, 4), 4):
@@ -82,13 +82,13 @@ def test_one_event_of_each_count_of_hops_has_room_if_none_has_come_farther() -> 
     assert [hops for hops in range(7) if outbox.has_room(hops)] == [5, 6]
 
 
-def test_that_one_has_room_whatever_it_weighs() -> None:
+def test_event_that_may_exceed_the_window_can_have_any_size() -> None:
     outbox = outbox_with(10_000)
     outbox.sent(2, sent(replace(event("e2", text="x" * 10_000), hops=1)))
     assert (outbox.has_room(1), outbox.has_room(2)) == (False, True)
 
 
-def test_of_events_that_have_to_wait_those_that_have_come_farthest_go_first() -> None:
+def test_waiting_events_with_the_most_hops_go_first() -> None:
     outbox = outbox_with(0, 0, 0, payload_bytes=10_000)
     for hops in (0, 1, 2, 1):
         outbox.keep(Sent(replace(event(f"hops {hops}"), hops=hops), 1))
@@ -106,7 +106,7 @@ def test_of_events_that_have_to_wait_those_that_have_come_farthest_go_first() ->
     assert [one.event.message_id for one in outbox.drain()] == ["hops 2", "hops 1", "hops 1", "hops 0"]
 
 
-def test_inbox_takes_what_such_an_outbox_sends_and_no_more() -> None:
+def test_inbox_accepts_exactly_what_the_outbox_may_send() -> None:
     inbox = EventInbox(EventLimits(window_events=3))
     for number in range(6):
         inbox.came(number, 1)
@@ -118,7 +118,7 @@ def test_inbox_takes_what_such_an_outbox_sends_and_no_more() -> None:
     inbox.came(9, 1, hops=3)
 
 
-def test_event_that_has_to_wait_is_taken_in_its_turn_when_there_is_room() -> None:
+def test_waiting_event_is_sent_in_order_when_there_is_capacity() -> None:
     outbox = outbox_with(0, 0, 0, payload_bytes=10_000)
     for message_id in ("e4", "e5"):
         outbox.keep(Sent(event(message_id), 1))
@@ -134,7 +134,7 @@ def test_event_that_has_to_wait_is_taken_in_its_turn_when_there_is_room() -> Non
     assert len(outbox) == 3
 
 
-def test_drained_outbox_gives_what_waited_behind_what_was_sent() -> None:
+def test_drained_outbox_returns_waiting_events_after_sent_ones() -> None:
     outbox = outbox_with(0, 0, 0)
     outbox.keep(Sent(event("e4"), 1))
     assert [one.event.message_id for one in outbox.drain()] == ["e1", "e2", "e3", "e4"]
@@ -146,7 +146,7 @@ def inbox_with(count: int, *, weight: int = 0) -> tuple[EventInbox, list[Receipt
     return inbox, [inbox.came(number, weight) for number in range(1, count + 1)]
 
 
-def test_inbox_tells_the_number_of_an_event_once() -> None:
+def test_inbox_reports_the_number_of_an_event_once() -> None:
     inbox, [_, second] = inbox_with(2)
     assert (second.finish(), second.finish(), inbox.done, len(inbox)) == (True, False, [2], 1)
 
@@ -157,7 +157,7 @@ def test_event_is_finished_by_its_last_recipient() -> None:
     assert (receipt.finish(2), receipt.finish(), inbox.done) == (False, True, [1])
 
 
-def test_inbox_takes_what_a_sender_that_keeps_to_its_window_may_send() -> None:
+def test_inbox_accepts_a_sender_that_respects_its_window() -> None:
     inbox_with(3)[0].came(1, 0)
     inbox_with(1, weight=1_500)[0].came(1, 0)
 

@@ -133,7 +133,7 @@ class TestGreeting:
         assert link.hello(THEIRS, 0) is Greeting.GREET
         assert link.hello(THEIRS, OURS + 1) is Greeting.ADOPTED, "it names our session, so it is no old one"
 
-    def test_up_link_sends_again_after_the_first_answer_on_a_new_path_only(self) -> None:
+    def test_up_link_sends_again_after_the_first_response_on_a_new_path_only(self) -> None:
         link = make_link()
         send(link, 2)
         transmit(link)
@@ -190,7 +190,7 @@ class TestReset:
         assert [entry.number for entry in abandoned.maybe_delivered] == [1, 2]
         assert [entry.number for entry in abandoned.never_sent] == [3]
 
-    def test_reset_starts_both_directions_anew(self) -> None:
+    def test_reset_restarts_both_directions(self) -> None:
         link = make_link()
         send(link, 2)
         transmit(link)
@@ -284,7 +284,7 @@ class TestAcknowledgement:
         assert numbers_in(envelopes) == [1]
         assert controls_in(envelopes) == [f.Ack(gap=True)]
 
-    def test_link_sends_everything_unacknowledged_again_when_told_of_a_gap(self) -> None:
+    def test_link_retransmits_everything_unacknowledged_when_a_gap_is_reported(self) -> None:
         link = make_link()
         send(link, 3)
         transmit(link)
@@ -294,7 +294,7 @@ class TestAcknowledgement:
         assert numbers_in(transmit(link)) == [2, 3, 4]
         assert link.counters.resends == 2
 
-    def test_link_sends_a_view_again_as_it_was(self) -> None:
+    def test_link_retransmits_a_view_unchanged(self) -> None:
         link = make_link()
         link.send(f.Reply(1, "", "", memoryview(b"x" * 65_536)))
         sent = transmit(link)
@@ -334,7 +334,7 @@ class TestProbe:
         assert isinstance(ping, f.Ping)
         return link, ping
 
-    def test_link_asks_with_ping_when_its_oldest_frame_is_1_s_old(self) -> None:
+    def test_link_pings_when_its_oldest_frame_is_1_s_old(self) -> None:
         link = make_link()
         send(link, 3)
         transmit(link)
@@ -366,7 +366,7 @@ class TestProbe:
         transmit(link, NOW_S + 5)
         assert link.deadline_s() == NOW_S + 6
 
-    def test_link_asks_no_more_once_everything_is_acknowledged(self) -> None:
+    def test_link_stops_pinging_once_everything_is_acknowledged(self) -> None:
         link, _ = self.probed()
         receive(link, ack=3)
         assert link.deadline_s() is None
@@ -427,7 +427,7 @@ class TestWindow:
         receive(link, ack=1)
         assert numbers_in(transmit(link)) == [2]
 
-    def test_link_has_room_until_a_window_of_frames_waits(self) -> None:
+    def test_link_has_capacity_until_a_window_of_frames_is_queued(self) -> None:
         link = make_link(window_frames=2)
         send(link, 1)
         assert link.has_room()
@@ -438,7 +438,7 @@ class TestWindow:
         receive(link, ack=1)
         assert link.has_room()
 
-    def test_link_has_room_until_a_window_of_bytes_waits(self) -> None:
+    def test_link_has_capacity_until_a_window_of_bytes_is_queued(self) -> None:
         link = make_link(window_bytes=100)
         send(link, 1, size_bytes=100)
         assert not link.has_room()
@@ -447,7 +447,7 @@ class TestWindow:
         assert link.has_room()
 
 
-def test_capacity_of_the_line_is_measured_anew_when_frames_are_sent_again() -> None:
+def test_bandwidth_is_measured_again_after_a_retransmission() -> None:
     link = make_link(pieces=PieceLimits(whole_bytes=10, least_piece_bytes=10, most_piece_bytes=10, most_bytes=1_000))
     link.send(f.Reply(1, "", "", bytes(10_000)), 10_000)
     rounds = []

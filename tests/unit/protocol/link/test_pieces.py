@@ -37,7 +37,7 @@ def texts(host: Site) -> list[str]:
 class TestOrder:
     """What passes what."""
 
-    def test_small_call_and_its_answer_pass_large_ones_both_ways(self, pair: tuple[Wiring, Site, Site]) -> None:
+    def test_small_call_and_its_response_pass_large_ones_both_ways(self, pair: tuple[Wiring, Site, Site]) -> None:
         wiring, caller, host = pair
         large, small = caller.call("worker/a", LARGE), caller.call("worker/a", SMALL)
         wiring.settle(lambda: bool(small.outcomes))
@@ -49,7 +49,7 @@ class TestOrder:
         wiring.settle()
         assert large.outcomes == [f"1:{LARGE}"]
 
-    def test_large_calls_share_the_line(self, pair: tuple[Wiring, Site, Site]) -> None:
+    def test_large_calls_share_the_bandwidth(self, pair: tuple[Wiring, Site, Site]) -> None:
         wiring, caller, host = pair
         for text in (LARGE, LARGE, LARGE[:50]):
             caller.call("worker/a", text)
@@ -104,7 +104,7 @@ class TestEnds:
         assert (host.handled, len(host.node.served), caller.node.pending.unanswered(host.node_id)) == ([], 0, 0)
         assert caller.node.is_quiet()
 
-    def test_timeout_of_a_call_runs_while_its_pieces_arrive(self, pair: tuple[Wiring, Site, Site]) -> None:
+    def test_timeout_of_a_call_runs_while_its_fragments_arrive(self, pair: tuple[Wiring, Site, Site]) -> None:
         wiring, caller, host = pair
         host.slow.add("worker/a")
         caller.call("worker/a", LARGE, timeout_s=5.0)
@@ -147,7 +147,7 @@ class TestHostilePeer:
             pytest.param([(1, 25), (1, 10)], id="after the last one"),
         ],
     )
-    def test_piece_that_does_not_fit_is_refused(self, pieces: list[tuple[int, int]]) -> None:
+    def test_fragment_that_does_not_fit_is_refused(self, pieces: list[tuple[int, int]]) -> None:
         joiner = joiner_of(25)
         with pytest.raises(RemoteProtocolError) as caught:
             for number, size in pieces:
@@ -167,7 +167,7 @@ class TestHostilePeer:
             joiner.take(f.Piece(3, bytes(10)))
         assert caught.value.code is WireCode.TOO_LARGE
 
-    def test_complete_payloads_count_no_more(self) -> None:
+    def test_complete_payloads_no_longer_count(self) -> None:
         joiner = Reassembler(SIZES)
         for number in range(1, 5):
             joiner.announced(number, 0, f.Large(300, reply(number)), MAX_BYTES, 0.0)
@@ -180,7 +180,7 @@ class TestHostilePeer:
             joiner.announced(0, 0, f.Large(30, reply(1)), MAX_BYTES, 0.0)
         assert caught.value.code is WireCode.TOO_LARGE
 
-    def test_illegal_piece_resets_the_link_and_it_comes_back(self, pair: tuple[Wiring, Site, Site]) -> None:
+    def test_illegal_fragment_resets_the_link_and_it_comes_back(self, pair: tuple[Wiring, Site, Site]) -> None:
         wiring, caller, host = pair
         caller.node._state.peer(host.node_id).link.send(f.Piece(1, b"x"))
         caller.work()
@@ -203,13 +203,11 @@ class TestPace:
             pytest.param(5e7, 0.1, 5e7 * 0.1, 8 << 20, id="far line: enough to fill it"),
         ],
     )
-    def test_window_adapts_to_the_capacity_of_the_line(
-        self, bytes_per_s: float, way_s: float, least: float, most: float
-    ) -> None:
+    def test_window_adapts_to_the_bandwidth(self, bytes_per_s: float, way_s: float, least: float, most: float) -> None:
         assert least <= window_of_line(bytes_per_s, way_s) <= most
 
 
-def test_piece_on_a_fast_line_is_a_single_part() -> None:
+def test_fragment_on_a_fast_network_is_a_single_part() -> None:
     piece = f.Piece(1, bytes(PieceLimits().most_piece_bytes))
     wire = encode_envelope(f.Envelope(b"s" * 16, b"d" * 16, 1, 1, 1, 0, [piece]))
     assert len(wire) == 2, "the header and the payload"

@@ -21,7 +21,7 @@ def test_single_endpoint_is_kept_and_refused_at_once() -> None:
     assert (dial.endpoint, dial.refused) == ("a", True)
 
 
-def test_refused_endpoint_gives_way_to_the_next_until_all_were_refused() -> None:
+def test_refused_endpoint_falls_back_to_the_next_until_all_were_refused() -> None:
     dial = make_dial(3)
     assert [(dial.turned_away(), dial.endpoint, dial.refused) for _ in range(3)] == [
         (True, "b", False),
@@ -109,7 +109,7 @@ def test_only_endpoint_is_never_overdue() -> None:
     assert not make_dial(1).is_overdue(NOW_S + 1_000)
 
 
-def test_endpoint_that_is_up_is_overdue_only_if_the_target_owes_a_sign_of_life() -> None:
+def test_connected_endpoint_is_overdue_only_if_the_target_must_still_respond() -> None:
     dial = make_dial(2)
     dial.succeeded()
     assert not dial.is_overdue(NOW_S + 1_000)
@@ -118,7 +118,7 @@ def test_endpoint_that_is_up_is_overdue_only_if_the_target_owes_a_sign_of_life()
     assert not dial.is_overdue(NOW_S + 1_000, silent_after_s=3)
 
 
-def test_target_that_is_met_starts_over_with_short_waits() -> None:
+def test_reaching_the_target_resets_the_backoff() -> None:
     dial = make_dial(2)
     for _ in range(8):
         dial.move(NOW_S)
@@ -128,7 +128,7 @@ def test_target_that_is_met_starts_over_with_short_waits() -> None:
     assert dial.is_overdue(NOW_S + TRY_S)
 
 
-def test_endpoints_where_others_are_count_as_refused_until_the_target_is_met() -> None:
+def test_endpoints_of_other_nodes_count_as_refused_until_the_target_is_reached() -> None:
     dial = make_dial(2)
     seen = []
     for _ in range(2):

@@ -24,29 +24,29 @@ class TestEvidence:
     def test_member_that_is_not_dialled_is_not_judged(self) -> None:
         assert not is_out_of_reach([], 0.0, NOW_S)
 
-    def test_member_is_within_reach_while_one_connection_is_up(self) -> None:
+    def test_member_is_reachable_while_one_connection_is_up(self) -> None:
         assert not is_out_of_reach([refused(), up()], 0.0, NOW_S)
         assert not is_out_of_reach([up(), down(0.0)], 0.0, NOW_S)
 
-    def test_member_is_out_of_reach_when_it_refuses_and_nothing_is_up(self) -> None:
+    def test_member_is_unreachable_when_it_refuses_and_nothing_is_up(self) -> None:
         assert is_out_of_reach([refused(complete=True), down(NOW_S)], NOW_S, NOW_S)
 
-    def test_member_is_out_of_reach_when_a_lost_connection_is_not_complete_again_for_2_s(self) -> None:
+    def test_member_is_unreachable_when_a_lost_connection_is_not_complete_again_for_2_s(self) -> None:
         dials = [down(NOW_S, complete=True), down(NOW_S + 1)]
         assert not is_out_of_reach(dials, 0.0, NOW_S + LOST_AFTER_S - 0.01)
         assert is_out_of_reach(dials, 0.0, NOW_S + LOST_AFTER_S), "a dial begun since then does not make it younger"
 
-    def test_member_is_out_of_reach_when_no_first_connection_is_complete_for_5_s(self) -> None:
+    def test_member_is_unreachable_when_no_first_connection_is_complete_for_5_s(self) -> None:
         dials = [down(NOW_S), down(NOW_S - 3)]
         assert not is_out_of_reach(dials, 0.0, NOW_S + NEVER_UP_AFTER_S - 0.01)
         assert is_out_of_reach(dials, 0.0, NOW_S + NEVER_UP_AFTER_S)
 
-    def test_member_that_nobody_can_dial_is_within_reach_while_it_is_heard(self) -> None:
+    def test_member_that_nobody_can_dial_is_reachable_while_it_is_heard(self) -> None:
         dials = [refused(NOW_S - 60), down(NOW_S - 60)]
         assert not is_out_of_reach(dials, NOW_S - 2.9, NOW_S)
         assert is_out_of_reach(dials, NOW_S - 3, NOW_S)
 
-    def test_member_whose_connection_was_lost_is_within_reach_only_if_it_is_heard_after_that(self) -> None:
+    def test_member_whose_connection_was_lost_is_reachable_only_if_it_is_heard_after_that(self) -> None:
         dials = [refused(NOW_S, complete=True)]
         assert is_out_of_reach(dials, NOW_S + 0.01, NOW_S + 0.1), "this was on its way"
         assert not is_out_of_reach(dials, NOW_S + 0.1, NOW_S + 0.1)

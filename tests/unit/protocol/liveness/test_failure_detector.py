@@ -66,9 +66,7 @@ def bench() -> Bench:
 
 
 class TestOwnConnectionOfThePeer:
-    def test_connection_that_takes_a_ping_proves_nothing_once_a_dial_had_succeeded_and_is_down(
-        self, bench: Bench
-    ) -> None:
+    def test_connection_that_accepts_a_ping_proves_nothing_once_a_successful_dial_is_down(self, bench: Bench) -> None:
         bench.accept()
         bench.dialling.gossip.subscribe(bench.record, bench.now_s)
         bench.dialling.gossip_up(GOSSIP, bench.now_s)
@@ -78,7 +76,7 @@ class TestOwnConnectionOfThePeer:
         bench.pass_time(4.0)
         assert PEER in bench.buried
 
-    def test_connection_that_takes_a_ping_is_up_though_nobody_answers(self, bench: Bench) -> None:
+    def test_connection_that_accepts_a_ping_is_up_without_a_response(self, bench: Bench) -> None:
         bench.accept()
         bench.dialling.gossip.subscribe(bench.record, bench.now_s)
         bench.lost.gossip_refused(GOSSIP, bench.now_s)
@@ -86,7 +84,7 @@ class TestOwnConnectionOfThePeer:
         assert bench.buried == []
         assert 55 <= bench.pings() <= 61
 
-    def test_member_is_dead_soon_after_its_connection_took_no_ping(self, bench: Bench) -> None:
+    def test_member_is_dead_soon_after_its_connection_refuses_a_ping(self, bench: Bench) -> None:
         bench.accept()
         bench.dialling.gossip.subscribe(bench.record, bench.now_s)
         bench.lost.gossip_refused(GOSSIP, bench.now_s)
@@ -96,7 +94,7 @@ class TestOwnConnectionOfThePeer:
         bench.pass_time(0.05)
         assert bench.buried == [PEER]
 
-    def test_message_that_was_read_late_makes_no_dead_connection_live(self, bench: Bench) -> None:
+    def test_message_read_late_does_not_revive_a_dead_connection(self, bench: Bench) -> None:
         peer = bench.accept()
         bench.dialling.gossip.subscribe(bench.record, bench.now_s)
         bench.lost.gossip_refused(GOSSIP, bench.now_s)
@@ -119,19 +117,19 @@ class TestOwnConnectionOfThePeer:
 
 
 class TestDeathsThatOthersTellOf:
-    def test_member_that_we_are_connected_with_is_doubted_to_be_dead(self, bench: Bench) -> None:
+    def test_reported_death_is_doubted_while_our_gossip_connection_is_up(self, bench: Bench) -> None:
         bench.dialling.gossip.subscribe(bench.record, bench.now_s)
         assert not bench.detector.doubts_death(PEER, bench.now_s)
         bench.dialling.gossip_up(GOSSIP, bench.now_s)
         assert bench.detector.doubts_death(PEER, bench.now_s)
 
-    def test_member_that_has_a_connection_with_us_is_doubted_to_be_dead(self, bench: Bench) -> None:
+    def test_reported_death_of_a_member_that_dialled_us_is_doubted(self, bench: Bench) -> None:
         bench.accept()
         assert bench.detector.doubts_death(PEER, bench.now_s)
         bench.pass_time(1.0)
         assert bench.buried == []
 
-    def test_member_whose_connection_shows_to_be_gone_is_dead(self, bench: Bench) -> None:
+    def test_member_whose_connection_proves_to_be_gone_is_dead(self, bench: Bench) -> None:
         bench.accept()
         assert bench.detector.doubts_death(PEER, bench.now_s)
         bench.lost.send_failed(PEER, bench.now_s)
@@ -161,7 +159,7 @@ class TestStanding:
         bench.pass_time(30.0)
         assert bench.standing() is Standing.UP
 
-    def test_member_that_others_are_asked_about_is_suspected(self, bench: Bench) -> None:
+    def test_member_being_probed_by_others_is_suspected(self, bench: Bench) -> None:
         bench.state.membership.merge(encode_record(make_record("helper")), bench.now_s)
         helper = bench.state.peer(node_id("helper"))
         helper.accepted = True
@@ -179,7 +177,7 @@ class TestAsleep:
         bench.pass_time(1.0)
         return bench
 
-    def test_refusals_that_waited_to_be_read_count_for_nothing_and_a_fresh_one_counts(self, bench: Bench) -> None:
+    def test_stale_refusals_are_ignored_and_a_fresh_one_counts(self, bench: Bench) -> None:
         bench.now_s += 5.0
         bench.lost.gossip_refused(GOSSIP, bench.now_s)
         bench.lost.tick(bench.now_s)
@@ -189,7 +187,7 @@ class TestAsleep:
         bench.lost.gossip_refused(GOSSIP, bench.now_s)
         assert bench.buried == [PEER]
 
-    def test_waits_begin_anew(self, bench: Bench) -> None:
+    def test_timeouts_restart_after_a_sleep(self, bench: Bench) -> None:
         bench.lost.gossip_down(GOSSIP, bench.now_s)
         bench.pass_time(1.5)
         bench.now_s += 5.0
@@ -198,7 +196,7 @@ class TestAsleep:
         bench.pass_time(0.7)
         assert bench.buried[0] == PEER
 
-    def test_suspicions_are_dropped(self, bench: Bench) -> None:
+    def test_suspicions_are_dropped_after_a_sleep(self, bench: Bench) -> None:
         bench.state.membership.merge(encode_record(make_record("helper")), bench.now_s)
         bench.state.peer(node_id("helper")).accepted = True
         bench.lost.gossip_refused(GOSSIP, bench.now_s)
@@ -213,7 +211,7 @@ class TestAsleep:
         bench.lost.gossip_refused(GOSSIP, bench.now_s)
         assert bench.buried == [PEER]
 
-    def test_process_that_waits_for_others_can_tell_whether_it_was_asleep_meanwhile(self, bench: Bench) -> None:
+    def test_waiting_process_detects_that_it_was_asleep(self, bench: Bench) -> None:
         began_s = bench.now_s
         bench.pass_time(2.0)
         awake = bench.detector.has_stalled_since(began_s, bench.now_s)
@@ -226,7 +224,7 @@ class TestAsleep:
 
 
 class TestStuck:
-    def test_call_that_no_path_takes_ends(self, bench: Bench) -> None:
+    def test_call_without_a_usable_path_ends(self, bench: Bench) -> None:
         bench.dialling.gossip.subscribe(bench.record, bench.now_s)
         bench.dialling.gossip_up(GOSSIP, bench.now_s)
         bench.state.pending.begin(1, PEER, "token", None)

@@ -38,7 +38,7 @@ def registry() -> Registry:
     return Registry(make_record("own", label="own"))
 
 
-def test_newcomer_that_was_started_later_takes_the_place_of_the_older_one(registry: Registry) -> None:
+def test_later_incarnation_supersedes_the_older_one(registry: Registry) -> None:
     registry.joins(life("old", 1))
     registry.joins(life("new", 2))
     assert registry.buried == [node_id("old")]
@@ -58,7 +58,7 @@ def test_newcomer_that_was_started_later_takes_the_place_of_the_older_one(regist
     ],
     ids=["same time", "later", "older says no time", "newcomer says no time", "other id", "no id", "leaving"],
 )
-def test_others_stay(registry: Registry, older: Record, newer: Record) -> None:
+def test_unrelated_members_are_not_superseded(registry: Registry, older: Record, newer: Record) -> None:
     registry.joins(older)
     registry.joins(newer)
     assert registry.buried == []
@@ -76,21 +76,21 @@ def test_older_one_that_refutes_its_death_is_not_superseded_again(registry: Regi
     assert registry.buried == [node_id("old")]
 
 
-def test_one_that_is_gone_is_superseded_by_nobody(registry: Registry) -> None:
+def test_departed_member_is_not_superseded(registry: Registry) -> None:
     registry.joins(life("old", 1))
     registry.is_gone(life("old", 1))
     registry.joins(life("new", 2))
     assert registry.buried == []
 
 
-def test_process_that_joins_itself_judges_nobody() -> None:
+def test_joining_process_supersedes_nobody() -> None:
     registry = Registry(make_record("own", phase=Phase.JOINING, label="own"))
     registry.joins(life("old", 1))
     registry.joins(life("new", 2))
     assert registry.buried == []
 
 
-def test_process_whose_own_place_is_taken_tells_its_people_and_stays() -> None:
+def test_superseded_process_notifies_the_application_and_stays() -> None:
     registry = Registry(life("own", 1))
     registry.joins(life("new", 2))
     assert registry.buried == []

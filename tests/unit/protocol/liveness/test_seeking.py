@@ -61,7 +61,7 @@ def bench() -> Bench:
     return Bench()
 
 
-def test_member_that_does_not_answer_is_sought_soon_and_then_more_and_more_seldom(bench: Bench) -> None:
+def test_unresponsive_member_is_sought_soon_and_then_with_backoff(bench: Bench) -> None:
     assert bench.seek(SEEK_AFTER_S - 0.25) == []
     assert bench.seek(0.25) == [(HELPER, f.Seek(SOUGHT, OWN))]
     assert len(bench.seek(AGAIN_S)) == 1
@@ -89,7 +89,7 @@ def test_node_that_is_sought_dials_the_seeker(bench: Bench) -> None:
     assert bench.dialled == [ASKER]
 
 
-def test_node_that_is_sought_over_a_connection_that_it_has_shows_it_to_the_seeker(bench: Bench) -> None:
+def test_sought_node_uses_its_existing_connection_to_the_seeker(bench: Bench) -> None:
     bench.seeking.asked(bench.state.peers[HELPER], f.Seek(OWN, ASKER), bench.now_s)
     assert bench.sent() == [(ASKER, f.Ping(0, 0))]
     bench.seeking.asked(bench.state.peers[HELPER], f.Seek(OWN, SOUGHT), bench.now_s)
@@ -101,7 +101,7 @@ def test_node_that_is_sought_by_somebody_unknown_does_nothing(bench: Bench) -> N
     assert bench.dialled == []
 
 
-def test_question_is_passed_on_to_a_member_with_a_link_and_no_further(bench: Bench) -> None:
+def test_seek_is_forwarded_only_to_a_linked_member(bench: Bench) -> None:
     asker = bench.state.peers[ASKER]
     bench.seeking.asked(asker, f.Seek(HELPER, ASKER), bench.now_s)
     assert bench.sent() == [(HELPER, f.Seek(HELPER, ASKER))]

@@ -93,7 +93,7 @@ def bench() -> Bench:
 
 
 class TestAccusing:
-    def test_suspect_is_asked_about_at_three_others(self, bench: Bench) -> None:
+    def test_suspect_is_probed_by_three_other_members(self, bench: Bench) -> None:
         probes = bench.accuse()
         assert len(probes) == HELPERS
         assert SUSPECT not in probes
@@ -103,12 +103,12 @@ class TestAccusing:
         bench.accuse()
         assert bench.accuse() == {}
 
-    def test_suspect_is_buried_at_once_when_there_is_nobody_to_ask(self) -> None:
+    def test_suspect_is_declared_dead_at_once_when_there_is_nobody_to_ask(self) -> None:
         bench = Bench(helpers=0)
         assert bench.accuse() == {}
         assert bench.buried == [SUSPECT]
 
-    def test_suspect_is_buried_when_the_last_helper_denies_it(self, bench: Bench) -> None:
+    def test_suspect_is_declared_dead_when_the_last_helper_denies_it(self, bench: Bench) -> None:
         *others, last = bench.accuse().items()
         for helper, probe in others:
             bench.answer(helper, probe, connected=False)
@@ -116,7 +116,7 @@ class TestAccusing:
         bench.answer(*last, connected=False)
         assert bench.buried == [SUSPECT]
 
-    def test_suspect_is_buried_when_nobody_has_answered_in_time(self, bench: Bench) -> None:
+    def test_suspect_is_declared_dead_when_nobody_has_answered_in_time(self, bench: Bench) -> None:
         bench.accuse()
         assert bench.state.wake_s <= bench.now_s + PROBE_WAIT_S
         bench.pass_time(PROBE_WAIT_S - 0.01)
@@ -124,7 +124,7 @@ class TestAccusing:
         bench.pass_time(0.01)
         assert bench.buried == [SUSPECT]
 
-    def test_suspect_that_is_within_reach_again_is_suspected_no_more(self, bench: Bench) -> None:
+    def test_suspect_that_is_reachable_again_is_suspected_no_more(self, bench: Bench) -> None:
         bench.accuse()
         bench.out_of_reach.clear()
         bench.pass_time(0.1)
@@ -132,7 +132,7 @@ class TestAccusing:
         bench.pass_time(10.0)
         assert bench.buried == []
 
-    def test_answers_that_were_not_asked_for_change_nothing(self, bench: Bench) -> None:
+    def test_responses_that_were_not_asked_for_change_nothing(self, bench: Bench) -> None:
         probes = bench.accuse()
         stranger = next(peer for peer in bench.state.peers if peer not in probes)
         probe = next(iter(probes.values()))
@@ -149,19 +149,19 @@ class TestAccusing:
             bench.answer(helper, probe, connected=False)
         assert bench.buried == []
 
-    def test_answers_that_waited_while_this_node_was_asleep_change_nothing(self, bench: Bench) -> None:
+    def test_responses_that_waited_while_this_node_was_asleep_change_nothing(self, bench: Bench) -> None:
         probes = bench.accuse()
         bench.stalled = True
         for helper, probe in probes.items():
             bench.answer(helper, probe, connected=False)
         assert bench.buried == []
 
-    def test_helpers_are_those_that_were_heard_lately(self, bench: Bench) -> None:
+    def test_helpers_are_recently_heard_members(self, bench: Bench) -> None:
         for name in (0, 2):
             bench.state.peers[node_id(name)].heard_s -= 10.0
         assert bench.accuse().keys() == {node_id(1), node_id(3), node_id(4)}
 
-    def test_no_suspect_is_asked_about_another(self, bench: Bench) -> None:
+    def test_suspects_are_not_used_as_helpers(self, bench: Bench) -> None:
         for name in (0, 1):
             bench.out_of_reach.add(node_id(name))
             bench.suspicions.accuse(node_id(name), bench.now_s)
@@ -198,7 +198,7 @@ class TestSupport:
         bench.pass_time(PROBE_WAIT_S)
         assert bench.buried == []
 
-    def test_supported_suspect_is_asked_about_again_soon_and_then_less_and_less_often(self, bench: Bench) -> None:
+    def test_supported_suspect_is_probed_again_soon_and_then_with_backoff(self, bench: Bench) -> None:
         waits: list[float] = []
         self.support(bench)
         session = bench.state.peers[SUSPECT].link.session
@@ -218,7 +218,7 @@ class TestSupport:
         bench.pass_time(QUICK_S)
         assert bench.probes().keys() != first.keys()
 
-    def test_suspect_that_nobody_supports_any_more_is_buried(self, bench: Bench) -> None:
+    def test_suspect_that_nobody_supports_any_more_is_declared_dead(self, bench: Bench) -> None:
         self.support(bench)
         bench.pass_time(QUICK_S)
         for helper, probe in bench.probes().items():
@@ -240,13 +240,13 @@ class TestAnswering:
     def test_probe_about_ourselves_is_answered_with_yes(self, bench: Bench) -> None:
         assert self.asked(bench, bench.state.node_id) == [(node_id(0), f.Probed(7, bench.state.node_id, True))]
 
-    def test_probe_about_nobody_we_know_is_answered_with_no_and_costs_nothing(self, bench: Bench) -> None:
+    def test_probe_about_an_unknown_node_is_denied_and_costs_nothing(self, bench: Bench) -> None:
         unknown = node_id("unknown")
         assert self.asked(bench, unknown) == [(node_id(0), f.Probed(7, unknown, False))]
         assert unknown not in bench.state.peers
 
     @pytest.mark.parametrize("reached", [True, False])
-    def test_member_that_we_have_no_connection_with_is_dialled_before_the_answer(
+    def test_member_that_we_have_no_connection_with_is_dialled_before_the_response(
         self, bench: Bench, reached: bool
     ) -> None:
         bench.reached[SUSPECT] = None
@@ -256,7 +256,7 @@ class TestAnswering:
         bench.pass_time(0.05)
         assert bench.controls() == [(node_id(0), f.Probed(7, SUSPECT, reached))]
 
-    def test_answer_is_no_when_the_dial_takes_too_long(self, bench: Bench) -> None:
+    def test_probe_is_denied_when_the_dial_takes_too_long(self, bench: Bench) -> None:
         bench.reached[SUSPECT] = None
         self.asked(bench)
         bench.pass_time(ANSWER_WITHIN_S - 0.01)
@@ -266,7 +266,7 @@ class TestAnswering:
         bench.pass_time(1.0)
         assert bench.controls() == []
 
-    def test_questions_beyond_the_bound_are_answered_at_once(self, bench: Bench) -> None:
+    def test_probes_beyond_the_bound_are_answered_at_once(self, bench: Bench) -> None:
         bench.reached[SUSPECT] = None
         for token in range(MAX_QUESTIONS):
             assert self.asked(bench, token=token) == []

@@ -120,7 +120,7 @@ class TestHomes:
 
 class TestPolicies:
     @pytest.mark.parametrize("policy", Policy)
-    def test_policy_is_what_the_hosts_say(self, policy: Policy) -> None:
+    def test_policy_is_taken_from_the_hosts(self, policy: Policy) -> None:
         assert directory_of(host(1, policy.value), host(2, policy.value)).policy("worker") is policy
 
     def test_type_without_hosts_is_by_key(self) -> None:
@@ -129,7 +129,7 @@ class TestPolicies:
     def test_unknown_policy_that_all_hosts_name_counts_as_by_key(self) -> None:
         assert directory_of(host(1, "by_the_moon"), host(2, "by_the_moon")).policy("worker") is Policy.BY_KEY
 
-    def test_hosts_that_disagree_are_a_conflict_that_names_two_and_what_they_say(self) -> None:
+    def test_policy_conflict_names_two_hosts_and_their_policies(self) -> None:
         directory = directory_of(host(4, "random"), host(2, "by_key"), host(3, "by_key"), host(5, "rebalance"))
         conflict = PolicyConflict("worker", node_id(2), "by_key", node_id(4), "random")
         assert directory.policy("worker") == conflict
@@ -140,7 +140,7 @@ class TestPolicies:
         assert directory.policy("worker") == PolicyConflict("worker", node_id(1), "by_the_moon", node_id(2), "by_key")
 
     @pytest.mark.parametrize("end", [None, host(2, "by_key"), host(2, "random", phase=Phase.LEAVING)])
-    def test_conflict_ends_when_the_last_host_that_differs_gives_way(self, end: Record | None) -> None:
+    def test_conflict_ends_when_the_last_differing_host_conforms(self, end: Record | None) -> None:
         directory = directory_of(host(1), host(2, "random"))
         directory.replace(host(2, "random"), end)
         assert directory.policy("worker") is Policy.BY_KEY

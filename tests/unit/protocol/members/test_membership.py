@@ -62,7 +62,7 @@ class TestOwnRecord:
         merge(table, "own", 6, label="not ours")
         assert (table.own.version, table.own.instance_id) == (7, "")
 
-    def test_news_of_ourselves_at_the_highest_version_is_refused(self) -> None:
+    def test_update_about_ourselves_at_the_highest_version_is_refused(self) -> None:
         table = make_table()
         with pytest.raises(RemoteProtocolError) as death:
             table.mark_dead(node_id("own"), MAX_UINT, NOW_S)
@@ -162,7 +162,7 @@ class TestDeath:
 
 
 class TestTombstones:
-    def test_tombstones_are_forgotten_after_their_life(self) -> None:
+    def test_tombstones_expire(self) -> None:
         table = make_table()
         table.mark_dead(A, 1, NOW_S)
         table.mark_dead(B, 1, NOW_S + 100)
@@ -171,7 +171,7 @@ class TestTombstones:
         table.expire(NOW_S + TOMBSTONE_LIFE_S)
         assert (table.has_tombstone(A), table.has_tombstone(B)) == (False, True)
 
-    def test_old_news_does_not_prolong_a_tombstone(self) -> None:
+    def test_stale_updates_do_not_prolong_a_tombstone(self) -> None:
         table = make_table()
         table.mark_dead(A, 2, NOW_S)
         table.mark_dead(A, 2, NOW_S + 500)
@@ -179,7 +179,7 @@ class TestTombstones:
         table.expire(NOW_S + TOMBSTONE_LIFE_S)
         assert not table.has_tombstone(A)
 
-    def test_oldest_tombstones_go_when_there_are_too_many(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_oldest_tombstones_are_evicted_when_there_are_too_many(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(membership_module, "MAX_TOMBSTONES", 2)
         table = make_table()
         for name in ("a", "b", "c"):
@@ -206,7 +206,7 @@ class TestDigest:
 
 
 class TestPulling:
-    def test_answer_holds_what_the_puller_lacks(self) -> None:
+    def test_response_holds_what_the_puller_lacks(self) -> None:
         table = make_table()
         merge(table, "a", 2)
         merge(table, "b", 1)
@@ -214,7 +214,7 @@ class TestPulling:
         assert chunks == [[table.encoded(A)]]
         assert (deaths, wanted) == ([], False)
 
-    def test_answer_names_dead_nodes_that_the_puller_believes_alive(self) -> None:
+    def test_response_names_dead_nodes_that_the_puller_believes_alive(self) -> None:
         table = make_table()
         table.mark_dead(A, 4, NOW_S)
         table.mark_dead(B, 4, NOW_S)
@@ -234,7 +234,7 @@ class TestPulling:
         merge(table, "a", 2)
         assert not table.newer_than([entry])[2]
 
-    def test_answer_comes_in_chunks_of_1_mib_or_one_record(self) -> None:
+    def test_response_comes_in_chunks_of_1_mib_or_one_record(self) -> None:
         table = make_table()
         for name, size in (("a", 600_000), ("b", 600_000), ("c", 100), ("d", 2_000_000)):
             record = replace(make_record(name), readable={"x" * size: ()})
@@ -243,6 +243,6 @@ class TestPulling:
         assert sorted(record for chunk in chunks for record in chunk) == sorted(encode_record(r) for r in table.live())
         assert all(len(chunk) == 1 or sum(map(len, chunk)) <= MAX_PUSH_BYTES for chunk in chunks)
 
-    def test_answer_to_a_puller_that_lacks_nothing_is_one_empty_chunk(self) -> None:
+    def test_response_to_a_puller_that_lacks_nothing_is_one_empty_chunk(self) -> None:
         table = make_table()
         assert table.newer_than([(node_id("own"), 1, False)]) == ([[]], [], False)

@@ -84,7 +84,7 @@ def test_discarding_an_unknown_node_changes_nothing() -> None:
 
 @settings(max_examples=25)
 @given(large)
-def test_news_of_any_member_reaches_every_other_in_few_hops(ids: list[NodeId]) -> None:
+def test_update_from_any_member_reaches_every_other_in_few_hops(ids: list[NodeId]) -> None:
     graph = listeners_of(graph_of(ids))
     for start in ids[:20]:
         hops = hops_from(start, graph)
@@ -131,7 +131,7 @@ def test_survivors_are_connected_when_a_third_died_at_once(seed: int) -> None:
     assert len(hops_from(start, listeners_of(left))) == len(left)
 
 
-def test_similar_ids_get_places_far_apart() -> None:
+def test_similar_ids_get_distant_positions() -> None:
     places = sorted(place(node_id(number)) for number in range(1_000))
     assert places[0] >= 0
     assert places[-1] < 1

@@ -172,7 +172,7 @@ class TestLeastLoaded:
         sender.loads[ONE] = 1
         assert sender.shares({ONE: 1, TWO: 1, THREE: 1}).keys() == {TWO, THREE}
 
-    def test_load_stays_nearly_even_without_answers(self) -> None:
+    def test_load_stays_nearly_even_without_responses(self) -> None:
         sender = Sender(Policy.LEAST_LOADED)
         hosts = [node_id(number) for number in range(1, 21)]
         for _ in range(2_000):

@@ -165,7 +165,7 @@ class TestAttaching:
         bench.attach(C)
         assert set(bench.relay.attached) == {B, C}
 
-    def test_unattached_sender_is_told_to_attach_at_a_bounded_rate(self, bench: Bench) -> None:
+    def test_unattached_sender_is_asked_to_attach_at_a_bounded_rate(self, bench: Bench) -> None:
         bench.attach(B)
         [(_, bye)] = said(bench.receive(A, request(A, B)))
         assert isinstance(bye, f.Bye)
@@ -226,7 +226,7 @@ class TestRelaying:
         assert bench.wait(0) == [(A, change(gone=[D]))]
         assert bench.relay.counters.dropped == {"not attached": 4}
 
-    def test_untaken_messages_are_bounded(self) -> None:
+    def test_undelivered_messages_are_bounded(self) -> None:
         bench = Bench(max_sends=3)
         bench.attach(A, B)
         for _ in range(5):
@@ -238,7 +238,7 @@ class TestRelaying:
         bench.attach(A)
         assert bench.say(A, f.Ping(5, 0), to=ANYONE) == [(A, f.Pong(5))]
 
-    def test_frame_that_is_not_for_forwarders_is_stray(self, bench: Bench) -> None:
+    def test_frame_that_is_not_for_forwarders_is_invalid(self, bench: Bench) -> None:
         bench.attach(A)
         assert bench.say(A, f.Hello(1, 1, CLUSTER, 0, b"")) == []
         assert bench.receive(A, envelope(A, FORWARDER)) == []
@@ -411,7 +411,7 @@ class TestLosing:
         assert heard[0] == f.Roster(0, True, True, [A], [])
         assert set(map(str, heard[1:])) == {str(change())}
 
-    def test_detached_node_is_told_to_attach_however_lately_it_was_told_before(self, bench: Bench) -> None:
+    def test_detached_node_is_asked_to_attach_despite_the_rate_limit(self, bench: Bench) -> None:
         for _ in range(2):
             [(_, bye)] = said(bench.receive(A, request(A, B)))
             assert isinstance(bye, f.Bye)

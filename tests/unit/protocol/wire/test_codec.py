@@ -63,7 +63,7 @@ def viewed(frame: f.Frame) -> Any:
     ],
     ids=lambda frame: type(frame).__name__,
 )
-def test_view_of_a_message_is_handed_on_without_a_copy(frame: f.Frame) -> None:
+def test_view_of_a_message_is_passed_on_without_a_copy(frame: f.Frame) -> None:
     read = viewed(frame)
 
     assert read == frame
@@ -82,7 +82,7 @@ def test_view_of_a_message_is_handed_on_without_a_copy(frame: f.Frame) -> None:
     ],
     ids=lambda frame: type(frame).__name__,
 )
-def test_view_of_what_is_no_message_is_read_as_bytes(frame: f.Frame) -> None:
+def test_view_of_a_non_message_is_read_as_bytes(frame: f.Frame) -> None:
     read = viewed(frame)
 
     assert read == frame
@@ -224,7 +224,7 @@ def test_small_payload_is_read_from_a_part_of_its_own_too() -> None:
     assert frame == reply(1, b"small")
 
 
-def test_large_payload_is_handed_on_without_a_copy() -> None:
+def test_large_payload_is_passed_on_without_a_copy() -> None:
     payload = b"x" * 10_000
 
     parts = codec.encode_envelope(data(reply(1, payload)))
@@ -302,7 +302,7 @@ def test_claim_of_4096_agents_passes() -> None:
     assert codec.decode_envelope(codec.encode_envelope(envelope)) == envelope
 
 
-def test_census_of_a_type_passes_when_an_agent_id_just_has_room_for_it() -> None:
+def test_census_passes_for_the_longest_agent_type() -> None:
     envelope = data(f.Census(1, "😀" * (MAX_AGENT_ID_CHARS - 1), b"viewview"))
 
     assert codec.decode_envelope(codec.encode_envelope(envelope)) == envelope
@@ -341,7 +341,7 @@ def test_agent_id_of_1024_characters_passes() -> None:
     assert codec.decode_envelope(codec.encode_envelope(envelope)) == envelope
 
 
-def test_encoder_refuses_a_header_over_its_bound_and_gives_both_figures() -> None:
+def test_encoder_refuses_an_oversized_header_with_both_sizes() -> None:
     errors = [f.Error(number, 1, "E", "x" * 65_536, b"") for number in range(17)]
 
     with pytest.raises(MessageTooLargeError) as caught:
@@ -350,14 +350,14 @@ def test_encoder_refuses_a_header_over_its_bound_and_gives_both_figures() -> Non
     assert caught.value.size_bytes > caught.value.limit_bytes == codec.MAX_HEADER_BYTES
 
 
-def test_payload_passes_when_it_has_just_the_bytes_allowed() -> None:
+def test_payload_at_the_size_limit_passes() -> None:
     parts = codec.encode_envelope(data(reply(1, b"12345")))
 
     assert codec.decode_envelope(parts, max_payload_bytes=5) == data(reply(1, b"12345"))
 
 
 @pytest.mark.parametrize("at", [0, 1, 2])
-def test_payload_is_refused_when_it_has_a_byte_more_than_allowed(at: int) -> None:
+def test_payload_one_byte_over_the_limit_is_refused(at: int) -> None:
     payloads = [b"12345"] * 3
     payloads[at] = b"123456"
     parts = codec.encode_envelope(data(*[reply(number, payload) for number, payload in enumerate(payloads)]))
@@ -409,7 +409,7 @@ def peak_bytes(work: Callable[[], object]) -> int:
 
 
 @pytest.mark.parametrize("header", CLAIMS.values(), ids=CLAIMS)
-def test_header_of_nested_arrays_is_refused_within_little_memory_when_each_claims(header: bytes) -> None:
+def test_header_of_nested_arrays_with_false_lengths_is_refused_within_little_memory(header: bytes) -> None:
     assert peak_bytes(lambda: codec.decode_envelope([header])) < MIB
 
 
@@ -451,7 +451,7 @@ def test_hostile_records_are_refused_within_little_more_memory_than_their_bytes(
     assert peak_bytes(lambda: codec.unpack_records(payload)) < 3 * len(payload) + MIB // 4
 
 
-def test_header_is_refused_with_a_typed_error_when_its_layout_is_900_arrays_in_one_another() -> None:
+def test_header_of_900_nested_arrays_is_refused_with_a_typed_error() -> None:
     rest = msgpack.packb([SOURCE, DESTINATION, 3, 0, 0, 0, [[5, 7]]])[1:]
 
     refusal_of([b"\x98" + b"\x91" * 900 + b"\x01" + rest])

@@ -156,7 +156,7 @@ def test_kind_of_a_subscription_comes_back_as_a_kind(kind: SubscriptionKind) -> 
     assert decode_record(encode_record(record)).subscriptions["s"].kind is kind
 
 
-def test_idempotent_message_types_and_store_stand_where_the_specification_puts_them() -> None:
+def test_idempotent_message_types_and_store_are_at_their_specified_positions() -> None:
     types = {"b": HostedType("rebalance", 1, frozenset({"Task", "Ask"}), "3f2a")}
 
     wire = msgpack.unpackb(encode_record(replace(RECORD, types=types)))

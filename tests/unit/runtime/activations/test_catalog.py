@@ -47,7 +47,7 @@ async def slow(agents: Catalog) -> SlowFactory:
     return factory
 
 
-async def test_agent_is_made_once_for_all_who_ask_while_it_is_being_made(agents: Catalog, slow: SlowFactory) -> None:
+async def test_agent_is_created_once_for_concurrent_requests(agents: Catalog, slow: SlowFactory) -> None:
     asking = [asyncio.ensure_future(agents.get(KEY)) for _ in range(5)]
     await within(slow.begun.wait())
     slow.go_on.set()
@@ -57,7 +57,7 @@ async def test_agent_is_made_once_for_all_who_ask_while_it_is_being_made(agents:
     assert await agents.get(KEY) is made[0]
 
 
-async def test_who_asked_first_goes_on_first(agents: Catalog, slow: SlowFactory) -> None:
+async def test_waiters_resume_in_request_order(agents: Catalog, slow: SlowFactory) -> None:
     order: list[int] = []
 
     async def ask(number: int) -> None:
@@ -72,7 +72,7 @@ async def test_who_asked_first_goes_on_first(agents: Catalog, slow: SlowFactory)
     assert order == list(range(6))
 
 
-async def test_exception_of_a_factory_is_everybodys_who_waits_and_the_next_one_tries_again(
+async def test_factory_exception_reaches_all_waiters_and_the_next_request_retries(
     agents: Catalog, slow: SlowFactory
 ) -> None:
     slow.errors.append(PermissionError("not yet"))
@@ -85,7 +85,9 @@ async def test_exception_of_a_factory_is_everybodys_who_waits_and_the_next_one_t
     assert slow.calls == 2
 
 
-async def test_factory_goes_on_for_the_others_if_the_first_gives_up(agents: Catalog, slow: SlowFactory) -> None:
+async def test_factory_continues_for_other_waiters_if_the_first_is_cancelled(
+    agents: Catalog, slow: SlowFactory
+) -> None:
     first, *others = [asyncio.ensure_future(agents.get(KEY)) for _ in range(3)]
     await within(slow.begun.wait())
     first.cancel()
@@ -97,7 +99,7 @@ async def test_factory_goes_on_for_the_others_if_the_first_gives_up(agents: Cata
         await first
 
 
-async def test_one_who_waits_and_gives_up_takes_the_agent_from_nobody(agents: Catalog, slow: SlowFactory) -> None:
+async def test_cancelled_waiter_does_not_affect_the_others(agents: Catalog, slow: SlowFactory) -> None:
     first, second, third = [asyncio.ensure_future(agents.get(KEY)) for _ in range(3)]
     await within(slow.begun.wait())
     second.cancel()
@@ -107,7 +109,7 @@ async def test_one_who_waits_and_gives_up_takes_the_agent_from_nobody(agents: Ca
 
 
 @pytest.mark.parametrize("has_moved", [False, True])
-async def test_factory_that_nobody_waits_for_goes_on_unless_its_agent_has_moved(agents, slow, has_moved) -> None:
+async def test_factory_without_waiters_continues_unless_its_agent_has_migrated(agents, slow, has_moved) -> None:
     first = asyncio.ensure_future(agents.get(KEY))
     await within(slow.begun.wait())
     first.cancel()
@@ -143,12 +145,12 @@ async def test_agent_of_another_class_than_expected_is_a_value_error(agents: Cat
         await agents.get(KEY)
 
 
-async def test_type_that_is_not_here_is_a_lookup_error(agents: Catalog) -> None:
+async def test_unregistered_type_is_a_lookup_error(agents: Catalog) -> None:
     with pytest.raises(LookupError, match="echo"):
         await agents.get(KEY)
 
 
-async def test_pinned_instance_is_found_and_no_other_of_its_type_is_made(agents: Catalog) -> None:
+async def test_pinned_instance_is_found_and_no_other_of_its_type_is_created(agents: Catalog) -> None:
     pinned = Echo()
     await agents.add_instance(pinned, agent("echo", "one"))
     assert await agents.get("echo/one") is pinned
@@ -169,7 +171,7 @@ async def test_type_is_hosted_by_a_factory_or_pinned_and_not_both(agents: Catalo
             await agents.add_instance(Echo(), agent("echo", "one"))
 
 
-async def test_states_of_agents_that_are_not_there_yet_make_them(agents: Catalog) -> None:
+async def test_loading_state_creates_missing_agents(agents: Catalog) -> None:
     agents.add_factory("counter", Counter, Counter)
     await agents.load_state({"counter/a": {"total": 1}, "nobody/b": {"total": 2}})
     assert await agents.save_state() == {"counter/a": {"total": 1}}

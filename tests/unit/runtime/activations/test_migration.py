@@ -25,7 +25,7 @@ class Saving(Counter):
         return await super().save_state()
 
 
-async def test_state_of_an_agent_that_has_gone_on_before_it_was_made_is_not_kept(wired: WiredCluster) -> None:
+async def test_state_is_dropped_when_its_agent_migrates_again_before_creation(wired: WiredCluster) -> None:
     host = await wired.host(Counter)
     running = host._lifecycle.running
     assert running is not None
@@ -35,7 +35,7 @@ async def test_state_of_an_agent_that_has_gone_on_before_it_was_made_is_not_kept
     assert await within(host.send_message(Number(1), agent("counter", "a"))) == Number(1)
 
 
-async def test_no_more_states_are_saved_while_many_are_on_their_way(
+async def test_no_more_states_are_saved_while_many_are_in_transit(
     wired: WiredCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(states, "MAX_ON_WAY_BYTES", 1)

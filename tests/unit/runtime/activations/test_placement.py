@@ -67,19 +67,19 @@ class Saving(Forgetful):
 
 
 class TestPlacement:
-    def test_class_says_by_the_decorator_how_its_agents_are_placed(self) -> None:
+    def test_decorator_sets_the_class_placement(self) -> None:
         assert placement_of(Mover) == Placement("rebalance", 30)
 
-    def test_class_without_decorator_says_nothing(self) -> None:
+    def test_class_without_decorator_has_no_placement(self) -> None:
         assert placement_of(Worker) == Placement(None, None)
 
-    def test_class_is_placed_as_its_base_is(self) -> None:
+    def test_class_inherits_the_placement_of_its_base(self) -> None:
         class Child(Mover):
             pass
 
         assert placement_of(Child) == Placement("rebalance", 30)
 
-    def test_what_a_decorator_leaves_out_is_as_in_the_base(self) -> None:
+    def test_omitted_decorator_arguments_are_inherited(self) -> None:
         @placement(weight=5)
         class Light(Mover):
             pass
@@ -96,11 +96,11 @@ class TestPlacement:
         with pytest.raises(ConfigError, match="policy='sticky': write one of by_key, rebalance, least_loaded"):
             placement("sticky")
 
-    def test_wrong_weight_is_a_config_error(self) -> None:
+    def test_invalid_weight_is_a_config_error(self) -> None:
         with pytest.raises(ConfigError, match="weight=-1: write a whole number"):
             placement("random", weight=-1)
 
-    def test_decorator_without_parentheses_is_a_type_error_that_says_what_to_write(self) -> None:
+    def test_decorator_without_parentheses_is_a_type_error_that_suggests_a_fix(self) -> None:
         with pytest.raises(TypeError, match=r'write @placement\("rebalance"\)'):
             placement(Worker)  # type: ignore[arg-type]
 
@@ -117,14 +117,14 @@ def hosted(cls: type[BaseAgent] | None, **settings: Any) -> HostedType:
 
 
 class TestHostedType:
-    def test_type_is_placed_by_key_with_the_weight_of_the_process_if_nothing_is_said(self) -> None:
+    def test_type_defaults_to_by_key_with_the_process_weight(self) -> None:
         assert hosted(Forgetful) == hosted(None) == HostedType("by_key", 100)
         assert hosted(Forgetful, weight=7) == HostedType("by_key", 7)
 
-    def test_class_is_heard_before_the_defaults(self) -> None:
+    def test_class_placement_overrides_defaults(self) -> None:
         assert hosted(Mover, weight=7) == MOVER
 
-    def test_settings_are_heard_before_the_class(self) -> None:
+    def test_settings_override_class_placement(self) -> None:
         assert hosted(Mover, placements={"worker": "random"}) == HostedType("random", 30)
         assert hosted(Mover, placements={"worker": Placement(weight=0)}) == replace(MOVER, weight=0)
         assert hosted(None, placements={"worker": Placement("local_first", 3)}) == HostedType("local_first", 3)
@@ -143,7 +143,7 @@ class TestHostedType:
         with pytest.raises(ConfigError, match="expected_class="):
             hosted(None, placements={"worker": "rebalance"})
 
-    def test_idempotent_messages_are_told(self) -> None:
+    def test_idempotent_messages_are_listed(self) -> None:
         class Careful(RoutedAgent):
             @idempotent
             @rpc
@@ -157,7 +157,7 @@ class TestIdempotent:
     @pytest.mark.parametrize(
         "decorator", [message_handler, rpc, message_handler(match=lambda *_: True), rpc(match=lambda *_: True)]
     )
-    def test_mark_stands_above_or_below_the_handler_decorator(self, decorator: Callable[..., Any]) -> None:
+    def test_mark_works_above_or_below_the_handler_decorator(self, decorator: Callable[..., Any]) -> None:
         class Careful(RoutedAgent):
             @idempotent
             @decorator
@@ -199,7 +199,7 @@ class TestIdempotent:
 
         assert idempotent_messages(Careful) == {Ask, Tell}
 
-    def test_values_have_the_names_under_which_they_travel(self) -> None:
+    def test_idempotent_message_types_use_their_wire_names(self) -> None:
         class Careful(RoutedAgent):
             @idempotent
             @rpc
@@ -208,7 +208,7 @@ class TestIdempotent:
 
         assert hosted(Careful).idempotent == {"int"}
 
-    def test_mark_is_inherited_and_lost_where_the_handler_is_written_anew(self) -> None:
+    def test_mark_is_inherited_unless_the_handler_is_overridden(self) -> None:
         class Careful(RoutedAgent):
             @idempotent
             @rpc
@@ -250,12 +250,12 @@ class TestIdempotent:
             idempotent_messages(Torn)
 
     @pytest.mark.parametrize("wrong", [Worker, "on_ask", staticmethod(len)])
-    def test_mark_of_anything_but_a_method_is_a_type_error_that_says_what_to_write(self, wrong: Any) -> None:
+    def test_mark_on_a_non_method_is_a_type_error_that_suggests_a_fix(self, wrong: Any) -> None:
         with pytest.raises(TypeError, match="write it, without parentheses, above or below @message_handler"):
             idempotent(wrong)
 
 
-async def test_registration_of_what_cannot_be_placed_is_refused_and_leaves_nothing(wired: WiredCluster) -> None:
+async def test_registration_with_invalid_placement_is_refused_and_leaves_nothing(wired: WiredCluster) -> None:
     runtime = await wired.host(placements={"forgetful": "rebalance"})
     with pytest.raises(ConfigError, match="no save_state and no load_state"):
         await Forgetful.register(runtime, "forgetful", lambda: Forgetful(""))
@@ -263,7 +263,7 @@ async def test_registration_of_what_cannot_be_placed_is_refused_and_leaves_nothi
     await eventually(lambda: node_of(runtime).record.types.keys() == {"worker"})
 
 
-async def test_record_tells_how_each_type_is_placed(wired: WiredCluster) -> None:
+async def test_record_lists_the_placement_of_each_type(wired: WiredCluster) -> None:
     host = await wired.host(Worker, Mover, weight=40, placements={"worker": "least_loaded"})
     other = await wired.host()
 

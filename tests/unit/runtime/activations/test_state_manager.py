@@ -35,7 +35,7 @@ def kept(store: FaultyStore, key: str = "counter/default") -> Any:
 
 
 class TestDurability:
-    async def test_answer_waits_for_its_state(self, wired: WiredCluster, store: FaultyStore) -> None:
+    async def test_response_waits_for_the_commit(self, wired: WiredCluster, store: FaultyStore) -> None:
         host = await wired.host(Counter, state=store)
         store.gate.clear()
         call = asyncio.ensure_future(host.send_message(Number(1), COUNTER))
@@ -54,14 +54,14 @@ class TestDurability:
         assert await within(caller.send_message(Number(0), COUNTER)) == Number(2)
         assert len(store.written) == written == 2
 
-    async def test_calls_at_once_share_a_commit(self, wired: WiredCluster, store: FaultyStore) -> None:
+    async def test_concurrent_calls_share_a_commit(self, wired: WiredCluster, store: FaultyStore) -> None:
         host = await wired.host(Counter, state=store)
         await within(host.send_message(Number(1), COUNTER))
         calls = [host.send_message(Number(1), COUNTER) for _ in range(100)]
         assert max((await within(asyncio.gather(*calls))), key=lambda number: number.value) == Number(101)
         assert len(store.written) < 10
 
-    async def test_many_agents_are_saved_by_turns(
+    async def test_many_agents_are_saved_in_slices(
         self, wired: WiredCluster, store: FaultyStore, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr("zmqagents.runtime.activations.state_manager.SAVES", 7)
@@ -71,7 +71,7 @@ class TestDurability:
         assert max(map(len, store.commits)) <= 7
         assert [kept(store, str(one)) for one in agents] == [{"total": 2}] * 50
 
-    async def test_killed_host_forgets_no_answered_call(self, wired: WiredCluster, store: FaultyStore) -> None:
+    async def test_killed_host_loses_no_confirmed_call(self, wired: WiredCluster, store: FaultyStore) -> None:
         first = await wired.host(Counter, state=store)
         second, caller = await wired.host(Counter, state=store), await wired.host()
         await eventually(lambda: joined_peers(caller) == joined_peers(first) == joined_peers(second) == 2)
@@ -89,7 +89,7 @@ class TestDurability:
             await within(host.send_message(Number(5), agent("clumsy")))
         assert kept(store, "clumsy/default") == {"total": 5}
 
-    async def test_event_is_done_once_its_state_is_kept(self, wired: WiredCluster, store: FaultyStore) -> None:
+    async def test_event_is_done_once_its_state_is_committed(self, wired: WiredCluster, store: FaultyStore) -> None:
         host, publisher = await wired.pair(Listener, state=store)
         store.gate.clear()
         await within(publisher.publish_message(Number(2), DefaultTopicId()))
@@ -99,9 +99,7 @@ class TestDurability:
         await eventually(lambda: node_of(publisher).unfinished_events == 0)
         assert kept(store, "listener/default") == {"total": 2}
 
-    async def test_runtime_that_starts_again_goes_on_from_the_store(
-        self, wired: WiredCluster, store: FaultyStore
-    ) -> None:
+    async def test_restarted_runtime_resumes_from_the_store(self, wired: WiredCluster, store: FaultyStore) -> None:
         host = await wired.host(Counter, state=store)
         await within(host.send_message(Number(1), COUNTER))
         await within(host.stop())
@@ -113,7 +111,7 @@ class TestDurability:
 
 
 class TestFaults:
-    async def test_store_that_is_away_is_a_state_error_and_the_agent_goes_on_later(
+    async def test_unavailable_store_is_a_state_error_and_the_agent_recovers(
         self, wired: WiredCluster, store: FaultyStore, caplog: pytest.LogCaptureFixture
     ) -> None:
         host, caller = await wired.pair(Counter, state=store)
@@ -127,7 +125,7 @@ class TestFaults:
         store.data.is_away = False
         assert await within(host.send_message(Number(1), COUNTER)) == Number(2)
 
-    async def test_commit_whose_answer_is_lost_is_not_taken_for_kept(
+    async def test_commit_with_a_lost_response_is_not_treated_as_committed(
         self, wired: WiredCluster, store: FaultyStore
     ) -> None:
         host = await wired.host(Counter, state=store)
@@ -171,7 +169,7 @@ class TestFaults:
                 await within(host.send_message(Number(1), COUNTER))
         assert kept(store) == {"sum": 3}
 
-    async def test_event_is_handled_again_if_its_state_was_not_kept(
+    async def test_event_is_handled_again_if_its_state_was_not_committed(
         self, wired: WiredCluster, store: FaultyStore, caplog: pytest.LogCaptureFixture
     ) -> None:
         host = await wired.host(Listener, state=store)
@@ -182,7 +180,7 @@ class TestFaults:
         await eventually(lambda: "listener/default" in store.rows_by_key and kept(store, "listener/default"))
         assert kept(store, "listener/default") == {"total": 2}
 
-    async def test_event_whose_state_cannot_be_kept_ends_as_a_dead_letter(
+    async def test_event_whose_state_cannot_be_committed_is_dead_lettered(
         self, wired: WiredCluster, store: FaultyStore, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         host, publisher = await wired.pair(Listener, state=store)
@@ -232,7 +230,7 @@ class TestFencing:
 
 
 class TestMoves:
-    async def test_agents_of_a_host_that_leaves_go_on_from_the_store(
+    async def test_agents_of_a_leaving_host_resume_from_the_store(
         self, wired: WiredCluster, store: FaultyStore
     ) -> None:
         leaving = await wired.host(Counter, state=store)
@@ -246,7 +244,9 @@ class TestMoves:
         totals = [(await within(staying.send_message(Number(0), one))).value for one in agents]
         assert sorted(totals) == [1] * 19 + [100]
 
-    async def test_states_go_along_if_the_store_is_away(self, wired: WiredCluster, store: FaultyStore) -> None:
+    async def test_states_migrate_with_their_agents_if_the_store_is_unavailable(
+        self, wired: WiredCluster, store: FaultyStore
+    ) -> None:
         leaving = await wired.host(Counter, state=store)
         await within(leaving.send_message(Number(1), COUNTER))
         staying = await wired.host(Counter, state=store)
@@ -284,12 +284,12 @@ class TestWhoIsKept:
         assert kept(store, "lazier/default") == {"total": 1}
 
     @pytest.mark.parametrize("cls", ["Forgetful", "Spread"])
-    async def test_class_that_wants_none_has_no_row(self, wired: WiredCluster, store: FaultyStore, cls: str) -> None:
+    async def test_class_that_opts_out_has_no_row(self, wired: WiredCluster, store: FaultyStore, cls: str) -> None:
         host = await wired.host(globals()[cls], state=store)
         assert await within(host.send_message(Number(1), agent(cls.lower()))) == Number(1)
         assert not store.rows_by_key
 
-    async def test_registered_instance_is_kept(self, wired: WiredCluster, store: FaultyStore) -> None:
+    async def test_registered_instance_is_persisted(self, wired: WiredCluster, store: FaultyStore) -> None:
         for total in (1, 2):
             runtime = wired.make(state=store)
             await runtime.register_agent_instance(Counter(), AgentId("pinned", "one"))
@@ -341,7 +341,7 @@ class Spread(Counter):
     """Lives everywhere, so it has no single state."""
 
 
-async def test_killed_process_without_a_store_is_said_to_take_its_states_along(
+async def test_killed_process_without_a_store_is_reported_to_lose_its_states(
     wired: WiredCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     lost, other = await wired.pair(Counter, instance_id="lost")

@@ -39,7 +39,7 @@ async def test_call_in_flight_ends_as_lost_when_its_target_dies(wired: WiredClus
     assert (lost.value.peer or "").startswith("node-1")
 
 
-async def test_large_calls_that_wait_for_room_are_each_written_once(wired: WiredCluster) -> None:
+async def test_large_calls_waiting_for_capacity_are_each_serialized_once(wired: WiredCluster) -> None:
     host, caller = await wired.pair(Patient, zmtp_heartbeat_s=10.0)  # a busy machine writes for long
     writes = mock.Mock(wraps=caller._registry.payloads.encode)
     large = Text("x" * (5 << 20))
@@ -52,7 +52,7 @@ async def test_large_calls_that_wait_for_room_are_each_written_once(wired: Wired
     assert writes.call_count == 20
 
 
-async def test_call_that_waits_for_room_ends_at_its_deadline(wired: WiredCluster) -> None:
+async def test_call_waiting_for_capacity_ends_at_its_deadline(wired: WiredCluster) -> None:
     _, caller = await wired.pair(Echo)
     running = caller._lifecycle.running
     assert running is not None
@@ -62,7 +62,7 @@ async def test_call_that_waits_for_room_ends_at_its_deadline(wired: WiredCluster
         await within(caller.send_message(Text("hi"), agent("echo"), timeout_s=0.05))
 
 
-async def test_cancellation_leaves_at_once(wired: WiredCluster) -> None:
+async def test_cancellation_is_sent_at_once(wired: WiredCluster) -> None:
     host, caller = await wired.pair(Patient, heartbeat_s=10.0)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
     await eventually(lambda: "patient/default" in host._registry.catalog.instances)
@@ -73,7 +73,7 @@ async def test_cancellation_leaves_at_once(wired: WiredCluster) -> None:
     assert not node_of(caller).has_output
 
 
-async def test_call_that_was_never_on_the_way_goes_to_the_next_home(wired: WiredCluster) -> None:
+async def test_call_that_was_never_sent_goes_to_the_next_home(wired: WiredCluster) -> None:
     host, caller = await wired.pair(Echo)
     wired.hub.cut(node_of(host).node_id, node_of(caller).node_id)
     await eventually(lambda: node_of(caller)._state.peers[node_of(host).node_id].path is None)
@@ -96,7 +96,7 @@ async def test_call_survives_a_short_cut_and_is_executed_once(wired: WiredCluste
     assert counter.total == 11
 
 
-async def test_call_refused_by_a_process_that_has_not_its_agent_is_undeliverable_if_no_other_home_appears(
+async def test_call_refused_by_a_process_without_its_agent_is_undeliverable_if_no_other_home_appears(
     wired: WiredCluster,
 ) -> None:
     host, caller = await wired.pair(Counter, discovery_timeout_s=0.1)
@@ -115,7 +115,7 @@ async def test_call_whose_deadline_passes_while_nobody_answers_ends_without_wait
     wired.hub.thaw(node_of(host).node_id)
 
 
-async def test_call_made_by_hand_after_the_sockets_are_closed_is_refused(wired: WiredCluster) -> None:
+async def test_direct_call_after_the_sockets_are_closed_is_refused(wired: WiredCluster) -> None:
     _, caller = await wired.pair(Echo)
     running = caller._lifecycle.running
     assert running is not None
@@ -124,7 +124,7 @@ async def test_call_made_by_hand_after_the_sockets_are_closed_is_refused(wired: 
         await within(running.operations.ask_agent(f.Operation.METADATA, "echo/default"))
 
 
-async def test_local_handler_that_ends_programs_ends_its_call_and_not_the_event_loop(wired: WiredCluster) -> None:
+async def test_local_handler_that_exits_ends_its_call_and_not_the_event_loop(wired: WiredCluster) -> None:
     host = await wired.host(Ending, Echo)
     with pytest.raises(SystemExit):
         await host.send_message(Text("hi"), agent("ending"))

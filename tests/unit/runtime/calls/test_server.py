@@ -115,13 +115,13 @@ async def test_agent_operation_is_answered_with_json(
         (f.Agent(7, f.Operation.MATCH, "", None, b"[1]"), f.ErrorCode.RAISED),
     ],
 )
-async def test_agent_operation_that_makes_no_sense_is_an_error(host: ByHand, frame: f.Agent, code: f.ErrorCode) -> None:
+async def test_invalid_agent_operation_is_an_error(host: ByHand, frame: f.Agent, code: f.ErrorCode) -> None:
     answer = await host.to(frame)
     assert isinstance(answer, f.Error)
     assert answer.code == code
 
 
-async def test_call_whose_deadline_passes_while_its_agent_is_made_is_not_handled(host: ByHand) -> None:
+async def test_call_whose_deadline_passes_during_activation_is_not_handled(host: ByHand) -> None:
     making = Making()
     await Patient.register(host.runtime, "made", making)
     await eventually(lambda: "made" in host.running.node.record.types)
@@ -135,7 +135,7 @@ async def test_call_whose_deadline_passes_while_its_agent_is_made_is_not_handled
     assert not instance_of(host.runtime, "made/k").begun.is_set()
 
 
-async def test_call_that_is_cancelled_while_its_agent_is_made_is_not_handled(host: ByHand) -> None:
+async def test_call_cancelled_during_activation_is_not_handled(host: ByHand) -> None:
     making = Making()
     await Patient.register(host.runtime, "made", making)
     await eventually(lambda: "made" in host.running.node.record.types)
@@ -156,7 +156,7 @@ async def test_process_that_leaves_takes_no_new_calls(host: ByHand) -> None:
     assert (answer.code, answer.text) == (f.ErrorCode.UNDELIVERABLE, "It is leaving the cluster.")
 
 
-async def test_handler_whose_caller_is_lost_goes_on(wired: WiredCluster) -> None:
+async def test_handler_whose_caller_is_lost_continues(wired: WiredCluster) -> None:
     host, caller = await wired.pair(Patient)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
     await eventually(lambda: "patient/default" in host._registry.catalog.instances)
@@ -178,9 +178,7 @@ async def test_handler_is_cancelled_though_a_callback_of_its_token_raises(wired:
     await within(raising.ended.wait())
 
 
-async def test_error_in_the_application_does_not_stop_what_comes_after_it(
-    host: ByHand, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_application_error_does_not_stop_later_messages(host: ByHand, caplog: pytest.LogCaptureFixture) -> None:
     broken: Any = "no frame at all"
     host.running.node.effects.append(Incoming(host.peer_id, None, broken))
     host.feed(request())

@@ -54,7 +54,7 @@ def once(host: ZmqAgentRuntime, message_id: str | None = None) -> Callable[..., 
     return partial(host._registry.dispatcher.call, "careful/default", Text("once"), context, None)
 
 
-async def test_repeated_call_gets_the_first_answer_also_from_the_next_process(
+async def test_repeated_call_gets_the_first_response_also_from_the_next_process(
     wired: WiredCluster, store: FaultyStore
 ) -> None:
     host, caller = await wired.pair(Careful, state=store)
@@ -80,7 +80,9 @@ async def test_repeated_call_raises_again_what_the_handler_raised(wired: WiredCl
     assert await within(caller.send_message(Number(0), CAREFUL)) == Number(1)
 
 
-async def test_repeated_call_whose_answer_cannot_be_kept_says_so(wired: WiredCluster, store: FaultyStore) -> None:
+async def test_repeated_call_whose_response_cannot_be_stored_gives_a_clear_error(
+    wired: WiredCluster, store: FaultyStore
+) -> None:
     host = await wired.host(Careful, state=store)
     assert await within(host.send_message(Whatever(1), CAREFUL, message_id="m")) == Whatever(print)
     with pytest.raises(SerializationError):
@@ -130,7 +132,7 @@ async def test_first_copy_that_was_held_up_until_another_process_had_handled_the
     assert await within(once(frozen, message_id)()) == Number(1)
 
 
-async def test_copy_that_comes_before_the_outcome_of_a_cancelled_one_is_kept_waits_for_that(
+async def test_duplicate_waits_until_the_outcome_of_a_cancelled_call_is_committed(
     wired: WiredCluster, store: FaultyStore
 ) -> None:
     host = await wired.host(Careful, state=store)
@@ -150,7 +152,7 @@ async def test_copy_that_comes_before_the_outcome_of_a_cancelled_one_is_kept_wai
     assert await within(asyncio.gather(*calls)) == [Number(5), Number(6)]
 
 
-async def test_call_whose_process_dies_behind_its_commit_runs_once(wired: WiredCluster, store: FaultyStore) -> None:
+async def test_call_whose_process_dies_after_its_commit_runs_once(wired: WiredCluster, store: FaultyStore) -> None:
     host, caller = await wired.pair(Careful, state=store)
     await within(caller.send_message(Number(0), CAREFUL))
     store.gate.clear()
@@ -165,7 +167,9 @@ async def test_call_whose_process_dies_behind_its_commit_runs_once(wired: WiredC
     assert await within(caller.send_message(Number(0), CAREFUL)) == Number(1)
 
 
-async def test_idempotent_call_whose_state_was_not_kept_is_made_again(wired: WiredCluster, store: FaultyStore) -> None:
+async def test_idempotent_call_whose_state_was_not_committed_is_retried(
+    wired: WiredCluster, store: FaultyStore
+) -> None:
     _, caller = await wired.pair(Careful, state=store)
     assert await within(caller.send_message(Text("first"), CAREFUL)) == Number(1)
     await store.claim(["careful/default"])  # as another process does that takes the agent over

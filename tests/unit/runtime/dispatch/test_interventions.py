@@ -59,7 +59,7 @@ async def test_handler_that_returns_none_is_warned_of_and_changes_nothing() -> N
         assert await sent(Handler("one"), Handler(None)) == "one"
 
 
-async def test_what_a_handler_raises_comes_out() -> None:
+async def test_handler_exception_propagates() -> None:
     with pytest.raises(ValueError, match="refused"):
         await sent(Handler(ValueError("refused")))
 

@@ -91,7 +91,7 @@ async def test_unfinished_event_that_has_no_next_home_is_a_dead_letter(wired: Wi
     ]
 
 
-async def test_event_for_an_agent_that_is_not_here_is_sent_on(
+async def test_event_for_an_agent_hosted_elsewhere_is_forwarded(
     wired: WiredCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host, other = await wired.pair(Noting)
@@ -102,9 +102,7 @@ async def test_event_for_an_agent_that_is_not_here_is_sent_on(
     await eventually(lambda: noting.ids == ["m1"])
 
 
-async def test_event_that_was_sent_on_too_often_is_a_dead_letter(
-    wired: WiredCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_event_forwarded_too_often_is_a_dead_letter(wired: WiredCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     letters: list[DeadLetter] = []
     host, other = await wired.pair(Noting, on_dead_letter=letters.append)
     ByHand(other, host, monkeypatch).feed(event(MAX_EVENT_HOPS, "noting/default"))
@@ -125,7 +123,7 @@ async def test_event_that_cannot_be_read_is_a_dead_letter_of_its_receiver(
     assert all("can't be read" in letter.reason for letter in letters)
 
 
-async def test_error_of_a_factory_is_told_at_once_without_a_store_whatever_it_is(wired: WiredCluster) -> None:
+async def test_any_factory_error_is_reported_at_once_without_a_store(wired: WiredCluster) -> None:
     tried: list[None] = []
 
     def factory() -> Noting:
@@ -142,7 +140,7 @@ async def test_error_of_a_factory_is_told_at_once_without_a_store_whatever_it_is
     assert len(tried) == 1
 
 
-async def test_publisher_learns_that_a_subscriber_reads_messages_in_another_way(wired: WiredCluster) -> None:
+async def test_publisher_learns_that_a_subscriber_uses_another_content_type(wired: WiredCluster) -> None:
     host, publisher = await wired.pair(Noting)
     await subscribed(host, publisher, "noting")
     running = publisher._lifecycle.joined
@@ -177,7 +175,7 @@ async def test_event_for_thousands_of_agents_of_one_process_reaches_each_once(wi
     assert all(len(noting.ids) == 1 for noting in host._registry.catalog.instances.values())  # type: ignore[attr-defined]
 
 
-async def test_publisher_waits_for_a_receiver_that_stands_still_and_its_events_arrive_in_order(
+async def test_publisher_waits_for_a_stalled_receiver_and_its_events_arrive_in_order(
     wired: WiredCluster,
 ) -> None:
     host, publisher = await wired.pair(Noting)
@@ -194,7 +192,7 @@ async def test_publisher_waits_for_a_receiver_that_stands_still_and_its_events_a
     assert noting.ids == [str(number) for number in range(2_000)]
 
 
-async def test_publisher_goes_on_when_the_last_process_has_room_and_the_others_have_the_event_by_then(
+async def test_publisher_resumes_when_the_last_receiver_has_capacity_and_the_others_already_have_the_event(
     wired: WiredCluster,
 ) -> None:
     standing, publisher = await wired.pair(Noting)
@@ -209,7 +207,7 @@ async def test_publisher_goes_on_when_the_last_process_has_room_and_the_others_h
     await within(asyncio.gather(*publishing))
 
 
-async def test_publisher_that_never_pauses_lets_others_have_their_turn(wired: WiredCluster) -> None:
+async def test_publisher_that_never_pauses_yields_to_other_tasks(wired: WiredCluster) -> None:
     host, publisher = await wired.pair(Noting)
     await subscribed(host, publisher, "noting")
     await within(publisher.publish_message(Text("hi"), NEWS))

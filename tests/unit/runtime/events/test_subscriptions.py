@@ -53,9 +53,7 @@ class Exact(TypeSubscription):
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_subscription_is_told_to_others_as_data_or_as_ask_me(
-    subscription: Subscription, entry: SubscriptionEntry
-) -> None:
+def test_subscription_is_published_as_data_or_as_opaque(subscription: Subscription, entry: SubscriptionEntry) -> None:
     subscriptions = Subscriptions()
     subscriptions.add(subscription)
     assert subscriptions.entries() == {subscription.id: entry}
@@ -71,7 +69,7 @@ def test_subscription_is_told_to_others_as_data_or_as_ask_me(
         (Own("a", 3), Own("a", 4)),
     ],
 )
-def test_subscription_equal_to_one_that_is_there_is_a_value_error(first: Subscription, second: Subscription) -> None:
+def test_duplicate_subscription_is_a_value_error(first: Subscription, second: Subscription) -> None:
     subscriptions = Subscriptions()
     subscriptions.add(first)
     with pytest.raises(ValueError, match="already exists"):
@@ -88,12 +86,12 @@ def test_removed_subscription_may_be_added_again(subscription: Subscription) -> 
     subscriptions.add(subscription)
 
 
-def test_removing_what_is_not_there_is_a_value_error() -> None:
+def test_removing_an_unknown_subscription_is_a_value_error() -> None:
     with pytest.raises(ValueError, match="does not exist"):
         Subscriptions().remove("nothing")
 
 
-def test_match_asks_the_own_classes_only_and_gives_each_agent_once() -> None:
+def test_match_evaluates_only_custom_classes_and_returns_each_agent_once() -> None:
     subscriptions = Subscriptions()
     for subscription in (TypeSubscription("news", "other"), Own("a", 3), Own("b", 4), Exact("news", "worker")):
         subscriptions.add(subscription)

@@ -38,11 +38,11 @@ def handle(table: Table, agent_type: str, taken_s: float = 0.001, error: BaseExc
         ("wri\nter", "wri\\nter"),
     ],
 )
-def test_names_are_told_without_uuids_and_control_characters(name: str, shown: str) -> None:
+def test_names_are_reported_without_uuids_and_control_characters(name: str, shown: str) -> None:
     assert without_uuids(name) == shown
 
 
-def test_row_tells_who_called_whom_how_often_and_how_long() -> None:
+def test_row_records_caller_callee_count_and_duration() -> None:
     table = Table()
     handle(table, "writer", 0.0015)
     handle(table, f"writer_{TEAM}", 0.0015)
@@ -68,7 +68,7 @@ def test_handler_that_has_not_ended_is_running() -> None:
     assert [(row.running, row.count) for row in table.rows() if not row.error] == [(1, 0)]
 
 
-def test_rows_are_bounded_and_what_comes_then_is_counted_together() -> None:
+def test_rows_are_bounded_and_overflow_is_counted_together() -> None:
     table = Table()
     for number in range(MAX_ROWS + 50):
         handle(table, f"type{number}")
@@ -77,7 +77,7 @@ def test_rows_are_bounded_and_what_comes_then_is_counted_together() -> None:
     assert rows[OTHERS] == 50
 
 
-def test_names_with_new_uuids_take_no_more_memory_for_ever() -> None:
+def test_names_with_new_uuids_use_bounded_memory() -> None:
     table = Table()
     for number in range(MAX_KEYS + 50):
         handle(table, f"writer_{number:08x}{TEAM[8:]}")

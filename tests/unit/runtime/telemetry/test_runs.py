@@ -43,7 +43,7 @@ def end(runs: Runs, handler: object, error: BaseException | None = None) -> None
     runs.end(handler, error, 0xAB)
 
 
-def test_ended_run_tells_agent_sender_time_and_chain(runs: Runs, clock: Clock) -> None:
+def test_ended_run_records_agent_sender_duration_and_chain(runs: Runs, clock: Clock) -> None:
     runs.since(0)
     run = begin(runs)
     clock.now_s += 0.25
@@ -53,7 +53,7 @@ def test_ended_run_tells_agent_sender_time_and_chain(runs: Runs, clock: Clock) -
     assert (told.taken_s, told.chain, told.error) == (0.25, "00000000000000ab", "")
 
 
-def test_failed_run_tells_the_exception(runs: Runs) -> None:
+def test_failed_run_records_the_exception(runs: Runs) -> None:
     runs.since(0)
     end(runs, begin(runs), ValueError("no such page"))
     assert runs.since(0).ended[0].error == "ValueError: no such page"
@@ -68,14 +68,14 @@ def test_each_viewer_gets_what_it_has_not_seen(runs: Runs) -> None:
     assert [run.number for run in runs.since(first).ended] == [1, 2]
 
 
-def test_handler_at_work_is_told_with_its_time_so_far(runs: Runs, clock: Clock) -> None:
+def test_running_handler_is_reported_with_its_elapsed_time(runs: Runs, clock: Clock) -> None:
     runs.since(0)
     begin(runs)
     clock.now_s += 3.0
     assert [run.taken_s for run in runs.since(0).running] == [3.0]
 
 
-def test_of_many_short_runs_some_are_left_out_and_no_slow_one(runs: Runs, clock: Clock) -> None:
+def test_short_runs_are_sampled_and_slow_ones_are_all_recorded(runs: Runs, clock: Clock) -> None:
     runs.since(0)
     slow = begin(runs)
     clock.now_s += 1.0
@@ -87,7 +87,7 @@ def test_of_many_short_runs_some_are_left_out_and_no_slow_one(runs: Runs, clock:
     assert told.ended[-1].taken_s == 1.0
 
 
-def test_recording_ends_when_nobody_looks_any_more(runs: Runs, clock: Clock) -> None:
+def test_recording_ends_when_polling_stops(runs: Runs, clock: Clock) -> None:
     runs.since(0)
     run = begin(runs)
     clock.now_s += WATCHED_S + 1.0
