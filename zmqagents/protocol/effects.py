@@ -19,7 +19,7 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId
 
 
 class Effect(Struct, frozen=True):
-    """One of those below."""
+    """The base class of all effects."""
 
 
 class OpenPath(Effect, frozen=True):
@@ -62,7 +62,7 @@ class Incoming(Effect, frozen=True, gc=False):
 
 
 class Fate(Enum):
-    """How a call ended without an answer."""
+    """How a call ended without a response."""
 
     PEER_LOST = auto()  # outcome unknown
     UNDELIVERABLE = auto()  # certainly not executed
@@ -70,14 +70,14 @@ class Fate(Enum):
 
 
 class PartCame(Effect, frozen=True):
-    """A part of the answer to a pending call; ``token`` is what the caller passed. Pass it to ``Parts.read``."""
+    """A part of a pending call's response; ``token`` is what the caller passed. Pass it to ``Parts.read``."""
 
     token: Any
     frame: AnswerPart
 
 
 class PartsWanted(Effect, frozen=True):
-    """The caller takes more parts of an answer; ``token`` is that of the call being served."""
+    """The caller has capacity for more parts of a response; ``token`` is that of the call being served."""
 
     token: Any
 
@@ -91,7 +91,7 @@ class CallEnded(Effect, frozen=True):
 
 
 class ServingEnded(Effect, frozen=True):
-    """The callers of these calls are gone, so their answers are no longer needed."""
+    """The callers of these calls are gone, so their responses are no longer needed."""
 
     tokens: list[Any]
 
@@ -119,7 +119,7 @@ class EventFinished(Effect, frozen=True):
 
 
 class Pack(Effect, frozen=True):
-    """An agent is about to move, and none of its handlers runs: save its state and pass it to ``Agency.packed``."""
+    """An agent is about to migrate, and none of its handlers runs: save its state and pass it to ``Node.agents``."""
 
     agent: AgentKey
 
@@ -133,10 +133,10 @@ class Evicted(Effect, frozen=True):
 
 
 class HostsSilent(Effect, frozen=True):
-    """To report: activations of the type are delayed because these hosts are connected but don't answer.
+    """To report: activations of the type are delayed because these hosts are connected but don't respond.
 
     With ``given_up``, the wait is over, and agents that are active on these hosts will be activated again. ``nodes`` is
-    empty if the wait is for peers that have yet to say what they host.
+    empty if the wait is for peers that have yet to send their records.
     """
 
     agent_type: str
@@ -181,7 +181,7 @@ class ForwarderLost(Effect, frozen=True):
 
 
 class Strayed(Effect, frozen=True):
-    """An illegal message was dropped and counted; ``peer`` is None if the sender is unknown."""
+    """An invalid message was dropped and counted; ``peer`` is None if the sender is unknown."""
 
     peer: NodeId | None
     code: WireCode

@@ -1,7 +1,7 @@
-"""The face of the protocol core: what a shell asks of a node, and tells it.
+"""The interface of the protocol core, and how to write a shell for it.
 
-A node blocks nowhere and reads no clock. The *shell* around it has the sockets and the time. It tells the node what
-they show (``receive``, ``receive_gossip``, ``path_up``, ``gossip_down`` and so on), and after each such input, and at
+A node never blocks and reads no clock. The *shell* around it owns the sockets and the time, and passes their events to
+the node (``receive``, ``receive_gossip``, ``path_up``, ``gossip_down`` and so on). After each such input, and at
 ``wake_s``, it does this::
 
     def turn(node, sockets, now_s):
@@ -27,8 +27,8 @@ they show (``receive``, ``receive_gossip``, ``path_up``, ``gossip_down`` and so 
             if not sockets.send(path, parts):
                 node.send_failed(path, now_s)
 
-``effects.py`` lists all that a node may ask for or tell. A *path* is the number of a connection that this node has
-dialled, or the id of the node that has dialled ours.
+``effects.py`` lists all effects. A *path* is the number of a connection that this node has dialled, or the id of the
+node that has dialled ours.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ from zmqagents.protocol.link.pieces import Gather, in_memory
 from zmqagents.protocol.liveness.departures import Departures
 from zmqagents.protocol.liveness.restarts import Restarts
 from zmqagents.protocol.members.membership import Change, MemberChange
-from zmqagents.protocol.receiving import Receiving
+from zmqagents.protocol.receiving import MessageRouter
 from zmqagents.protocol.state import NodeLimits, NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import encode_envelope
@@ -66,10 +66,10 @@ MAX_DONE = 1_024  # numbers in one EVENT_DONE: its header stays small
 
 
 class Reach(NamedTuple):
-    """How this node reaches another, for people."""
+    """How this node reaches another, for display."""
 
     standing: str
-    """A value of ``detector.Standing``."""
+    """A value of ``failure_detector.Standing``."""
     path: str
     """``"direct"``, ``"accepted"``, ``"forwarded"`` or ``"none"``."""
     forwarder: str
@@ -83,18 +83,18 @@ class Reach(NamedTuple):
 class Node:
     """The protocol core of one process. All times are seconds of one monotonic clock.
 
-    Beside its methods, a shell may read ``record``, ``membership`` and ``directory``, the calls in ``pending`` and
-    ``served``, and use the methods of ``agents``, ``parts``, ``order`` and ``activity``. The rest is the core's own.
+    Besides its methods, a shell may read ``record``, ``membership`` and ``directory``, the calls in ``pending`` and
+    ``served``, and use the methods of ``agents``, ``parts``, ``order`` and ``activity``. The rest is private.
     """
 
     def __init__(
         self, record: Record, limits: NodeLimits | None = None, *, now_s: float = 0.0, gather: Gather = in_memory
     ) -> None:
-        """``gather`` chooses how large payloads are put together."""
+        """``gather`` creates the buffers in which large payloads are reassembled."""
         self.node_id = record.node_id
         state = self._state = NodeState(record, limits or NodeLimits(), now_s, gather, self._link_lost)
         self.effects = state.effects
-        """What is to be done and what has happened, in order; ``take_effects`` empties it."""
+        """The pending effects, in order; ``take_effects`` empties the list."""
         self.counters = state.counters
         self.directory = state.directory
         self.membership = state.membership
@@ -104,19 +104,19 @@ class Node:
         self._dialling = dialling = Dialling(state, self._greeter)
         self._lost = lost = LostConnections(state, self._greeter, dialling, self._bury)
         self._traffic = traffic = Traffic(state, dialling.reachable, dialling.has_strangers, now_s)
-        self._listening = GossipSubscriptions(state, dialling.gossip, dialling.reachable)
+        self._subscriptions = GossipSubscriptions(state, dialling.gossip, dialling.reachable)
         self._sync = Sync(
-            state, self._listening, traffic.agency.record_changed, self._member_changed, self._doubts_death, now_s
+            state, self._subscriptions, traffic.agency.record_changed, self._member_changed, self._doubts_death, now_s
         )
         self._restarts = Restarts(state, self._bury)
         self._departures = Departures(state, lost.forget)
-        self._receiving = Receiving(state, self._greeter, dialling, lost, self._sync, traffic)
+        self._router = MessageRouter(state, self._greeter, dialling, lost, self._sync, traffic)
         self._left = False
-        self._farewells: list[Peer] = []
-        """Who gets BYE behind the next transmission."""
+        self._bye_recipients: list[Peer] = []
+        """The peers to send BYE to after the next transmission."""
         self.agents, self.parts = traffic.agency, traffic.parts
         self.order, self.activity = traffic.order, traffic.activity
-        # What follows is said in one call less, as each message asks for some of it.
+        # Bound directly, to save a call per message.
         self.call, self.cancel, self.answer = traffic.call, traffic.cancel, traffic.answer
         self.can_send, self.can_publish = traffic.can_send, traffic.can_publish
         self.publish, self.deliver = traffic.publish, traffic.deliver
@@ -130,22 +130,22 @@ class Node:
         self.unanswered_seeds = dialling.seeds.unanswered
         self.remove_seed, self.remove_forwarder = dialling.remove_seed, dialling.attachments.withdraw
 
-    # -- what comes --------------------------------------------------------------------------------------------
+    # -- input -------------------------------------------------------------------------------------------------
 
     def receive(self, path: PathId, parts: Sequence[f.Part], now_s: float) -> None:
-        """A multipart message came on ``path``. Whatever is illegal is dropped and told as Strayed."""
+        """Handle a multipart message from ``path``. An invalid one is dropped and reported as Strayed."""
         if not self._left:
-            self._receiving.message(path, parts, now_s)
+            self._router.message(path, parts, now_s)
 
     def receive_gossip(self, parts: Sequence[f.Part], now_s: float) -> None:
-        """A gossip message came from its author's PUB. What is illegal is told as Strayed."""
+        """Handle gossip from its author's PUB. Invalid gossip is dropped and reported as Strayed."""
         if not self._left:
-            self._receiving.gossip(parts, now_s)
+            self._router.gossip(parts, now_s)
 
     # -- time and output ---------------------------------------------------------------------------------------
 
     def tick(self, now_s: float) -> None:
-        """Do what time asks for. Safe to call early or twice."""
+        """Run the timers that are due. Safe to call early or twice."""
         state = self._state
         state.wake_s = math.inf
         self._traffic.tick(now_s)
@@ -192,21 +192,21 @@ class Node:
             if due_s is not None and due_s < state.wake_s:
                 state.wake_s = due_s
         state.dirty.clear()
-        for peer in self._farewells:
+        for peer in self._bye_recipients:
             if peer.path is not None:
                 messages.append((peer.path, encode_envelope(peer.link.envelope([f.Bye(0, "left")]))))
-        self._farewells.clear()
+        self._bye_recipients.clear()
         return messages
 
     def take_effects(self) -> list[Effect]:
-        """What is to be done and what has happened since the last call, in order."""
+        """Remove and return the pending effects, in order."""
         effects = self.effects.copy()
         self.effects.clear()
         return effects
 
     @property
     def has_output(self) -> bool:
-        """Whether there is anything to perform, or perhaps to transmit."""
+        """Whether there are effects to perform, or possibly messages to transmit."""
         state = self._state
         return bool(state.effects or state.direct or state.dirty or self.agents.claims.stale)
 
@@ -223,32 +223,32 @@ class Node:
         return self.membership.own
 
     def publish_record(self, record: Record) -> None:
-        """Replace our record; its version is counted up, and everybody is told. Of phase LEAVING: agents move away."""
+        """Replace our record, increment its version and announce it. With phase LEAVING, agents start to migrate."""
         phase = self.record.phase
         self._sync.publish(record)
         self.agents.phase_changed(phase, record.phase)
 
     def leave(self) -> None:
-        """Tell everybody that we have left, and end the links: the last thing before the sockets close.
+        """Announce that we have left, and end the links. Call it last, just before the sockets close.
 
-        Whatever comes from now on is dropped unread, so that the acknowledgement in each BYE is the last word.
+        Later messages are dropped unread, so that the acknowledgement in each BYE is final.
         """
         self.publish_record(replace(self.record, phase=Phase.LEFT))
         self._left = True
-        self._farewells = [peer for peer in self._state.peers.values() if peer.link.up]
+        self._bye_recipients = [peer for peer in self._state.peers.values() if peer.link.up]
         self._state.dirty.update(dict.fromkeys(self._state.peers))
 
-    # -- how it stands -----------------------------------------------------------------------------------------
+    # -- status ------------------------------------------------------------------------------------------------
 
     def label(self, node_id: NodeId) -> str:
-        """How to name a node to a person."""
+        """A node's name for logs and errors."""
         record = self.membership.get(node_id)
         if record is None or not record.instance_id:
             return short(node_id)
         return f"{record.instance_id} ({short(node_id)})"
 
     def is_synchronised(self) -> bool:
-        """Whether everybody that discovery has shown, and who is there, has told us what it knows."""
+        """Whether every discovered peer that is reachable has sent us its membership table."""
         return self._sync.has_enough or (
             not self._dialling.seeds.has_unidentified()
             and not self._dialling.discovered.has_untried
@@ -257,27 +257,27 @@ class Node:
         )
 
     def has_stalled_since(self, since_s: float, now_s: float) -> bool:
-        """Whether the program was busy for long since then: that others have told nothing is no fault of theirs."""
+        """Whether this process has stalled since then, which would explain the silence of its peers."""
         return self._lost.detector.has_stalled_since(since_s, now_s)
 
     def unsynchronised(self) -> list[str]:
-        """Names of those that ``is_synchronised`` waits for, but for forwarders."""
+        """The labels of the peers that ``is_synchronised`` waits for, excluding forwarders."""
         names = [self.label(peer.node_id) for peer in self._awaited()]
         return [*names, "a seed"] if self._dialling.seeds.has_unidentified() else names
 
     def _awaited(self) -> list[Peer]:
-        """Who has yet to tell what it knows. Quiet members only count while no full one has: they know no more."""
-        passed_over = self.directory.quiet if self._sync.has_any else ()
-        return [peer for peer in self._state.peers.values() if peer.awaited and peer.node_id not in passed_over]
+        """The peers whose table is outstanding. Quiet members count only until a full member has sent its table."""
+        ignored = self.directory.quiet if self._sync.has_any else ()
+        return [peer for peer in self._state.peers.values() if peer.awaited and peer.node_id not in ignored]
 
     @property
     def unfinished_events(self) -> int:
-        """Events that this node has sent, or is to send, and whose handlers have not all ended."""
+        """Number of events, sent or queued by this node, whose handlers have not all finished."""
         return self._traffic.unfinished_events
 
     @property
     def is_busy(self) -> bool:
-        """Whether several calls are under way, from here or to here."""
+        """Whether several calls, outgoing or incoming, are in flight."""
         return len(self.pending.calls) + len(self.served.calls) > 1
 
     @property
@@ -286,17 +286,17 @@ class Node:
         return any(peer.joiner for peer in self._state.peers.values())
 
     def idle_wait(self) -> IdleWait:
-        """Begin to wait until everything that this node has caused is handled."""
+        """Start waiting until everything that this node has caused is handled."""
         return IdleWait(self._state, self.activity)
 
     def is_quiet(self) -> bool:
-        """Whether everything sent, or about to be, has been acknowledged by those who can be reached."""
+        """Whether the reachable peers have acknowledged everything that was sent or queued."""
         return next(self.unconfirmed(), None) is None
 
     def unconfirmed(self) -> Iterator[NodeId]:
-        """Who has yet to acknowledge what was sent.
+        """The peers that have yet to acknowledge what was sent.
 
-        Who can't be reached may be dead: events that are unfinished there have yet to go to their agents' next home.
+        An unreachable peer counts while it has unfinished events: if it is dead, they go to their agents' next home.
         """
         for peer in self._state.peers.values():
             if peer.outbox if peer.path is None else peer.handling.done or not peer.link.is_quiet():
@@ -308,11 +308,11 @@ class Node:
         path = None if peer is None else peer.path
         forwarder = self._dialling.attachments.endpoint_of(path)
         if path is None:
-            way = "none"
+            path_kind = "none"
         elif isinstance(path, bytes):
-            way = "accepted"
+            path_kind = "accepted"
         else:
-            way = "forwarded" if forwarder else "direct"
+            path_kind = "forwarded" if forwarder else "direct"
         record = self.membership.get(node_id)
         if record is not None and self._dialling.seeds.include(record.endpoints):
             met_by = "seed"
@@ -321,7 +321,7 @@ class Node:
         else:
             met_by = "greeting" if peer is not None and peer.accepted else "gossip"
         load = None if peer is None or path is None else peer.load
-        return Reach(self._lost.detector.standing(node_id, now_s).value, way, forwarder, met_by, load)
+        return Reach(self._lost.detector.standing(node_id, now_s).value, path_kind, forwarder, met_by, load)
 
     # -- members -----------------------------------------------------------------------------------------------
 
@@ -330,7 +330,7 @@ class Node:
         previous, record = self._greeter.mate(change.previous), self._greeter.mate(change.record)
         self.agents.record_changed(previous, None if gone else record)
         self._state.effects.append(MemberChanged(change))
-        self._listening.changed(change, now_s)
+        self._subscriptions.changed(change, now_s)
         self._dialling.changed(change, now_s)
         self._restarts.changed(change, now_s)
         node_id = change.record.node_id
@@ -351,7 +351,7 @@ class Node:
         self._traffic.link_lost(node_id, adoptions, unfinished)
 
     def _doubts_death(self, node_id: NodeId, now_s: float) -> bool:
-        """Whether we are connected with a member that others say is dead; if so it is dialled, to be told."""
+        """Whether we are connected to a member that others report dead; if so, dial it so that it can refute that."""
         if not self._lost.detector.doubts_death(node_id, now_s):
             return False
         self._dialling.reachable(node_id, now_s)

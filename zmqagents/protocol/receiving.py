@@ -1,4 +1,4 @@
-"""Dispatch of incoming messages: identify the sender, check that the message is legal, and pass it to its handler."""
+"""Dispatch of incoming messages: identify the sender, validate the message, and pass it to its handler."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, Heartbeat, decode_envelope, decode_gossip, is_greeting
 from zmqagents.protocol.wire.ids import ANYONE, PathId, short
 
-_OfLink = Callable[[Peer, PathId, f.Envelope, Any, float], None]
-_OfMembers = Callable[[Peer, Any, float], None]
+_LinkHandler = Callable[[Peer, PathId, f.Envelope, Any, float], None]
+_MembershipHandler = Callable[[Peer, Any, float], None]
 
 _UNREADABLE = (WireCode.BAD_FIELD, WireCode.MALFORMED, WireCode.UNKNOWN_KIND)
 
 
-class Receiving:
+class MessageRouter:
     """Handles all incoming messages of one node."""
 
     def __init__(
@@ -44,7 +44,7 @@ class Receiving:
         self._lost = lost
         self._sync = sync
         self._traffic = traffic
-        self._of_link: dict[type[Any], _OfLink] = {
+        self._link_handlers: dict[type[Any], _LinkHandler] = {
             f.Hello: self._hello,
             f.Welcome: self._welcome,
             f.Ack: self._ack,
@@ -52,7 +52,7 @@ class Receiving:
             f.Pong: self._pong,
             f.Bye: self._bye,
         }
-        self._of_members: dict[type[Any], _OfMembers] = {
+        self._membership_handlers: dict[type[Any], _MembershipHandler] = {
             f.SyncPull: sync.pulled,
             f.SyncPush: sync.pushed,
             f.Probe: lost.detector.suspicions.asked,
@@ -61,7 +61,7 @@ class Receiving:
         }
 
     def message(self, path: PathId, parts: Sequence[f.Part], now_s: float) -> None:
-        """Handle a multipart message from ``path``. An illegal one is dropped and reported as Strayed."""
+        """Handle a multipart message from ``path``. An invalid one is dropped and reported as Strayed."""
         envelope = None
         try:
             envelope = decode_envelope(parts, max_payload_bytes=self._state.limits.max_payload_bytes)
@@ -72,12 +72,13 @@ class Receiving:
             if envelope is None and self._dialling.attachments.owns(path) and parts[:1] == [GOSSIP_PREFIX]:
                 self.gossip(parts, now_s, forwarded=True)  # checked only here, so that envelopes pay nothing
             else:
-                self._strayed(path, parts, error, now_s)
+                self._reject(path, parts, error, now_s)
 
     def gossip(self, parts: Sequence[f.Part], now_s: float, *, forwarded: bool = False) -> None:
-        """Handle gossip, from its author's PUB or a forwarder. An illegal message is reported as Strayed."""
+        """Handle gossip, from its author's PUB or a forwarder. An invalid message is reported as Strayed."""
         if parts[1:2] == [GOSSIP_PREFIX]:
-            parts = parts[1:]  # libzmq tears a message whose sender goes while it is read: its prefix comes before this
+            # libzmq truncates a message whose sender disconnects mid-read, and prepends its prefix to the next one.
+            parts = parts[1:]
         try:
             gossip = decode_gossip(parts)
             if gossip.source == self._state.node_id:
@@ -86,11 +87,11 @@ class Receiving:
             if peer is not None and not forwarded:
                 peer.gossip_heard_s = now_s
             if isinstance(gossip, Heartbeat):
-                differs = self._sync.heartbeat(gossip, now_s)
-                if differs is not None:
-                    if differs.path is None:
+                out_of_sync = self._sync.heartbeat(gossip, now_s)
+                if out_of_sync is not None:
+                    if out_of_sync.path is None:
                         self._dialling.reachable(gossip.source, now_s)
-                    self._sync.pull(differs, now_s)
+                    self._sync.pull(out_of_sync, now_s)
             else:
                 self._sync.delta(gossip, now_s)
         except RemoteProtocolError as error:
@@ -103,7 +104,7 @@ class Receiving:
             return
         peer = self._state.peers.get(envelope.source)
         if peer is None:
-            peer = self._stranger(path, envelope, now_s)
+            peer = self._accept_unidentified(path, envelope, now_s)
             if peer is None:
                 return
         peer.heard_s = now_s
@@ -116,21 +117,21 @@ class Receiving:
         fresh = link.receive(envelope, now_s)
         self._state.dirty[peer.node_id] = None
         if not was_up or not link.up or envelope.session > link.peer_session:
-            self._see_to_greeting(peer, envelope, now_s, was_up=was_up)
+            self._reconcile_link(peer, envelope, now_s, was_up=was_up)
         if envelope.first:
             if fresh:
                 self._traffic.receive(peer, fresh, now_s)
             return
         for control in envelope.frames:
             kind = type(control)
-            if kind in self._of_link:
-                self._of_link[kind](peer, path, envelope, control, now_s)
-            elif kind in self._of_members:
-                self._of_members[kind](peer, control, now_s)
+            if kind in self._link_handlers:
+                self._link_handlers[kind](peer, path, envelope, control, now_s)
+            elif kind in self._membership_handlers:
+                self._membership_handlers[kind](peer, control, now_s)
             else:
                 raise RemoteProtocolError(WireCode.ILLEGAL_NOW, f"{kind.__name__}, which is for forwarders alone")
 
-    def _see_to_greeting(self, peer: Peer, envelope: f.Envelope, now_s: float, *, was_up: bool) -> None:
+    def _reconcile_link(self, peer: Peer, envelope: f.Envelope, now_s: float, *, was_up: bool) -> None:
         """Greet the peer if the envelope shows that the two ends disagree about the link."""
         if peer.link.up and not was_up:  # the envelope counts as a WELCOME
             peer.greeting.due_s = None
@@ -160,8 +161,8 @@ class Receiving:
         self._state.say(path, envelope.source, f.Bye(WireCode.WRONG_NODE, "another process has this endpoint now"))
         raise RemoteProtocolError(WireCode.WRONG_NODE, f"addressed to {short(envelope.destination)}, which is not here")
 
-    def _stranger(self, path: PathId, envelope: f.Envelope, now_s: float) -> Peer | None:
-        """Handle an envelope from a node without a link: a new peer, a seed's answer, or a peer given up earlier."""
+    def _accept_unidentified(self, path: PathId, envelope: f.Envelope, now_s: float) -> Peer | None:
+        """Handle an envelope from a node without a link: a new peer, a seed's response, or a dropped peer."""
         first = envelope.frames[0]
         source = envelope.source
         if self._dialling.attachments.takes(path, envelope, now_s):
@@ -182,15 +183,15 @@ class Receiving:
             return None
         raise RemoteProtocolError(WireCode.ILLEGAL_NOW, "an unknown peer must start with HELLO")
 
-    def _strayed(self, path: PathId, parts: Sequence[f.Part], error: RemoteProtocolError, now_s: float) -> None:
+    def _reject(self, path: PathId, parts: Sequence[f.Part], error: RemoteProtocolError, now_s: float) -> None:
         self._state.counters.strays += 1
         peer = self._state.peers.get(path) if isinstance(path, bytes) else self._dialling.data.peer_on(path)
         author = self._dialling.attachments.author(path, parts)
         if author is not None:
             peer = self._state.peers.get(author)
-        stranger = path if isinstance(path, bytes) else None
-        self._state.effects.append(Strayed(peer.node_id if peer is not None else stranger, error.code, str(error)))
-        sender = peer.node_id if peer is not None else author or stranger
+        routing_id = path if isinstance(path, bytes) else None
+        self._state.effects.append(Strayed(peer.node_id if peer is not None else routing_id, error.code, str(error)))
+        sender = peer.node_id if peer is not None else author or routing_id
         if sender and error.code in _UNREADABLE and self._greeter.is_stranger(sender) and is_greeting(parts, sender):
             self._greeter.refuse_incompatible(sender, path)
         if peer is None or error.code is WireCode.WRONG_NODE:
@@ -201,7 +202,7 @@ class Receiving:
             self._lost.refused(peer)
 
     def _close_link(self, peer: Peer, error: RemoteProtocolError, now_s: float) -> None:
-        """Reset the link after a protocol error: tell the peer why, and greet again a little later."""
+        """Reset the link after a protocol error: send the reason, and greet again a little later."""
         if peer.path is not None:
             self._state.say_on_link(peer.path, peer, f.Bye(error.code, str(error)[:1_000]))
         self._state.reset_link(peer)
@@ -253,8 +254,8 @@ class Receiving:
         if frame.code == WireCode.WRONG_NODE:
             self._lost.wrong_node(path, envelope.source, now_s)
             return
-        of_another_life = envelope.ack_session not in (0, peer.link.session)
-        if (peer.link.up and envelope.session != peer.link.peer_session) or (frame.code and of_another_life):
+        of_another_session = envelope.ack_session not in (0, peer.link.session)
+        if (peer.link.up and envelope.session != peer.link.peer_session) or (frame.code and of_another_session):
             return  # it refers to an earlier session
         if frame.code:
             self._state.effects.append(PeerRefused(peer.node_id, frame.code, frame.text[:1_000]))

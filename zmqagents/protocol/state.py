@@ -1,4 +1,4 @@
-"""What the parts of one node share: its peers, its table, and what is to leave."""
+"""The state that the components of one node share: its peers, its membership table and its pending output."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from zmqagents.protocol.wire.records import Record
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeLimits:
-    """Bounds and times of one node (SPEC.md sections 5, 6 and 10)."""
+    """Limits and intervals of one node (SPEC.md sections 5, 6 and 10)."""
 
     link: LinkLimits = field(default_factory=LinkLimits)
     calls: CallLimits = field(default_factory=CallLimits)
@@ -35,7 +35,7 @@ class NodeLimits:
 
 @dataclass(slots=True)
 class NodeCounters:
-    """What happened, for metrics and tests."""
+    """Totals since the start, for metrics and tests."""
 
     strays: int = 0
     pulls: int = 0
@@ -43,7 +43,7 @@ class NodeCounters:
 
 
 class NodeState:
-    """Shared by the parts of one node, which alone touch it."""
+    """The state of one node; private to its components."""
 
     def __init__(
         self,
@@ -63,23 +63,23 @@ class NodeState:
         self.directory.replace(None, record)
         self.on_link_lost = on_link_lost
         self.gather = gather
-        """Chooses how large payloads are put together."""
+        """Creates the buffers in which large payloads are reassembled."""
         self.forwarders: dict[int, set[NodeId]] = {}
-        """Who is attached where, by the paths to those forwarders that relay for us; all nodes have the same order."""
+        """The nodes attached to each forwarder that relays for us, by its path; in the same order on all nodes."""
         self.pending: PendingCalls[Any] = PendingCalls(limits.calls)
         self.served: ServedCalls[Any] = ServedCalls(limits.calls)
         self.peers: dict[NodeId, Peer] = {}
         self.dirty: dict[NodeId, None] = {}
         """Peers whose link or controls may have something to transmit."""
         self.direct: list[tuple[PathId, list[Part]]] = []
-        """Envelopes bound to one path, such as greetings; they leave first."""
+        """Envelopes bound to one path, such as greetings; they are sent first."""
         self.wake_s = now_s
         """When ``tick`` is due at the latest."""
         self._next_session = 1
         self._last_path = 0
 
     def peer(self, node_id: NodeId) -> Peer:
-        """The peer of that id, made if need be."""
+        """The peer with that id, created if necessary."""
         peer = self.peers.get(node_id)
         if peer is None:
             record = self.membership.get(node_id)
@@ -95,12 +95,12 @@ class NodeState:
             )
         return peer
 
-    def forwarder_of(self, node_id: NodeId, now: int | None = None) -> int | None:
-        """The path to a forwarder that has the node attached, ``now`` if that is one; None if none has."""
-        having = [path for path, attached in self.forwarders.items() if node_id in attached]
-        if now in having:
-            return now
-        return None if not having else having[(self.node_id[-1] ^ node_id[-1]) % len(having)]
+    def forwarder_of(self, node_id: NodeId, current: int | None = None) -> int | None:
+        """The path to a forwarder that the node is attached to, preferably ``current``; None if there is none."""
+        paths = [path for path, attached in self.forwarders.items() if node_id in attached]
+        if current in paths:
+            return current
+        return None if not paths else paths[(self.node_id[-1] ^ node_id[-1]) % len(paths)]
 
     def _take_session(self) -> int:
         session = self._next_session
@@ -113,12 +113,12 @@ class NodeState:
         return self._last_path
 
     def publish(self, parts: list[bytes]) -> None:
-        """Send gossip to whoever listens, directly or at a forwarder."""
+        """Send gossip to all subscribers, directly or at a forwarder."""
         self.effects.append(Publish(parts))
         self.direct += [(path, [*parts]) for path in self.forwarders]
 
     def say(self, path: PathId, node_id: NodeId, frame: ControlFrame) -> None:
-        """Send ``frame`` on that path, to a node with which there need be no link."""
+        """Send ``frame`` on that path, without requiring a link with the node."""
         self.direct.append((path, encode_envelope(Envelope(self.node_id, node_id, 0, 0, 0, 0, [frame]))))
 
     def say_on_link(self, path: PathId, peer: Peer, frame: ControlFrame) -> None:
@@ -128,14 +128,14 @@ class NodeState:
     def control(self, peer: Peer, frame: ControlFrame) -> None:
         """Send ``frame`` on the peer's best path with the next transmission; dropped if there is none, or no link.
 
-        Whatever is news is pulled once the link is up.
+        Membership updates that are lost this way are pulled once the link is up.
         """
         if peer.link.up and peer.path is not None:
             peer.controls.append(frame)
             self.dirty[peer.node_id] = None
 
     def too_large_for(self, node_id: NodeId, payload: MessagePayload) -> str:
-        """Why a payload can't be sent there, "" if it can: it would cost the link, and all else on it."""
+        """Why the node would reject the payload, which would reset the link and fail other calls; "" if it fits."""
         record = self.membership.get(node_id)
         if record is None or not 0 < record.max_payload_bytes < len(payload):
             return ""
@@ -153,7 +153,7 @@ class NodeState:
         self.wake_s = min(self.wake_s, at_s)
 
     def reset_link(self, peer: Peer) -> None:
-        """End the link's life (SPEC.md section 4): calls end, unfinished events are handed back."""
+        """End the link's session (SPEC.md section 4): calls fail, and unfinished events go to ``on_link_lost``."""
         was_up = peer.link.up
         abandoned = peer.link.reset(self._take_session())
         peer.sync = Sync()

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 MAX_HEADER_BYTES = 1 << 20
 INLINE_BYTES = 4_096  # copying so much is cheaper than a separate part, at both ends
-SPLIT_BYTES = 1 << 18  # ZMTP's timeout runs per part: each must arrive in time, even on a slow line
-MAX_SPLIT = 32  # parts of one payload: records have at most 5 MiB, and larger messages travel in pieces
+SPLIT_BYTES = 1 << 18  # ZMTP's timeout runs per part: each must arrive in time, even on a slow network
+MAX_SPLIT = 32  # parts of one payload: records have at most 5 MiB, and larger messages are fragmented
 MAX_RECORD_BYTES = 4 << 20
 MAX_RECORDS_BYTES = MAX_RECORD_BYTES + (1 << 20)  # one record, or several of up to 1 MiB in all, and their lengths
 DEFAULT_MAX_PAYLOAD_BYTES = 128 << 20
@@ -63,7 +63,7 @@ class _AnyFrame(msgspec.Struct, array_like=True):
     kind: int
 
 
-class _Outline(f.Wired, frozen=True, tag=f.LAYOUT):
+class _EnvelopeKind(f.Wired, frozen=True, tag=f.LAYOUT):
     """An envelope with one frame, of which only the kind is decoded."""
 
     source: f.Node
@@ -75,7 +75,7 @@ class _Outline(f.Wired, frozen=True, tag=f.LAYOUT):
     frames: tuple[_AnyFrame]
 
 
-def _exactly(value: object) -> object:
+def _to_base_type(value: object) -> object:
     """Convert an instance of a subclass of ``str``, ``bytes`` or ``int``, such as ``numpy.str_``, to the base type."""
     if isinstance(value, str):
         return str.__str__(value)  # bypasses an overridden __str__
@@ -86,19 +86,19 @@ def _exactly(value: object) -> object:
     raise TypeError(f"{type(value).__name__} is not a wire type")
 
 
-_write = msgspec.msgpack.Encoder(enc_hook=_exactly).encode
+_write = msgspec.msgpack.Encoder(enc_hook=_to_base_type).encode
 _envelopes = msgspec.msgpack.Decoder(f.Envelope)
-_outlines = msgspec.msgpack.Decoder(_Outline)
+_envelope_kinds = msgspec.msgpack.Decoder(_EnvelopeKind)
 _gossip: msgspec.msgpack.Decoder[Heartbeat | _Deaths] = msgspec.msgpack.Decoder(Heartbeat | _Deaths)
 _records = msgspec.msgpack.Decoder(Annotated[list[bytes], Meta(max_length=MAX_ARRAY_ITEMS)])
 
 T = TypeVar("T")
 
 
-def read(decoder: msgspec.msgpack.Decoder[T], data: f.Part, most_bytes: int = MAX_HEADER_BYTES) -> T:
+def read(decoder: msgspec.msgpack.Decoder[T], data: f.Part, max_bytes: int = MAX_HEADER_BYTES) -> T:
     """Decode ``data``. Raises RemoteProtocolError."""
-    if len(data) > most_bytes:
-        raise RemoteProtocolError(WireCode.TOO_LARGE, f"{len(data):,} bytes, over {most_bytes:,}")
+    if len(data) > max_bytes:
+        raise RemoteProtocolError(WireCode.TOO_LARGE, f"{len(data):,} bytes, over {max_bytes:,}")
     try:
         return decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -106,7 +106,7 @@ def read(decoder: msgspec.msgpack.Decoder[T], data: f.Part, most_bytes: int = MA
 
 
 def _code_of(error: Exception) -> WireCode:
-    """The wire code for an error of msgspec, which tells these kinds apart only in its text."""
+    """The wire code for an error of msgspec, which distinguishes these kinds only in its text."""
     if isinstance(error, RecursionError) or re.match("Expected `(array|object)` of length <=", str(error)):
         return WireCode.TOO_LARGE
     if str(error).startswith("Invalid value"):
@@ -119,7 +119,7 @@ def encode_envelope(envelope: f.Envelope) -> list[f.Part]:
     parts: list[f.Part] = [b""]
     for frame in envelope.frames:
         if type(frame) in _WITH_PAYLOAD and len(frame.payload) > INLINE_BYTES:  # type: ignore[union-attr]
-            envelope = _outlined(envelope, parts)
+            envelope = _with_separate_payloads(envelope, parts)
             break
     parts[0] = _write(envelope)
     if len(parts[0]) > MAX_HEADER_BYTES:
@@ -127,15 +127,15 @@ def encode_envelope(envelope: f.Envelope) -> list[f.Part]:
     return parts
 
 
-def _outlined(envelope: f.Envelope, parts: list[f.Part]) -> f.Envelope:
+def _with_separate_payloads(envelope: f.Envelope, parts: list[f.Part]) -> f.Envelope:
     """A copy of the envelope whose large payloads have been moved to ``parts``."""
     frames: list[f.Frame] = []
-    for whole in envelope.frames:
-        frame: Any = whole
+    for original in envelope.frames:
+        frame: Any = original
         if type(frame) in _WITH_PAYLOAD and len(frame.payload) > INLINE_BYTES:
-            pieces = _split(frame.payload)
-            parts += pieces
-            frame = msgspec.structs.replace(frame, payload=None if len(pieces) == 1 else len(pieces))
+            chunks = _split(frame.payload)
+            parts += chunks
+            frame = msgspec.structs.replace(frame, payload=None if len(chunks) == 1 else len(chunks))
         frames.append(frame)
     return msgspec.structs.replace(envelope, frames=frames)
 
@@ -151,7 +151,7 @@ def _split(payload: f.Part) -> list[f.Part]:
 def decode_envelope(parts: Sequence[f.Part], *, max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES) -> f.Envelope:
     """Decode an envelope; ``parts`` must not include the routing id. Raises RemoteProtocolError."""
     envelope = read(_envelopes, parts[0] if parts else b"")
-    _check_head(envelope)
+    _check_header(envelope)
     _check_frames(envelope, parts, max_payload_bytes)
     return envelope
 
@@ -159,13 +159,13 @@ def decode_envelope(parts: Sequence[f.Part], *, max_payload_bytes: int = DEFAULT
 def is_greeting(parts: Sequence[f.Part], source: NodeId) -> bool:
     """Whether a message is a HELLO or WELCOME from ``source``, even if the fields of that frame can't be decoded."""
     try:
-        outline = read(_outlines, parts[0] if parts else b"")
+        envelope = read(_envelope_kinds, parts[0] if parts else b"")
     except RemoteProtocolError:
         return False
-    return outline.source == source and outline.frames[0].kind in _GREETINGS
+    return envelope.source == source and envelope.frames[0].kind in _GREETINGS
 
 
-def _check_head(envelope: f.Envelope) -> None:
+def _check_header(envelope: f.Envelope) -> None:
     """Check the rules for a header that the types of its fields can't express."""
     destination = envelope.destination
     if envelope.source[0] == 0:
@@ -215,11 +215,11 @@ def _payload(payloads: Iterator[f.Part], count: int, limit: int) -> f.Part:
     """Take the next payload, which consists of ``count`` parts."""
     if not 1 <= count <= MAX_SPLIT:
         raise RemoteProtocolError(WireCode.BAD_FIELD, f"a payload in {count:,} parts, where 1 to {MAX_SPLIT} are legal")
-    pieces = list(islice(payloads, count))
-    if len(pieces) < count:
+    chunks = list(islice(payloads, count))
+    if len(chunks) < count:
         raise RemoteProtocolError(WireCode.MISSING_PAYLOAD, "a frame asks for a payload part that is not there")
-    _check_size(sum(map(len, pieces)), limit)
-    return pieces[0] if count == 1 else b"".join(pieces)
+    _check_size(sum(map(len, chunks)), limit)
+    return chunks[0] if count == 1 else b"".join(chunks)
 
 
 def _check_size(size: int, limit: int) -> None:

@@ -34,7 +34,7 @@ Part: TypeAlias = bytes | memoryview
 
 
 class Slices(Protocol):
-    """A large payload that is produced piece by piece, as it is sent."""
+    """A large payload that is produced incrementally, as it is sent."""
 
     def __len__(self) -> int: ...
 
@@ -70,7 +70,7 @@ else:  # on the wire, nil or a number refers to separate parts
 
 
 class ErrorCode(IntEnum):
-    """Why a call ended without a reply (SPEC.md section 8.3)."""
+    """Why a call ended with an ERROR (SPEC.md section 8.3)."""
 
     RAISED = 1
     UNDELIVERABLE = 2
@@ -116,7 +116,7 @@ class Operation(IntEnum):
 
 
 class Wired(Struct, frozen=True, array_like=True, gc=False):
-    """Encoded as an array of tag and fields; what a later version has added behind them is ignored.
+    """Encoded as an array of tag and fields; fields that a later version appends are ignored.
 
     Instances can't be part of a reference cycle, hence ``gc=False``.
     """
@@ -207,7 +207,7 @@ class Probe(ControlFrame, frozen=True, tag=9):
 
 
 class Probed(ControlFrame, frozen=True, tag=10):
-    """The answer to a PROBE."""
+    """The response to a PROBE."""
 
     token: Uint
     node: Node
@@ -224,7 +224,7 @@ class Attach(ControlFrame, frozen=True, tag=11):
 
 
 class Roster(ControlFrame, frozen=True, tag=12):
-    """The nodes attached to the forwarder. ``token`` is that of the ATTACH it answers, or 0."""
+    """The nodes attached to the forwarder. ``token`` is that of the ATTACH it responds to, or 0."""
 
     token: Uint
     whole: bool
@@ -264,7 +264,7 @@ class Request(DataFrame, frozen=True, tag=16):
     chain: Uint | None = None
     """The call chain of the handler that makes the call; None if it isn't made by one. Such calls are *nested*."""
     losses: Uint = 0
-    """Number of nodes that were lost while they may have handled the call, which is sent again."""
+    """For a retried call, the number of nodes that were lost while they may have been handling it."""
     cause: Cause | None = None
 
 
@@ -332,7 +332,7 @@ class Census(DataFrame, frozen=True, tag=23):
 
 
 class Claim(DataFrame, frozen=True, tag=24):
-    """These agents are active at the sender. ``token`` is that of the CENSUS it answers, or 0."""
+    """These agents are active at the sender. ``token`` is that of the CENSUS it responds to, or 0."""
 
     token: Uint
     last: bool
@@ -366,7 +366,7 @@ class Moved(DataFrame, frozen=True, tag=28):
 
 
 class AnswerPart(DataFrame, frozen=True, tag=31):
-    """A part of an answer, ahead of its REPLY or ERROR (SPEC.md section 8.8)."""
+    """A part of a streamed response, ahead of its REPLY or ERROR (SPEC.md section 8.8)."""
 
     call_id: Uint
     type_name: str
@@ -375,14 +375,14 @@ class AnswerPart(DataFrame, frozen=True, tag=31):
 
 
 class Credit(DataFrame, frozen=True, tag=32):
-    """ANSWER_PARTs of the call may be sent while those before them weigh less than ``weight_bytes``, all together."""
+    """Permits more ANSWER_PARTs of the call while the total weight of those sent is below ``weight_bytes``."""
 
     call_id: Uint
     weight_bytes: Uint
 
 
 class EventQuery(DataFrame, frozen=True, tag=33):
-    """Asks whether the event is still on its way to the agent."""
+    """Asks whether the event is still in transit to the agent."""
 
     agent: AgentKey
     stamp: Stamp
@@ -406,7 +406,7 @@ class IdleReport(DataFrame, frozen=True, tag=36):
 
     token: Uint
     period: Uint
-    """0 while there is such work; else a number that stays the same until there is some again."""
+    """0 while there is such work; otherwise the number of the current idle period."""
     agents: Agents
     """Some of the agents that have such work."""
     trail: Nodes
@@ -423,7 +423,7 @@ class Large(DataFrame, frozen=True, tag=29):
 
 
 class Piece(DataFrame, frozen=True, tag=30):
-    """The next part of the payload announced by the LARGE with sequence number ``number``."""
+    """The next fragment of the payload announced by the LARGE with sequence number ``number``."""
 
     number: Uint
     payload: PiecePayload
@@ -437,7 +437,7 @@ VERSIONS = (1, 1)
 
 
 def mismatch(here: tuple[int, int], there: tuple[int, int]) -> str:
-    """Why two nodes that speak these versions, each from the first to the second, can't talk; empty if they can."""
+    """Why two nodes with these ranges of protocol versions can't communicate; empty if they can."""
     if max(here[0], there[0]) <= min(here[1], there[1]):
         return ""
     return (

@@ -31,7 +31,7 @@ class Pages(Mapping[str, V]):
         self.pages = pages
 
     def __getitem__(self, key: str) -> V:
-        for page in (self.pages[_place(key) % len(self.pages)], *self.pages):
+        for page in (self.pages[_page_index(key) % len(self.pages)], *self.pages):
             if key in page.entries:
                 return page.entries[key]
         raise KeyError(key)
@@ -49,7 +49,7 @@ def paged(entries: Mapping[str, V]) -> Mapping[str, V]:
         return entries
     pages: list[dict[str, V]] = [{} for _ in range(MAX_PAGES)]
     for key, value in entries.items():
-        pages[_place(key)][key] = value
+        pages[_page_index(key)][key] = value
     return Pages(tuple(map(Page, pages)))
 
 
@@ -58,7 +58,7 @@ def changed(entries: Mapping[str, V], key: str, value: V | None) -> Mapping[str,
     if not isinstance(entries, Pages):
         return paged(_with(entries, key, value))
     pages = list(entries.pages)
-    pages[_place(key)] = Page(_with(pages[_place(key)].entries, key, value))
+    pages[_page_index(key)] = Page(_with(pages[_page_index(key)].entries, key, value))
     result = Pages(tuple(pages))
     return dict(result) if value is None and len(result) <= MAX_UNPAGED else result
 
@@ -74,7 +74,7 @@ def difference(old: Mapping[str, V], new: Mapping[str, V]) -> tuple[list[V], lis
     return gone, added
 
 
-def _place(key: str) -> int:
+def _page_index(key: str) -> int:
     """The page for new entries. Another author may choose differently: readers accept an entry in any page."""
     return crc32(key.encode()) % MAX_PAGES
 

@@ -1,7 +1,7 @@
 """A node's published record, and its encoding (SPEC.md section 6.1).
 
-msgspec reads and writes records by the types here, as it does frames. What types can't express, ``__post_init__``
-checks. The decoder withstands hostile input as that of frames does: a legal record, or RemoteProtocolError.
+msgspec encodes and decodes records by these declarations, and ``__post_init__`` checks the rules that types can't
+express. The decoder must withstand hostile input: it returns a valid record, or raises RemoteProtocolError.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ MAX_ENDPOINTS = 32
 
 
 class Phase(IntEnum):
-    """The phases of a node's life."""
+    """The phases of a node's lifecycle."""
 
     JOINING = 0
     ACTIVE = 1
@@ -67,7 +67,7 @@ class HostedType(Struct, frozen=True, array_like=True):
     idempotent: frozenset[str] = frozenset()
     """Names of message types whose handlers may run twice for one call."""
     store: str = ""
-    """The identity of the store that keeps its agents' states; IN_MEMORY if none does, empty if they have no state."""
+    """The identity of its agents' state store; IN_MEMORY if there is none, empty if they have no state."""
 
 
 class SubscriptionEntry(Struct, frozen=True, array_like=True, gc=False):
@@ -119,7 +119,7 @@ class Record(Struct, frozen=True, array_like=True):
     quiet: Uint = 0
     """Not 0 for a quiet member (SPEC.md section 13)."""
     guest: Uint = 0
-    """Not 0 for a process that only looks into the cluster, as the command line does."""
+    """Not 0 for a process that only inspects the cluster, such as the command line."""
     features: frozenset[str] = frozenset()
     """What the node can do beyond the first version of the protocol, such as ANSWERS_IN_PARTS."""
 
@@ -152,7 +152,9 @@ _entries = msgspec.msgpack.Decoder(dict[str, SubscriptionEntry])
 def encode_record(record: Record) -> bytes:
     """Encode a record; equal records give equal bytes.
 
-    Raises what a peer would refuse it for: ValueError for an illegal field, LocalProtocolError if it is too large.
+    Raises:
+        ValueError: A field is invalid, so peers would reject the record.
+        LocalProtocolError: The record is too large.
     """
     encoded = _write(_fields(record))
     if len(encoded) > MAX_RECORD_BYTES:
@@ -167,13 +169,13 @@ def encode_record(record: Record) -> bytes:
     return encoded
 
 
-_LEAST_FIELDS = Record.__struct_fields__.index("quiet")
+_MIN_FIELDS = Record.__struct_fields__.index("quiet")
 
 
 def _fields(record: Record) -> list[Any]:
     fields = [*astuple(record)]
     fields[_SUBSCRIPTIONS] = paged(record.subscriptions)
-    while len(fields) > _LEAST_FIELDS and not fields[-1]:  # they may be missing
+    while len(fields) > _MIN_FIELDS and not fields[-1]:  # trailing defaults are omitted
         del fields[-1]
     return fields
 
@@ -200,7 +202,7 @@ def _page(encoded: bytes, before: Page[SubscriptionEntry] | None) -> Page[Subscr
 
 def author_of(data: bytes) -> NodeId | None:
     """The record's node id, without decoding the rest; None if the record is not in msgpack's shortest form."""
-    start = 3 if data[:1] == b"\xdc" else 1  # an array of 16 elements or more has a longer head
+    start = 3 if data[:1] == b"\xdc" else 1  # an array of 16 elements or more has a longer header
     return data[start + 2 : start + 2 + NODE_ID_BYTES] if data[start : start + 2] == b"\xc4\x10" else None
 
 
@@ -219,10 +221,10 @@ def encode_changes(old: Record, new: Record) -> bytes | None:
     before, after = old.subscriptions, new.subscriptions
     if old.phase is not new.phase or not isinstance(before, Pages) or not isinstance(after, Pages):
         return None
-    places = [place for place, page in enumerate(after.pages) if page is not before.pages[place]]
+    indexes = [index for index, page in enumerate(after.pages) if page is not before.pages[index]]
     pages = _encode_pages(after)
     fields = _fields(new)
-    fields[_SUBSCRIPTIONS] = [(place, pages[place]) for place in places]
+    fields[_SUBSCRIPTIONS] = [(index, pages[index]) for index in indexes]
     return _write((old.version, fields))
 
 
@@ -243,9 +245,9 @@ def apply_changes(data: bytes, record_of: Callable[[NodeId, int], bytes | None])
     if base is None:
         return None
     pages = read(_raw_pages, read(_raw_fields, base, MAX_RECORD_BYTES)[_SUBSCRIPTIONS], MAX_RECORD_BYTES)
-    for place, page in read(_changed_pages, fields[_SUBSCRIPTIONS], MAX_RECORD_BYTES):
-        if place >= len(pages):
+    for index, page in read(_changed_pages, fields[_SUBSCRIPTIONS], MAX_RECORD_BYTES):
+        if index >= len(pages):
             raise RemoteProtocolError(WireCode.BAD_FIELD, "changes of a page that the record does not have")
-        pages[place] = page
+        pages[index] = page
     fields[_SUBSCRIPTIONS] = Raw(_write(pages))
     return _write(fields)
