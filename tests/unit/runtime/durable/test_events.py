@@ -196,7 +196,7 @@ async def test_events_wait_in_order_and_unacknowledged_while_the_store_is_down(w
     assert booked(data) == list(range(30))
 
 
-async def test_event_that_spoils_the_state_is_given_up_alone(wired, start_host, data):
+async def test_event_that_corrupts_the_state_is_given_up_alone(wired, start_host, data):
     _, publisher = await start_host(Book), await wired.host()
     for number in (1, 666, 2):
         await within(publisher.publish_message(Note(number), NOTES, message_id=f"n{number}"))

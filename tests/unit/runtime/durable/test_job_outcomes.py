@@ -125,7 +125,7 @@ async def test_job_that_leaves_an_unstorable_state_is_given_up_early(start_host,
     assert await done_by(host, job.agent) == []
 
 
-async def test_job_survives_a_neighbour_that_spoils_the_state(start_host):
+async def test_job_survives_another_job_that_corrupts_the_state(start_host):
     host = await start_host(spoiled(Worker, object()))
     good = await host.submit(Work("good", gate="g"), AgentId("spoiled", "1"))
     with pytest.raises(JobFailedError):

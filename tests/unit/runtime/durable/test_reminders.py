@@ -67,7 +67,7 @@ async def test_agent_is_reminded_once_from_any_process(wired: WiredCluster, stor
     assert await within(caller.reminders(DIARY)) == []
 
 
-async def test_reminder_comes_again_until_it_is_cancelled(wired: WiredCluster, store: FaultyStore) -> None:
+async def test_reminder_repeats_until_it_is_cancelled(wired: WiredCluster, store: FaultyStore) -> None:
     host, caller = await wired.pair(Diary, state=store)
     await within(caller.remind(DIARY, Number(1), every_s=0.02, name="tick"))
     await eventually(lambda: len(values()) >= 3)
@@ -100,7 +100,9 @@ async def test_handler_can_set_a_reminder(wired: WiredCluster, store: FaultyStor
     await eventually(lambda: values() == [7])
 
 
-async def test_reminder_survives_everybody_and_comes_once_however_late(wired: WiredCluster, store: FaultyStore) -> None:
+async def test_reminder_survives_all_processes_and_fires_once_however_late(
+    wired: WiredCluster, store: FaultyStore
+) -> None:
     host = await wired.host(Diary, state=store)
     await within(host.remind(DIARY, Number(1), in_s=HOUR_S, every_s=HOUR_S, name="hourly"))
     await within(host.stop())
@@ -127,7 +129,7 @@ async def test_next_home_sends_the_reminders_of_a_killed_one(wired: WiredCluster
     await eventually(lambda: sorted(values()) == list(range(8)))
 
 
-async def test_failing_reminder_is_tried_again_and_given_up_at_last(
+async def test_failing_reminder_is_retried_and_finally_given_up(
     wired: WiredCluster, store: FaultyStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(reminders, "RETRY", replace(reminders.RETRY, backoff_ms=1))
@@ -145,7 +147,7 @@ async def test_reminder_without_a_store_is_a_state_error(wired: WiredCluster) ->
             await within(runtime.remind(DIARY, Number(1)))
 
 
-async def test_forgotten_agent_begins_anew(wired: WiredCluster, store: FaultyStore) -> None:
+async def test_forgotten_agent_starts_fresh(wired: WiredCluster, store: FaultyStore) -> None:
     host, caller = await wired.pair(Counter, state=store)
     counter = agent("counter")
     await within(caller.send_message(Number(3), counter))
