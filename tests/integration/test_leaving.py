@@ -176,7 +176,7 @@ async def test_forwarded_event_runs_once_though_its_handler_outlasts_the_forward
     leaving = asyncio.ensure_future(first.close())
     await eventually(lambda: node_of(first).record.phase is Phase.LEAVING)
     await within(publisher.publish_message(Text("event"), TopicId("news", "a")))
-    await eventually(lambda: node_of(first).agents.residents.held)  # it has come, and waits for the move
+    await eventually(lambda: node_of(first).agents.activations.held)  # it has come, and waits for the move
     let_go["call"].set()
     await eventually(lambda: "event" in begun)
     assert not leaving.done()

@@ -113,7 +113,7 @@ class AgentCall:
         self._exchange = None
         if not self.is_open:
             return
-        if self._way.goes_on(by, outcome, self.process.now_s):
+        if self._way.should_retry(by, outcome, self.process.now_s):
             self.advance()
         else:
             self.end(outcome, self.process.network.now_s)

@@ -16,14 +16,14 @@ import pytest
 from tests.simulation.faults import faults_named
 from tests.simulation.world import Report, Scenario, World
 from tests.twins.store import MemoryStore
+from zmqagents.protocol.agents.activations import ActivationDirectory
 from zmqagents.protocol.agents.arrivals import Arrivals
 from zmqagents.protocol.agents.call_chains import Chains
 from zmqagents.protocol.agents.claims import Claims
-from zmqagents.protocol.agents.duplicates import Duplicates
+from zmqagents.protocol.agents.duplicates import DuplicateFilter
 from zmqagents.protocol.agents.event_order import EventOrder
-from zmqagents.protocol.agents.locations import Locations
-from zmqagents.protocol.agents.moves import Moves
-from zmqagents.protocol.agents.residents import Residents
+from zmqagents.protocol.agents.locations import LocationCache
+from zmqagents.protocol.agents.migration import MigrationManager
 from zmqagents.protocol.agents.traffic import Traffic
 from zmqagents.protocol.causality.idle import Activity
 from zmqagents.protocol.causality.order import CausalOrder
@@ -168,7 +168,7 @@ MESSAGES = [
     Mutant("whatever was lost is undeliverable", NodeState, "reset_link", take_all_for_unread),
     Mutant("unfinished events are dropped with their link", EventOutbox, "drain", drop_events),
     Mutant("a finished event is not told of", Receipt, "finish", nothing()),
-    Mutant("an event that is sent again is handled again", Duplicates, "is_copy", nothing(False)),
+    Mutant("an event that is sent again is handled again", DuplicateFilter, "is_copy", nothing(False)),
     Mutant("an agent's events take several ways at once", EventOrder, "_count", nothing(), "moves"),
 ]
 
@@ -234,7 +234,7 @@ def lose_state(original: Function) -> Function:
 
 
 def forget_held(original: Function) -> Function:
-    def take_held(self: Residents, resident: Any) -> list[Any]:
+    def take_held(self: ActivationDirectory, resident: Any) -> list[Any]:
         original(self, resident)
         return []
 
@@ -242,7 +242,7 @@ def forget_held(original: Function) -> Function:
 
 
 def stay_closed(original: Function) -> Function:
-    def turn(self: Moves, resident: Any, move: Any) -> None:
+    def turn(self: MigrationManager, resident: Any, move: Any) -> None:
         if move.calls:
             original(self, resident, move)
         else:
@@ -254,13 +254,13 @@ def stay_closed(original: Function) -> Function:
 AGENTS = [
     Mutant("agents are activated without a census", Claims, "is_known", nothing(True), "moves"),
     Mutant("claims are forgotten", Claims, "_claimed", nothing()),
-    Mutant("a second activation does not give way", Moves, "evict", nothing()),
-    Mutant("held messages are forgotten", Residents, "take_held", forget_held),
-    Mutant("an agent's state is lost as it moves", Moves, "packed", lose_state, "moves"),
+    Mutant("a second activation does not give way", MigrationManager, "evict", nothing()),
+    Mutant("held messages are forgotten", ActivationDirectory, "take_held", forget_held),
+    Mutant("an agent's state is lost as it moves", MigrationManager, "packed", lose_state, "moves"),
     Mutant("an agent that drains holds what it waits for", Chains, "is_at", nothing(False), "moves"),
-    Mutant("an agent that drains stays closed", Moves, "_turn", stay_closed, "moves"),
-    Mutant("a node that leaves keeps its agents", Moves, "leave", nothing(), "moves"),
-    Mutant("what is said of an agent's place is not learned", Locations, "learn", nothing()),
+    Mutant("an agent that drains stays closed", MigrationManager, "_turn", stay_closed, "moves"),
+    Mutant("a node that leaves keeps its agents", MigrationManager, "leave", nothing(), "moves"),
+    Mutant("what is said of an agent's place is not learned", LocationCache, "learn", nothing()),
     Mutant("an agent serves while its state arrives", Arrivals, "_arrived", nothing(), "moves"),
 ]
 

@@ -298,7 +298,7 @@ class World:
             f"{one.name} ({one.node.record.phase.name.lower()}) knows"
             f" {[self.network.names[record.node_id] for record in one.node.membership.live()]},"
             f" waits for {[str(call) for call in one.open_calls()[:3]]} and {one.node.unfinished_events} events,"
-            f" serves {len(one.node.served)}, holds for {list(one.node.agents.residents.held)[:3]}"
+            f" serves {len(one.node.served)}, holds for {list(one.node.agents.activations.held)[:3]}"
             for one in self.alive
         )
 

@@ -106,7 +106,7 @@ class Node:
         self._traffic = traffic = Traffic(state, dialling.reachable, dialling.has_strangers, now_s)
         self._subscriptions = GossipSubscriptions(state, dialling.gossip, dialling.reachable)
         self._sync = Sync(
-            state, self._subscriptions, traffic.agency.record_changed, self._member_changed, self._doubts_death, now_s
+            state, self._subscriptions, traffic.router.record_changed, self._member_changed, self._doubts_death, now_s
         )
         self._restarts = Restarts(state, self._bury)
         self._departures = Departures(state, lost.forget)
@@ -114,7 +114,7 @@ class Node:
         self._left = False
         self._bye_recipients: list[Peer] = []
         """The peers to send BYE to after the next transmission."""
-        self.agents, self.parts = traffic.agency, traffic.parts
+        self.agents, self.parts = traffic.router, traffic.parts
         self.order, self.activity = traffic.order, traffic.activity
         # Bound directly, to save a call per message.
         self.call, self.cancel, self.answer = traffic.call, traffic.cancel, traffic.answer

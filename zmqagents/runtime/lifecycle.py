@@ -419,7 +419,7 @@ class Lifecycle:
             logger.warning("%s still ran after drain_timeout_s=%g and were cancelled", running.work(), timeout_s)
             await running.durable.executor.interrupt_all()
             await running.tasks.cancel_all()
-            await running.wait_while_agents_move(lambda: not agents.is_moving, min(timeout_s, LAST_MOVES_S))
+            await running.wait_while_agents_move(lambda: not agents.is_migrating, min(timeout_s, LAST_MOVES_S))
         await running.durable.stop()
         self.joined, self._has_left = None, True
         _abandon_calls(running)

@@ -58,7 +58,7 @@ class Operations:
             if isinstance(outcome, f.Reply):
                 is_state = operation is f.Operation.SAVE_STATE and outcome.payload
                 return decode_state(bytes(outcome.payload)) if is_state else _from_json(outcome)
-            if not route.goes_on(record.node_id, outcome):
+            if not route.should_retry(record.node_id, outcome):
                 raise self._client.failure(outcome, key, record)
         try:
             return await self._catalog.operate(operation, key, argument)

@@ -30,7 +30,7 @@ class Teams:
         for _ in range(len(self._dropped)):
             keys = self._dropped.popleft()
             if node is not None and any(
-                one is not None and one.running for one in map(node.agents.residents.get, keys)
+                one is not None and one.running for one in map(node.agents.activations.get, keys)
             ):
                 self._dropped.append(keys)
             else:

@@ -142,8 +142,8 @@ class Services:
         """As ``Driver.wait_until``, but the time starts again whenever an agent has moved to another process."""
         agents = self.node.agents
         while not condition():
-            moved = agents.moved
-            if not await self.driver.wait_until(lambda: condition() or agents.moved > moved, timeout_s):  # noqa: B023
+            moved = agents.migrated
+            if not await self.driver.wait_until(lambda: condition() or agents.migrated > moved, timeout_s):  # noqa: B023
                 return False
         return True
 

@@ -84,8 +84,8 @@ class CalledBack(Invariant):
 
     def check(self) -> None:
         for process in self.run.alive:
-            residents = process.node.agents.residents
-            for key, messages in residents.held.items():
+            activations = process.node.agents.activations
+            for key, messages in activations.held.items():
                 chains = {one.waits.chain for one in process.running.values() if one.key == key} - {None}
                 for held in messages if chains else ():
                     if not isinstance(held.frame, f.Event) and held.frame.chain in chains:

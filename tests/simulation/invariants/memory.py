@@ -47,7 +47,7 @@ class BoundedTables(Bounded):
 
     def sizes(self, process: Process) -> Iterator[Size]:
         node = process.node
-        dialling, suspicions, agency = node._dialling, node._lost.detector.suspicions, node.agents
+        dialling, suspicions, router = node._dialling, node._lost.detector.suspicions, node.agents
         lives, members = len(self.run.lives), node.membership.live_count
         agents = len(self.run.agents) + lives
         yield "tombstones", len(node.membership._tombstones), min(MAX_TOMBSTONES, lives)
@@ -65,13 +65,13 @@ class BoundedTables(Bounded):
         yield "suspicions", len(suspicions._suspects), members
         yield "questions", len(suspicions._questions), MAX_QUESTIONS
         yield "heartbeats that differ", len(node._sync._mismatches), members
-        yield "agents", len(agency.residents), agents
-        yield "claims", len(agency.claims._entries) + len(agency.claims._contested), 2 * agents
-        yield "locations", len(agency.locations._known), agents
-        yield "ways of events", len(agency.routes.ways), agents * (1 + lives * MAX_EVENT_HOPS)
-        yield "events that wait", agency.routes.waiting, MOST_WAITING
+        yield "agents", len(router.activations), agents
+        yield "claims", len(router.claims._entries) + len(router.claims._contested), 2 * agents
+        yield "locations", len(router.locations._known), agents
+        yield "ways of events", len(router.routes.ways), agents * (1 + lives * MAX_EVENT_HOPS)
+        yield "events that wait", router.routes.waiting, MOST_WAITING
         if node.record.phase is Phase.ACTIVE:  # who leaves cuts handlers off
-            yield "copies of events that run", len(agency.arrivals.repeats.copies), len(process.listening)
+            yield "copies of events that run", len(router.arrivals.repeats.copies), len(process.listening)
 
 
 class BoundedQueues(Bounded):

@@ -12,19 +12,19 @@ from enum import Enum, auto
 from msgspec.structs import replace
 
 from zmqagents.errors import LocalProtocolError
-from zmqagents.protocol.agents.claims import Claims, SendFrame
-from zmqagents.protocol.agents.duplicates import Duplicates
-from zmqagents.protocol.agents.event_order import EventOrder
-from zmqagents.protocol.agents.locations import Locations
-from zmqagents.protocol.agents.moves import Moves
-from zmqagents.protocol.agents.residents import (
+from zmqagents.protocol.agents.activations import (
     ACTIVE,
     DRAINING,
+    ActivationDirectory,
     ActivationEntry,
     ActivationState,
     HeldMessage,
-    Residents,
 )
+from zmqagents.protocol.agents.claims import Claims, SendFrame
+from zmqagents.protocol.agents.duplicates import DuplicateFilter
+from zmqagents.protocol.agents.event_order import EventOrder
+from zmqagents.protocol.agents.locations import LocationCache
+from zmqagents.protocol.agents.migration import MigrationManager
 from zmqagents.protocol.effects import EventDead, EventFinished, Incoming
 from zmqagents.protocol.link.events import Origin, Receipt
 from zmqagents.protocol.members.placement import Policy
@@ -49,18 +49,18 @@ class Arrivals:
     def __init__(
         self,
         state: NodeState,
-        residents: Residents,
-        locations: Locations,
+        activations: ActivationDirectory,
+        locations: LocationCache,
         claims: Claims,
-        moves: Moves,
+        moves: MigrationManager,
         send: SendFrame,
         *,
         routes: EventOrder,
-        repeats: Duplicates,
+        repeats: DuplicateFilter,
     ) -> None:
         self._state = state
         self._directory = state.directory
-        self._activations = residents
+        self._activations = activations
         self._locations = locations
         self._claims = claims
         self._moves = moves

@@ -11,9 +11,9 @@ import math
 from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
-from zmqagents.protocol.agents.agency import Agency
 from zmqagents.protocol.agents.arrivals import Hold
 from zmqagents.protocol.agents.claims import BUSY_S
+from zmqagents.protocol.agents.router import AgentRouter
 from zmqagents.protocol.effects import Fate
 from zmqagents.protocol.members.directory import PolicyConflict
 from zmqagents.protocol.wire.frames import Error, ErrorCode, Reply
@@ -46,12 +46,12 @@ class CallRoute:
     """The route of one call. Times are seconds of the node's clock; ``deadline_s`` is infinite if there is none."""
 
     __slots__ = (
-        "_agency",
         "_asked_s",
         "_give_up_s",
         "_patience_s",
         "_pauses",
         "_refused",
+        "_router",
         "chain",
         "deadline_s",
         "hops",
@@ -59,9 +59,9 @@ class CallRoute:
     )
 
     def __init__(
-        self, agency: Agency, key: AgentKey, chain: ChainId | None, deadline_s: float | None, patience_s: float
+        self, router: AgentRouter, key: AgentKey, chain: ChainId | None, deadline_s: float | None, patience_s: float
     ) -> None:
-        self._agency = agency
+        self._router = router
         self.key = key
         self.chain = chain
         self.deadline_s = math.inf if deadline_s is None else deadline_s
@@ -85,17 +85,17 @@ class CallRoute:
     def next(self, now_s: float, *, enter: bool = True) -> Step:
         """The node to which to send the call now.
 
-        If that is this node, the agent has accepted the call: handle it, and call ``Agency.left`` when the handler has
+        If that is this node, the agent has accepted the call: handle it, and call ``AgentRouter.left`` when the handler has
         ended. Without ``enter`` the node is only looked up.
         """
-        agency = self._agency
-        if isinstance(agency.state.directory.policy(agent_type_of(self.key)), PolicyConflict):
+        router = self._router
+        if isinstance(router.state.directory.policy(agent_type_of(self.key)), PolicyConflict):
             return End.CONFLICT
         if self._pauses:
             self._pauses = False
             return self._wait(now_s, now_s + RETRY_S)
-        while (target := self._target(now_s)) == agency.state.node_id and enter:
-            place = agency.arrivals.enter(self.key, now_s, self.chain)
+        while (target := self._target(now_s)) == router.state.node_id and enter:
+            place = router.arrivals.enter(self.key, now_s, self.chain)
             if isinstance(place, Hold):
                 return End.LATE if self.is_late(now_s) else Wait(self.deadline_s)
             if place == target:
@@ -108,7 +108,7 @@ class CallRoute:
         return target
 
     def _target(self, now_s: float) -> NodeId | None:
-        locations = self._agency.locations
+        locations = self._router.locations
         target = locations.target(self.key)
         if target is None and self.chain is not None:
             target = locations.leaving_host(self.key)
@@ -126,13 +126,13 @@ class CallRoute:
         if late_s < 0:
             return Wait(min(until_s, self._give_up_s, self.deadline_s))
         # A peer that is connected, but too busy to announce what it hosts, may host the type.
-        if late_s < BUSY_S and self._agency.has_strangers():
+        if late_s < BUSY_S and self._router.has_strangers():
             return Wait(min(now_s + RETRY_S, self.deadline_s))
         return End.NO_HOST
 
     # -- outcomes ------------------------------------------------------------------------------------------------
 
-    def goes_on(self, node_id: NodeId, outcome: Reply | Error | Fate, now_s: float) -> bool:
+    def should_retry(self, node_id: NodeId, outcome: Reply | Error | Fate, now_s: float) -> bool:
         """Whether to retry with ``next``: the node has certainly not executed the call."""
         if self._give_up_s is not None:
             self._give_up_s += now_s - self._asked_s
@@ -148,17 +148,17 @@ class CallRoute:
 
     def _known(self, payload: bytes) -> NodeId | None:
         """The node that MOVED names, if it is this one or a member."""
-        state = self._agency.state
+        state = self._router.state
         known = is_node_id(payload) and (payload == state.node_id or state.membership.get(payload) is not None)
         return payload if known else None
 
     def _refuses(self, node_id: NodeId, now_s: float) -> None:
-        self._agency.locations.forget(self.key)
+        self._router.locations.forget(self.key)
         self._refused = node_id, now_s + RETRY_S
 
     def _moved(self, by: NodeId, to: NodeId | None) -> None:
         """Node ``by`` reports that the agent is at ``to``. After MAX_HOPS redirections in a row the call pauses."""
-        locations = self._agency.locations
+        locations = self._router.locations
         self._refused = None
         self.hops += 1
         self._pauses = self.hops >= MAX_HOPS

@@ -17,8 +17,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
-from zmqagents.protocol.agents.moves import Moves
-from zmqagents.protocol.agents.residents import SCAN_BATCH, ActivationEntry, Residents
+from zmqagents.protocol.agents.activations import SCAN_BATCH, ActivationDirectory, ActivationEntry
+from zmqagents.protocol.agents.migration import MigrationManager
 from zmqagents.protocol.effects import HostsSilent
 from zmqagents.protocol.members.directory import HostsChanged
 from zmqagents.protocol.members.placement import rendezvous_score
@@ -73,15 +73,15 @@ class Claims:
     def __init__(
         self,
         state: NodeState,
-        residents: Residents,
-        moves: Moves,
+        activations: ActivationDirectory,
+        moves: MigrationManager,
         send: SendFrame,
         census_ended: Callable[[str], None],
         has_strangers: Callable[[], bool],
     ) -> None:
         self._state = state
         self._directory = state.directory
-        self._activations = residents
+        self._activations = activations
         self._moves = moves
         self._send = send
         self._census_ended = census_ended

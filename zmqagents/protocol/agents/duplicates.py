@@ -24,7 +24,7 @@ MAX_COPIES = 64  # of one event while its handler runs: a link is lost 8 times a
 _MIN_PRUNE_SIZE = 256
 
 
-class Duplicates:
+class DuplicateFilter:
     """The events that local agents are handling or have handled. ``finished`` acknowledges a copy."""
 
     __slots__ = (

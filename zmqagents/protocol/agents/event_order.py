@@ -28,8 +28,8 @@ from typing import NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
-from zmqagents.protocol.agents.locations import NOWHERE, Locations
-from zmqagents.protocol.agents.residents import Residents
+from zmqagents.protocol.agents.activations import ActivationDirectory
+from zmqagents.protocol.agents.locations import NOWHERE, LocationCache
 from zmqagents.protocol.effects import EventDead, EventFinished
 from zmqagents.protocol.link.events import Origin, Sent
 from zmqagents.protocol.link.windows import Load, weight_of_event
@@ -79,14 +79,14 @@ class EventOrder:
     def __init__(
         self,
         state: NodeState,
-        residents: Residents,
-        locations: Locations,
+        activations: ActivationDirectory,
+        locations: LocationCache,
         send: Callable[[NodeId, Event, Origin | None], bool],
         here: Callable[[Event, Origin | None], None],
         finished: Callable[[Origin, int], None],
     ) -> None:
         self._state = state
-        self._activations = residents
+        self._activations = activations
         self._locations = locations
         self._send = send
         self._here = here

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from zmqagents.protocol.agents.activations import ActivationDirectory
 from zmqagents.protocol.agents.claims import Claims
-from zmqagents.protocol.agents.residents import Residents
 from zmqagents.protocol.members.placement import Balancer, Policy
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
@@ -22,13 +22,15 @@ NOWHERE: NodeId = b""
 MAX_KNOWN = 200_000  # about 40 MiB; a full cache is cleared
 
 
-class Locations:
+class LocationCache:
     """The cache of one node."""
 
-    def __init__(self, state: NodeState, residents: Residents, claims: Claims, random: Callable[[], float]) -> None:
+    def __init__(
+        self, state: NodeState, activations: ActivationDirectory, claims: Claims, random: Callable[[], float]
+    ) -> None:
         self._state = state
         self._directory = state.directory
-        self._activations = residents
+        self._activations = activations
         self._claims = claims
         self._random = random
         self._balancer = Balancer()

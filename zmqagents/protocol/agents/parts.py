@@ -103,7 +103,7 @@ class Parts:
         parts = None if serving is None else serving.parts
         return parts is not None and parts.sent_bytes < parts.credit_bytes
 
-    def has_way(self, node_id: NodeId) -> bool:
+    def has_capacity(self, node_id: NodeId) -> bool:
         """Whether a part would be sent at once, and leave capacity on the link for calls and events."""
         peer = self._state.peers.get(node_id)
         return peer is None or peer.link.is_half_empty()

@@ -7,9 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from zmqagents.protocol.agents.agency import Agency
 from zmqagents.protocol.agents.locations import NOWHERE
 from zmqagents.protocol.agents.parts import Parts
+from zmqagents.protocol.agents.router import AgentRouter
 from zmqagents.protocol.causality.idle import Activity
 from zmqagents.protocol.causality.order import CausalOrder
 from zmqagents.protocol.effects import CallEnded, EventsAbandoned, Fate, Incoming
@@ -45,7 +45,7 @@ class Traffic:
         self._reachable = reachable
         self._now_s = now_s
         """The time of the last input."""
-        self.agency = Agency(
+        self.router = AgentRouter(
             state, self._send_frame, self._send_event, self._start_adoption, self._finished, has_strangers
         )
         self.parts = Parts(state)
@@ -122,7 +122,7 @@ class Traffic:
         if self._state.served.end(node_id, frame.call_id) and peer is not None:
             peer.link.send(frame, weight_bytes(frame))
             self._state.dirty[node_id] = None
-        self.agency.arrivals.answered(node_id, frame)
+        self.router.arrivals.answered(node_id, frame)
 
     def can_send(self, node_id: NodeId, window: Window = SMALL) -> bool:
         """Whether the link and that window have capacity for a call; otherwise the caller should wait."""
@@ -138,7 +138,7 @@ class Traffic:
         recipients, and those blocked by a window or by earlier events. ``can_publish`` checks whether they should
         wait, and ``deliver`` sends them.
         """
-        peers, dirty, reserve_route = self._state.peers, self._state.dirty, self.agency.routes.reserve_route
+        peers, dirty, reserve_route = self._state.peers, self._state.dirty, self.router.routes.reserve_route
         left: list[tuple[NodeId, f.Event]] = []
         payload, shared_weight = None, 0  # the events differ only in their recipients
         for place in events:
@@ -164,9 +164,9 @@ class Traffic:
     def deliver(self, event: f.Event, now_s: float) -> None:
         """Send an event to its recipients, wherever they are. Local ones get an Incoming from this node."""
         self._now_s = now_s
-        node_id = self.agency.known(event.recipients[0])
+        node_id = self.router.known(event.recipients[0])
         if node_id is None or self._state.too_large_for(node_id, event.payload) or self.publish([(node_id, event)]):
-            self.agency.routes.send(event)
+            self.router.routes.send(event)
 
     def _send_event(self, node_id: NodeId, event: f.Event, origin: Origin | None) -> bool:
         peer = self._reachable(node_id, self._now_s)
@@ -191,7 +191,7 @@ class Traffic:
 
     def event_done(self, node_id: NodeId, receipt: Receipt | None, recipient: AgentKey) -> None:
         """One recipient has handled an event. ``receipt`` is None for a local one."""
-        arrivals = self.agency.arrivals
+        arrivals = self.router.arrivals
         arrivals.left(recipient)
         if receipt is None:
             return
@@ -213,7 +213,7 @@ class Traffic:
 
         The publisher is not notified, so it retains the event and sends it to the agent's next home when the link ends.
         """
-        self.agency.arrivals.left(recipient)
+        self.router.arrivals.left(recipient)
 
     def _finished(self, origin: Origin, recipients: int) -> None:
         if origin.receipt.finish(recipients):
@@ -224,7 +224,7 @@ class Traffic:
 
         ``small``: it weighs at most SMALL_BYTES. For NOWHERE: whether another event may wait for a host.
         """
-        routes = self.agency.routes
+        routes = self.router.routes
         if node_id == NOWHERE:
             return routes.homeless.fits(self._state.limits.events.window_events, self._state.limits.events.window_bytes)
         peer = self._state.peers.get(node_id)
@@ -236,15 +236,15 @@ class Traffic:
     @property
     def unfinished_events(self) -> int:
         """The number of events that this node has sent or queued, and whose handlers have not all ended."""
-        return self.agency.routes.waiting + sum(len(peer.outbox) for peer in self._state.peers.values())
+        return self.router.routes.waiting + sum(len(peer.outbox) for peer in self._state.peers.values())
 
     def _unfinished(self) -> Iterator[f.Event]:
         """The events that ``unfinished_events`` counts, and those held for agents here."""
         for peer in self._state.peers.values():
             yield from (sent.event for sent in peer.outbox)
-        for route in self.agency.routes.ways.values():
+        for route in self.router.routes.ways.values():
             yield from (waiting.event for waiting in route.waiting or ())
-        yield from (event for _, event in self.agency.residents.held_events())
+        yield from (event for _, event in self.router.activations.held_events())
 
     # -- incoming frames ---------------------------------------------------------------------------------------
 
@@ -266,18 +266,18 @@ class Traffic:
         self._state.served.arrived(peer.node_id, frame.call_id, weight_bytes(frame), window)
         if peer.credit is not None:
             self.parts.asked(peer, frame.call_id)
-        self.agency.arrivals.call(peer.node_id, frame, self._now_s)
+        self.router.arrivals.call(peer.node_id, frame, self._now_s)
 
     def _cancelled(self, peer: Peer, _number: int, frame: f.Cancel) -> None:
         if peer.joiner and peer.joiner.drop_call(frame.call_id):
             self.answer(peer.node_id, f.Error(frame.call_id, f.ErrorCode.CANCELLED, "", "", b""))
-        elif not self.agency.arrivals.cancelled(peer.node_id, frame.call_id):
+        elif not self.router.arrivals.cancelled(peer.node_id, frame.call_id):
             self._state.effects.append(Incoming(peer.node_id, None, frame))
 
     def _on_event(self, peer: Peer, number: int, frame: f.Event) -> None:
         receipt = peer.handling.came(number, weight_of_event(frame), len(frame.recipients), frame.hops)
         if not (peer.joiner.held and peer.joiner.holds(receipt, frame)):
-            self.agency.arrivals.event(peer.node_id, receipt, frame, self._now_s)
+            self.router.arrivals.event(peer.node_id, receipt, frame, self._now_s)
 
     def _announced(self, peer: Peer, number: int, large: f.Large) -> None:
         """A large frame is announced: it counts against its window now, and is handled once it is complete."""
@@ -305,24 +305,24 @@ class Traffic:
             if frame.timeout_ms is not None:
                 gone_ms = int((self._now_s - whole.began_s) * 1_000)
                 frame = replace(frame, timeout_ms=max(frame.timeout_ms - gone_ms, 0))
-            self.agency.arrivals.call(peer.node_id, frame, self._now_s)
+            self.router.arrivals.call(peer.node_id, frame, self._now_s)
             return
         for receipt, released in peer.joiner.release(frame):
             if isinstance(released, f.Event):
-                self.agency.arrivals.event(peer.node_id, receipt, released, self._now_s)
+                self.router.arrivals.event(peer.node_id, receipt, released, self._now_s)
             elif isinstance(released, f.AnswerPart):
                 self.parts.deliver(peer, released)
             else:
                 self._on_response(peer, whole.number, released)
 
     def _events_done(self, peer: Peer, _number: int, frame: f.EventDone) -> None:
-        self.agency.routes.done(peer.outbox.done(frame.numbers))
+        self.router.routes.done(peer.outbox.done(frame.numbers))
         small_events = self._has(peer.node_id, SMALL_EVENTS)
         while (queued := peer.outbox.take(small_events=small_events)) is not None:
             self._put(peer, queued)
 
     def _on_directory_frame(self, peer: Peer, _number: int, frame: f.DataFrame) -> None:
-        self.agency.take(peer.node_id, frame, self._now_s)
+        self.router.take(peer.node_id, frame, self._now_s)
 
     def _on_order_frame(self, peer: Peer, _number: int, frame: f.EventQuery | f.EventSettled) -> None:
         self.order.receive(peer.node_id, frame, self._now_s)
@@ -343,18 +343,18 @@ class Traffic:
 
     def _end_call(self, token: Any, node_id: NodeId, outcome: f.Reply | f.Error | Fate) -> None:
         if isinstance(token, Adoption):
-            self.agency.moves.adoption_ended(token, outcome)
+            self.router.moves.adoption_ended(token, outcome)
         else:
             self._state.effects.append(CallEnded(token, node_id, outcome))
 
     def link_lost(self, node_id: NodeId, adoptions: list[tuple[Adoption, Fate]], unfinished: list[Sent]) -> None:
         """The link with a peer was reset: see ``NodeState``."""
         for adoption, fate in adoptions:
-            self.agency.moves.adoption_ended(adoption, fate)
+            self.router.moves.adoption_ended(adoption, fate)
         own = [sent for sent in unfinished if sent.origin is None]
         if own:
             self._state.effects.append(EventsAbandoned(node_id, len(own)))
-        self.agency.link_lost(node_id, unfinished)
+        self.router.link_lost(node_id, unfinished)
 
     def tick(self, now_s: float) -> None:
         """End the calls whose deadline has passed, and run the agents' timers."""
@@ -366,5 +366,5 @@ class Traffic:
         deadline_s = state.pending.deadline_s()
         if deadline_s is not None:
             state.wake_by(deadline_s)
-        self.agency.tick(now_s)
+        self.router.tick(now_s)
         self.order.tick(now_s)

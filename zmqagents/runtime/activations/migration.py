@@ -147,7 +147,7 @@ class Handoff:
 
     def log_lost_states(self) -> None:
         """This process leaves now: log how many states are lost, and why."""
-        moving = frozenset(self._node.agents.moving)
+        moving = frozenset(self._node.agents.migrating)
         lost = [
             key
             for key, agent in self._catalog.instances.items()

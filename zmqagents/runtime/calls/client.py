@@ -198,7 +198,7 @@ class RpcClient:
                 if _is_unknown(outcome) and call.losses < MAX_LOST and self._may_run_twice(record, call):
                     call.losses += 1
                     call.lost = self.failure(outcome, call.key, record)
-                elif not route.goes_on(record.node_id, outcome):
+                elif not route.should_retry(record.node_id, outcome):
                     raise self.failure(outcome, call.key, record)
             tried = None
             reached = await self.next_host(route)
@@ -217,7 +217,7 @@ class RpcClient:
             record = self._node.membership.get(node_id)
             if record is not None:
                 return record
-            route.goes_on(node_id, Fate.UNDELIVERABLE)
+            route.should_retry(node_id, Fate.UNDELIVERABLE)
         return None
 
     def _may_run_twice(self, record: Record, call: Call) -> bool:

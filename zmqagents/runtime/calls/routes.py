@@ -108,9 +108,9 @@ class Route:
         if self._token is not None and self._token.is_cancelled():
             raise asyncio.CancelledError
 
-    def goes_on(self, node_id: NodeId, outcome: f.Reply | f.Error | Fate) -> bool:
+    def should_retry(self, node_id: NodeId, outcome: f.Reply | f.Error | Fate) -> bool:
         """Whether the call has certainly not run, and should be sent again. ``next`` says where."""
-        return self._route.goes_on(node_id, outcome, self._driver.now_s)
+        return self._route.should_retry(node_id, outcome, self._driver.now_s)
 
     def _error(self, end: End) -> PolicyConflictError | AgentNotFound | CallTimeoutError:
         node, key = self._driver.node, self._route.key

@@ -214,7 +214,7 @@ class PartTransmitter:
         self.driver = driver
         self.node = driver.node
         self.queues = queues
-        self.kind = Kind(driver.node.parts.has_way, self._take_turn)
+        self.kind = Kind(driver.node.parts.has_capacity, self._take_turn)
         self._payloads = payloads
         self._max_message_bytes = max_message_bytes
 

@@ -71,7 +71,7 @@ class Expiry:
             await asyncio.sleep(min(expire_ms / 10_000, MAX_PAUSE_S))
 
     def _is_busy(self, key: AgentKey) -> bool:
-        resident = self._node.agents.residents.get(key)
+        resident = self._node.agents.activations.get(key)
         return (resident is not None and resident.running > 0) or self._catalog.is_activating(key)
 
     async def _drop_unused(self, agent_type: str, expire_ms: int) -> None:
@@ -83,7 +83,7 @@ class Expiry:
             elif used_ms < at_ms - expire_ms:
                 await self._catalog.flush_state(key)  # a pending job may keep the row
                 agents = self._node.agents
-                if used.get(key) == used_ms and (agents.residents.get(key) is None or agents.retire(key)):
+                if used.get(key) == used_ms and (agents.activations.get(key) is None or agents.retire(key)):
                     self._drop(key)
 
     async def _delete_unused(self, store: GroupCommit, agent_type: str, until_ms: int) -> None:

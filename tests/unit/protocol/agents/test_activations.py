@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.protocol.builders import event, node_id, request
 from zmqagents.errors import LocalProtocolError
-from zmqagents.protocol.agents.residents import ActivationEntry, ActivationState, HeldMessage, Residents
+from zmqagents.protocol.agents.activations import ActivationDirectory, ActivationEntry, ActivationState, HeldMessage
 from zmqagents.protocol.link.events import Receipt
 
 PEER, OTHER = node_id("peer"), node_id("other")
@@ -49,62 +49,65 @@ def test_activation_is_claimed_unless_it_is_awaited_or_was_sent_to_the_requester
 
 
 def test_agent_is_found_by_its_key_and_its_type_until_it_is_removed() -> None:
-    residents = Residents()
-    a, b = residents.add("worker/a", ActivationState.ACTIVE), residents.add("clerk/b", ActivationState.ACTIVE)
-    assert residents.get("worker/a") is a
-    assert residents.of_type("worker") == [a]
-    assert set(residents.types) == {"worker", "clerk"}
-    residents.remove("worker/a")
-    assert residents.get("worker/a") is None
-    assert residents.of_type("worker") == []
-    assert set(residents.types) == {"clerk"}
-    assert list(residents) == [b]
-    assert len(residents) == 1
+    activations = ActivationDirectory()
+    a, b = activations.add("worker/a", ActivationState.ACTIVE), activations.add("clerk/b", ActivationState.ACTIVE)
+    assert activations.get("worker/a") is a
+    assert activations.of_type("worker") == [a]
+    assert set(activations.types) == {"worker", "clerk"}
+    activations.remove("worker/a")
+    assert activations.get("worker/a") is None
+    assert activations.of_type("worker") == []
+    assert set(activations.types) == {"clerk"}
+    assert list(activations) == [b]
+    assert len(activations) == 1
 
 
 def test_adding_an_activation_twice_is_refused() -> None:
-    residents = Residents()
-    residents.add("worker/a", ActivationState.ACTIVE)
+    activations = ActivationDirectory()
+    activations.add("worker/a", ActivationState.ACTIVE)
     with pytest.raises(LocalProtocolError, match="here already"):
-        residents.add("worker/a", ActivationState.AWAITED)
+        activations.add("worker/a", ActivationState.AWAITED)
 
 
 def test_held_messages_are_taken_in_order_and_once() -> None:
-    residents = Residents()
-    resident = residents.add("worker/a", ActivationState.AWAITED)
+    activations = ActivationDirectory()
+    resident = activations.add("worker/a", ActivationState.AWAITED)
     for call_id in (1, 2, 3):
-        residents.hold(resident, held(call_id))
-    assert list(residents.held) == ["worker/a"]
-    assert residents.take_held(resident) == [held(1), held(2), held(3)]
-    assert not residents.held
-    assert residents.take_held(resident) == []
+        activations.hold(resident, held(call_id))
+    assert list(activations.held) == ["worker/a"]
+    assert activations.take_held(resident) == [held(1), held(2), held(3)]
+    assert not activations.held
+    assert activations.take_held(resident) == []
 
 
 def test_dropping_a_held_call_keeps_an_event_of_the_same_number() -> None:
-    residents = Residents()
-    resident = residents.add("worker/a", ActivationState.AWAITED)
-    residents.hold(resident, HeldMessage(PEER, Receipt(1), event("e"), 0.0))
-    residents.hold(resident, held(1))
-    assert not residents.drop_call(OTHER, 1)
-    assert residents.drop_call(PEER, 1)
-    assert not residents.drop_call(PEER, 1)
-    assert [one.frame for one in residents.take_held(resident)] == [event("e")]
+    activations = ActivationDirectory()
+    resident = activations.add("worker/a", ActivationState.AWAITED)
+    activations.hold(resident, HeldMessage(PEER, Receipt(1), event("e"), 0.0))
+    activations.hold(resident, held(1))
+    assert not activations.drop_call(OTHER, 1)
+    assert activations.drop_call(PEER, 1)
+    assert not activations.drop_call(PEER, 1)
+    assert [one.frame for one in activations.take_held(resident)] == [event("e")]
 
 
 def test_agent_whose_only_call_was_dropped_holds_nothing() -> None:
-    residents = Residents()
-    residents.hold(residents.add("worker/a", ActivationState.AWAITED), held(1))
-    assert residents.drop_call(PEER, 1)
-    assert not residents.held
+    activations = ActivationDirectory()
+    activations.hold(activations.add("worker/a", ActivationState.AWAITED), held(1))
+    assert activations.drop_call(PEER, 1)
+    assert not activations.held
 
 
 def test_messages_of_a_peer_are_dropped_when_its_link_is_lost() -> None:
-    residents = Residents()
-    both, one = residents.add("worker/a", ActivationState.AWAITED), residents.add("worker/b", ActivationState.AWAITED)
-    residents.hold(both, held(1))
-    residents.hold(both, held(2, OTHER))
-    residents.hold(one, held(3))
-    residents.drop_peer(PEER, events=True)
-    assert list(residents.held) == ["worker/a"]
-    assert residents.take_held(both) == [held(2, OTHER)]
-    assert residents.take_held(one) == []
+    activations = ActivationDirectory()
+    both, one = (
+        activations.add("worker/a", ActivationState.AWAITED),
+        activations.add("worker/b", ActivationState.AWAITED),
+    )
+    activations.hold(both, held(1))
+    activations.hold(both, held(2, OTHER))
+    activations.hold(one, held(3))
+    activations.drop_peer(PEER, events=True)
+    assert list(activations.held) == ["worker/a"]
+    assert activations.take_held(both) == [held(2, OTHER)]
+    assert activations.take_held(one) == []

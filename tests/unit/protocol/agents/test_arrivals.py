@@ -8,8 +8,8 @@ import pytest
 
 from tests.unit.protocol.agents.wiring import Site, Wiring, key_that_goes, keys_at, node_id
 from tests.unit.protocol.builders import request
+from zmqagents.protocol.agents.activations import ActivationState
 from zmqagents.protocol.agents.arrivals import HOLD
-from zmqagents.protocol.agents.residents import ActivationState
 from zmqagents.protocol.effects import Fate
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.records import Phase
@@ -259,7 +259,7 @@ class TestEntering:
         one = wiring.join(1, ["worker"])
         arrivals = one.node.agents.arrivals
         assert arrivals.enter("worker/a", wiring.now_s) == one.node_id
-        resident = one.node.agents.residents.get("worker/a")
+        resident = one.node.agents.activations.get("worker/a")
         assert resident is not None
         assert resident.running == 1
         arrivals.left("worker/a")

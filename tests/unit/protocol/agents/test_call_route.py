@@ -38,7 +38,7 @@ def test_call_follows_a_redirection(wiring: Wiring, caller: Site) -> None:
     [key] = keys_at(wiring.sites[node_id(1)])
     way = way_from(caller, key)
     assert way.next(0.0) == node_id(1)
-    assert way.goes_on(node_id(1), moved_to(2), 0.0)
+    assert way.should_retry(node_id(1), moved_to(2), 0.0)
     assert (way.next(0.0), way.hops) == (node_id(2), 1)
 
 
@@ -52,7 +52,7 @@ def test_call_looks_up_the_agent_again_when_a_node_names_itself_or_nobody(
     caller.node.agents.locations.learn(key, node_id(2))
     way = way_from(caller, key)
     assert way.next(0.0) == node_id(2)
-    assert way.goes_on(node_id(2), answer, 0.0)
+    assert way.should_retry(node_id(2), answer, 0.0)
     assert way.next(0.0) == node_id(1)
 
 
@@ -62,7 +62,7 @@ def test_call_in_a_redirection_loop_pauses_and_starts_again(wiring: Wiring, call
     steps: list[Step] = []
     for hop in range(MAX_HOPS):
         steps.append(way.next(0.0))
-        assert way.goes_on(node_id(1 + hop % 2), moved_to(2 - hop % 2), 0.0)
+        assert way.should_retry(node_id(1 + hop % 2), moved_to(2 - hop % 2), 0.0)
     assert steps == [node_id(1), node_id(2)] * 2
     assert (way.next(0.0), way.hops) == (Wait(RETRY_S), 0)
     assert way.next(RETRY_S) == node_id(1)
@@ -72,7 +72,7 @@ def test_node_that_refused_is_asked_again_after_a_while(wiring: Wiring, caller: 
     [key] = keys_at(wiring.sites[node_id(1)])
     way = way_from(caller, key)
     assert way.next(1.0) == node_id(1)
-    assert way.goes_on(node_id(1), UNKNOWN_THERE, 1.0)
+    assert way.should_retry(node_id(1), UNKNOWN_THERE, 1.0)
     assert way.next(1.0) == Wait(1.0 + RETRY_S)
     assert way.next(1.0 + RETRY_S) == node_id(1)
 
@@ -82,7 +82,7 @@ def test_wait_for_a_host_excludes_time_spent_awaiting_responses(caller: Site) ->
     assert way.next(10.0) == Wait(10.0 + PATIENCE_S)
     caller.node.agents.locations.learn("clerk/a", node_id(1))
     assert way.next(14.0) == node_id(1)
-    assert way.goes_on(node_id(1), UNKNOWN_THERE, 24.0)
+    assert way.should_retry(node_id(1), UNKNOWN_THERE, 24.0)
     assert way.next(24.0) == Wait(24.0 + RETRY_S)
     assert way.next(25.0 - 0.01) == Wait(25.0)
     assert way.next(25.0) is End.NO_HOST
@@ -111,12 +111,12 @@ def test_local_agent_admits_the_call_when_its_census_is_complete(wiring: Wiring,
     wiring.hold(host, other)
     way = way_from(host, key)
     assert way.next(wiring.now_s, enter=False) == host.node_id
-    assert host.node.agents.residents.get(key) is None
+    assert host.node.agents.activations.get(key) is None
     assert way.next(wiring.now_s) == Wait(math.inf)
     wiring.release(host, other)
     wiring.settle()
     assert way.next(wiring.now_s) == host.node_id
-    resident = host.node.agents.residents.get(key)
+    resident = host.node.agents.activations.get(key)
     assert resident is not None
     assert resident.running == 1
 

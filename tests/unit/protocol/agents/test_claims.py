@@ -9,8 +9,8 @@ import pytest
 
 from tests.unit.protocol.agents.wiring import STEP_S, Agent, Site, Wiring, active_at, key_that_goes, keys_at, node_id
 from zmqagents.protocol.agents import claims
+from zmqagents.protocol.agents.activations import ActivationState
 from zmqagents.protocol.agents.claims import BUSY_S, CENSUS_RETRY_S, CUT_OFF_S, RIVAL_RETRY_S, _chunks
-from zmqagents.protocol.agents.residents import ActivationState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.bounds import MAX_AGENTS
 from zmqagents.protocol.wire.records import Phase
@@ -264,7 +264,7 @@ class TestEntries:
         one.call(key)
         two, three = wiring.join(2, ["worker"]), wiring.join(3)
         assert entry(two, key) == one.node_id
-        resident = one.node.agents.residents.get(key)
+        resident = one.node.agents.activations.get(key)
         assert resident is not None
         one.node.agents.moves.evict(resident, three.node_id)
         one.work()
@@ -276,7 +276,7 @@ class TestEntries:
         key = key_that_goes(one, node_id(2))
         one.call(key)
         two = wiring.join(2, ["worker"])
-        resident = one.node.agents.residents.get(key)
+        resident = one.node.agents.activations.get(key)
         assert resident is not None
         resident.bound_for = node_id(3)
         one.node.agents.claims.rival(two.node_id, f.Rival(key, node_id(4)))
@@ -388,7 +388,7 @@ class TestTwoActivations:
         home = wiring.join(4, ["worker"])
         [key] = keys_at(home)
         for site in sites:
-            site.node.agents.residents.add(key, ActivationState.ACTIVE)
+            site.node.agents.activations.add(key, ActivationState.ACTIVE)
             site.node.agents.claims.stale["worker"] = None
         for index in order:
             sites[index].work()
@@ -432,7 +432,7 @@ class TestTwoActivations:
         wiring.hold(one, two)
         for site in (one, two):
             site.agents[key] = Agent([])
-            site.node.agents.residents.add(key, ActivationState.ACTIVE)
+            site.node.agents.activations.add(key, ActivationState.ACTIVE)
             site.node.agents.claims.stale["worker"] = None
         wiring.settle()
         two.become(Phase.LEAVING)
@@ -462,7 +462,7 @@ class TestTwoActivations:
         home = wiring.join(3, ["worker"])
         [key] = keys_at(home)
         for site in wiring.sites.values():
-            site.node.agents.residents.add(key, ActivationState.ACTIVE)
+            site.node.agents.activations.add(key, ActivationState.ACTIVE)
         home.slow.add(key)
         running = home.call(key, "slow")
         for name in order:
@@ -480,7 +480,7 @@ class TestTwoActivations:
         [key] = keys_at(home)
         wiring.hold(one, two)
         for site in (one, two):
-            site.node.agents.residents.add(key, ActivationState.ACTIVE)
+            site.node.agents.activations.add(key, ActivationState.ACTIVE)
             site.node.agents.claims.stale["worker"] = None
         wiring.settle()
         assert entry(home, key) == one.node_id
@@ -499,7 +499,7 @@ class TestTwoActivations:
         [key] = keys_at(home)
         wiring.hold(one, two)
         for site in (one, two):
-            site.node.agents.residents.add(key, ActivationState.ACTIVE)
+            site.node.agents.activations.add(key, ActivationState.ACTIVE)
             site.node.agents.claims.stale["worker"] = None
         wiring.settle()
         wiring.wires.clear()

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from tests.unit.protocol.agents.wiring import Site, Wiring, key_that_goes, node_id
 from tests.unit.protocol.builders import event
-from zmqagents.protocol.agents.duplicates import MAX_COPIES, REMEMBERED_S, Duplicates
-from zmqagents.protocol.agents.residents import ActivationState, HeldMessage
+from zmqagents.protocol.agents.activations import ActivationState, HeldMessage
+from zmqagents.protocol.agents.duplicates import MAX_COPIES, REMEMBERED_S, DuplicateFilter
 from zmqagents.protocol.link.events import Origin, Receipt
 
 
@@ -165,7 +165,7 @@ def test_first_copy_that_comes_last_is_not_handled(wiring: Wiring, sites: tuple[
 
 def test_copies_beyond_the_limit_are_handled() -> None:
     finished: list[Origin] = []
-    repeats, origin = Duplicates(lambda copy, _: finished.append(copy)), Origin(node_id(1), Receipt(1), 0)
+    repeats, origin = DuplicateFilter(lambda copy, _: finished.append(copy)), Origin(node_id(1), Receipt(1), 0)
     first, second = Receipt(1), Receipt(1)
     again = replace(event("e"), losses=1)
     repeats.started(first, event("e"), "worker/a")
@@ -178,7 +178,7 @@ def test_copies_beyond_the_limit_are_handled() -> None:
 
 
 def test_finished_events_are_evicted_by_count_and_age() -> None:
-    repeats = Duplicates(lambda *_: None, limit=2)
+    repeats = DuplicateFilter(lambda *_: None, limit=2)
 
     def known() -> list[str]:
         return [number for number in "12345" if repeats.is_copy(replace(event(number), hops=1), "worker/a", None)]
@@ -196,7 +196,7 @@ def test_finished_events_are_evicted_by_count_and_age() -> None:
 
 
 def test_event_is_remembered_as_long_as_its_handler_runs() -> None:
-    repeats = Duplicates(lambda *_: None)
+    repeats = DuplicateFilter(lambda *_: None)
     repeats.started(Receipt(1), event("e"), "worker/a")
     for minutes in range(10):
         repeats.tick(minutes * REMEMBERED_S)
@@ -204,7 +204,7 @@ def test_event_is_remembered_as_long_as_its_handler_runs() -> None:
 
 
 def test_redelivered_events_are_evicted_by_count_and_age() -> None:
-    repeats = Duplicates(lambda *_: None, limit=2)
+    repeats = DuplicateFilter(lambda *_: None, limit=2)
     for number in "123":
         repeats.is_copy(replace(event(number), losses=1), "worker/a", None)
     assert len(repeats.resent) == 1
@@ -216,12 +216,12 @@ def test_event_is_forgotten_though_one_of_its_agents_never_got_it(wiring: Wiring
     publisher, host = wiring.join(0), wiring.join(1, ["worker"])
     publisher.publish("e", "worker/a")
     wiring.settle()
-    residents, repeats = host.node.agents.residents, host.node.agents.arrivals.repeats
+    activations, repeats = host.node.agents.activations, host.node.agents.arrivals.repeats
     receipt = Receipt(2)
     repeats.started(receipt, event("both", ["worker/a", "worker/b"]), "worker/a")
     receipt.finish()
-    awaited = residents.add("worker/b", ActivationState.AWAITED)
-    residents.hold(awaited, HeldMessage(publisher.node_id, receipt, event("both", ["worker/b"]), wiring.now_s))
+    awaited = activations.add("worker/b", ActivationState.AWAITED)
+    activations.hold(awaited, HeldMessage(publisher.node_id, receipt, event("both", ["worker/b"]), wiring.now_s))
     wiring.reset(host, publisher)
     for minutes in (1, 2):
         repeats.tick(wiring.now_s + minutes * REMEMBERED_S)

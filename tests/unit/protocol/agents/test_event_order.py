@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from tests.unit.protocol.agents.wiring import QUIET, Site, Wiring, key_that_goes, keys_at, node_id
 from tests.unit.protocol.builders import event
+from zmqagents.protocol.agents.activations import ActivationState
 from zmqagents.protocol.agents.event_order import FREE_HOPS, MAX_LOSSES
 from zmqagents.protocol.agents.locations import NOWHERE
-from zmqagents.protocol.agents.residents import ActivationState
 from zmqagents.protocol.link.events import EventLimits, Origin, Receipt
 from zmqagents.protocol.wire.bounds import MAX_EVENT_HOPS
 from zmqagents.protocol.wire.frames import Event

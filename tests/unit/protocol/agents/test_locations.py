@@ -8,11 +8,11 @@ import pytest
 
 from tests.unit.protocol.agents.wiring import Wiring, key_that_goes, keys_at, node_id
 from zmqagents.protocol.agents import locations
-from zmqagents.protocol.agents.locations import Locations
+from zmqagents.protocol.agents.locations import LocationCache
 from zmqagents.protocol.wire.records import Phase
 
 
-def of(wiring: Wiring) -> Locations:
+def of(wiring: Wiring) -> LocationCache:
     """The locations of the site named 0."""
     return wiring.sites[node_id(0)].node.agents.locations
 

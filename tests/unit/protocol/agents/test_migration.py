@@ -7,9 +7,9 @@ from unittest import mock
 import pytest
 
 from tests.unit.protocol.agents.wiring import STEP_S, Site, Wiring, active_at, key_that_goes, keys_at, node_id
-from zmqagents.protocol.agents import moves
-from zmqagents.protocol.agents.moves import AT_ONCE, PATIENCE_S, RETRY_S
-from zmqagents.protocol.agents.residents import ActivationState
+from zmqagents.protocol.agents import migration as moves
+from zmqagents.protocol.agents.activations import ActivationState
+from zmqagents.protocol.agents.migration import AT_ONCE, PATIENCE_S, RETRY_S
 from zmqagents.protocol.members.placement import rendezvous_home
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.records import Phase
@@ -371,7 +371,7 @@ class TestAdoption:
         self, wiring: Wiring, meeting: tuple[Site, Site, Site, str]
     ) -> None:
         _, one, two, key = meeting
-        two.node.agents.residents.add(key, ActivationState.ACTIVE)
+        two.node.agents.activations.add(key, ActivationState.ACTIVE)
         one.become(Phase.LEAVING)
         wiring.settle()
         assert active_at(wiring, key) == [2]
@@ -387,7 +387,7 @@ class TestAdoption:
         held = caller.call(key, "held")
         wiring.settle()
         assert two.state(key) is ActivationState.PACKED
-        one.node.agents.residents.add(key, ActivationState.ACTIVE)
+        one.node.agents.activations.add(key, ActivationState.ACTIVE)
         two.node.agents.claims.yielded(one.node_id, f.Yield(key))
         wiring.settle()
         assert two.state(key) is None
@@ -416,7 +416,7 @@ class TestAdoption:
         two.stuck_loading.add(key)
         three.become(Phase.LEAVING)
         wiring.settle()
-        one.node.agents.residents.add(key, ActivationState.ACTIVE)
+        one.node.agents.activations.add(key, ActivationState.ACTIVE)
         one.node.agents.claims.stale["worker"] = None
         wiring.settle()
         assert two.state(key) is ActivationState.ARRIVING

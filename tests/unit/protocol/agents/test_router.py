@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import islice
 
 from tests.unit.protocol.agents.wiring import Wiring, keys_at, node_id
-from zmqagents.protocol.agents.agency import _draws
+from zmqagents.protocol.agents.router import _draws
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.records import Phase
 
@@ -22,11 +22,11 @@ def test_agents_that_are_active_here_are_listed(wiring: Wiring) -> None:
 def test_moved_is_cached_if_it_names_a_member_and_otherwise_triggers_a_new_lookup(wiring: Wiring) -> None:
     caller, _, two = wiring.join(0), wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
     [key] = keys_at(two)
-    agency = caller.node.agents
-    agency.take(node_id(2), f.Moved(key, node_id(1)), wiring.now_s)
-    assert agency.locations.target(key) == node_id(1)
-    agency.take(node_id(1), f.Moved(key, node_id(9)), wiring.now_s)
-    assert agency.locations.target(key) == node_id(2)
+    router = caller.node.agents
+    router.take(node_id(2), f.Moved(key, node_id(1)), wiring.now_s)
+    assert router.locations.target(key) == node_id(1)
+    router.take(node_id(1), f.Moved(key, node_id(9)), wiring.now_s)
+    assert router.locations.target(key) == node_id(2)
 
 
 def test_node_is_empty_once_nothing_migratable_is_left(wiring: Wiring) -> None:

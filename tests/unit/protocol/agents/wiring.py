@@ -20,8 +20,8 @@ from msgspec.structs import replace
 from tests.unit.protocol.builders import event, make_record, node_id, request
 from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol import effects as e
+from zmqagents.protocol.agents.activations import ActivationState
 from zmqagents.protocol.agents.call_route import RETRY_S, CallRoute, End, Wait
-from zmqagents.protocol.agents.residents import ActivationState
 from zmqagents.protocol.link.events import Receipt
 from zmqagents.protocol.members.placement import rendezvous_home
 from zmqagents.protocol.node import Node
@@ -90,12 +90,12 @@ class Call:
         frame = structs.replace(request(node.pending.next_id(), self.key, left_ms, self.text), chain=self._way.chain)
         self.sent_as = frame.call_id
         if not node.call(target, frame, self, self.deadline_s, now_s, in_parts=self.in_parts):
-            self._way.goes_on(target, e.Fate.UNDELIVERABLE, now_s)
+            self._way.should_retry(target, e.Fate.UNDELIVERABLE, now_s)
             self.pauses = True
 
     def ended(self, peer: NodeId, outcome: f.Reply | f.Error | e.Fate) -> None:
         """It was answered, or lost."""
-        if self._way.goes_on(peer, outcome, self.site.wiring.now_s):
+        if self._way.should_retry(peer, outcome, self.site.wiring.now_s):
             self.go()
         elif isinstance(outcome, f.Reply):
             self.outcomes.append(bytes(outcome.payload).decode())
@@ -211,7 +211,7 @@ class Site:
 
     def state(self, key: AgentKey) -> ActivationState | None:
         """Where the agent stands here."""
-        resident = self.node.agents.residents.get(key)
+        resident = self.node.agents.activations.get(key)
         return None if resident is None else resident.state
 
     def seen(self, key: AgentKey) -> list[str]:
@@ -506,7 +506,7 @@ def key_that_goes(before: Site, after: NodeId, agent_type: str = "worker", weigh
 
 def active_at(wiring: Wiring, key: AgentKey) -> list[int | str]:
     """The names of the sites where the agent is; from one that has sent its state off it has gone."""
-    sites = [(site.name, site.node.agents.residents.get(key)) for site in wiring.sites.values()]
+    sites = [(site.name, site.node.agents.activations.get(key)) for site in wiring.sites.values()]
     return [
         name
         for name, one in sites

@@ -261,7 +261,7 @@ class TestMoves:
         host, caller = await wired.pair(Counter, state=store, idle_s=0.05)
         await within(caller.send_message(Number(1), COUNTER))
         agents = host._registry.catalog
-        await eventually(lambda: not agents.instances and not len(node_of(host).agents.residents))
+        await eventually(lambda: not agents.instances and not len(node_of(host).agents.activations))
         assert await within(caller.send_message(Number(1), COUNTER)) == Number(2)
 
 

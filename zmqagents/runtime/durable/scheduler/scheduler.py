@@ -213,7 +213,7 @@ class Scheduler:
             outcome = await channel.exchange(host.node_id, f.Operation.RUN_MESSAGE, agent, request)
             if isinstance(outcome, f.Reply):
                 return msgspec.json.decode(bytes(outcome.payload), type=RunResponse).latest
-            if not route.goes_on(host.node_id, outcome):
+            if not route.should_retry(host.node_id, outcome):
                 raise client.failure(outcome, agent, host)
         try:
             is_next = self._may_go(message, self._node.node_id)

@@ -8,14 +8,14 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from zmqagents.protocol.agents.activations import ACTIVE, ActivationDirectory, ActivationEntry
 from zmqagents.protocol.agents.arrivals import Arrivals
 from zmqagents.protocol.agents.call_chains import Chains
 from zmqagents.protocol.agents.claims import Claims, SendFrame
-from zmqagents.protocol.agents.duplicates import Duplicates
+from zmqagents.protocol.agents.duplicates import DuplicateFilter
 from zmqagents.protocol.agents.event_order import EventOrder
-from zmqagents.protocol.agents.locations import Locations
-from zmqagents.protocol.agents.moves import Moves
-from zmqagents.protocol.agents.residents import ACTIVE, ActivationEntry, Residents
+from zmqagents.protocol.agents.locations import LocationCache
+from zmqagents.protocol.agents.migration import MigrationManager
 from zmqagents.protocol.link.calls import Adoption
 from zmqagents.protocol.link.events import Origin, Sent
 from zmqagents.protocol.members.placement import Policy
@@ -27,7 +27,7 @@ from zmqagents.protocol.wire.records import Phase, Record
 MAX_STEP_S = 1.0  # between ticks, which are due every 0.25 s; the process was suspended for the rest
 
 
-class Agency:
+class AgentRouter:
     """Locates, activates and migrates agents for one node. Other packages use only its methods, and ``chains``.
 
     ``send`` sends a data frame, ``send_event`` an event that is retained until it is done, ``start_call`` a call.
@@ -50,21 +50,21 @@ class Agency:
         self._awake_s = 0.0
         """Time for which this node has been running, without suspensions, in which it can't learn of hosts."""
         draws = _draws(state.node_id)
-        self.residents = Residents()
+        self.activations = ActivationDirectory()
         self.chains = Chains(state.node_id)
-        self.moves = Moves(state, self.residents, self.chains, self._adopt, self._release, self._redirect)
-        self.claims = Claims(state, self.residents, self.moves, send, self._census_ended, has_strangers)
-        self.locations = Locations(state, self.residents, self.claims, lambda: next(draws))
-        self.routes = EventOrder(state, self.residents, self.locations, send_event, self._event_here, finished)
+        self.moves = MigrationManager(state, self.activations, self.chains, self._adopt, self._release, self._redirect)
+        self.claims = Claims(state, self.activations, self.moves, send, self._census_ended, has_strangers)
+        self.locations = LocationCache(state, self.activations, self.claims, lambda: next(draws))
+        self.routes = EventOrder(state, self.activations, self.locations, send_event, self._event_here, finished)
         self.arrivals = Arrivals(
             state,
-            self.residents,
+            self.activations,
             self.locations,
             self.claims,
             self.moves,
             send,
             routes=self.routes,
-            repeats=Duplicates(finished),
+            repeats=DuplicateFilter(finished),
         )
         # Bound directly, to save one Python call per message.
         self.known, self.event_target = self.locations.known, self.locations.event_target
@@ -116,29 +116,29 @@ class Agency:
 
     def is_active(self, key: AgentKey) -> bool:
         """Whether the agent is active here and not about to migrate."""
-        activation = self.residents.get(key)
+        activation = self.activations.get(key)
         return activation is not None and activation.state is ACTIVE
 
     def retire(self, key: AgentKey) -> bool:
         """Deactivate a persisted agent until its home activates it again. False if it isn't idle."""
-        activation = self.residents.get(key)
+        activation = self.activations.get(key)
         if activation is None or activation.state is not ACTIVE or activation.running:
             return False
         self.arrivals.redirect(activation, None)
         return True
 
     @property
-    def moved(self) -> int:
+    def migrated(self) -> int:
         """Number of agents that have migrated to other nodes so far."""
         return self.moves.gone
 
     @property
-    def moving(self) -> list[AgentKey]:
+    def migrating(self) -> list[AgentKey]:
         """The agents that are migrating or queued to migrate."""
         return self.moves.keys
 
     @property
-    def is_moving(self) -> bool:
+    def is_migrating(self) -> bool:
         """Whether any agent is migrating or queued to migrate."""
         return self.moves.under_way
 
@@ -202,12 +202,12 @@ class Agency:
     def is_empty(self) -> bool:
         """Whether no migration, event or held message is left to finish before this node may leave."""
         routes = self.routes
-        return not (self.moves.under_way or routes.waiting or routes.forwarded or self.residents.held)
+        return not (self.moves.under_way or routes.waiting or routes.forwarded or self.activations.held)
 
     def waiting(self) -> Counter[str]:
         """How many messages wait here because their agent is migrating or has no host, by agent type."""
         counts: Counter[str] = Counter()
-        for key, held in self.residents.held.items():
+        for key, held in self.activations.held.items():
             counts[agent_type_of(key)] += len(held)
         for flow, route in self.routes.ways.items() if self.routes.waiting else ():
             if route.waiting:
@@ -216,7 +216,7 @@ class Agency:
 
     def active(self) -> list[AgentKey]:
         """The agents of keyed policies that are active here, without pinned ones."""
-        return [activation.key for activation in self.residents if activation.is_claimed(self.state.node_id)]
+        return [activation.key for activation in self.activations if activation.is_claimed(self.state.node_id)]
 
 
 def _draws(seed: bytes) -> Iterator[float]:

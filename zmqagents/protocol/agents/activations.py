@@ -83,7 +83,7 @@ class ActivationEntry(
         return self.state in _CLAIMED and self.bound_for != against
 
 
-class Residents:
+class ActivationDirectory:
     """The table, with an index by agent type."""
 
     def __init__(self) -> None:
@@ -121,12 +121,12 @@ class Residents:
             del self._types[agent_type]
 
     def of_type(self, agent_type: str) -> list[ActivationEntry]:
-        """The residents of a type."""
+        """The activations of a type."""
         return list(self._types.get(agent_type, {}).values())
 
     @property
     def types(self) -> KeysView[str]:
-        """The types that have residents."""
+        """The types that have activations."""
         return self._types.keys()
 
     # -- held messages -----------------------------------------------------------------------------------------

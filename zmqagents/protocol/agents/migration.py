@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from zmqagents.protocol.agents.activations import SCAN_BATCH, ActivationDirectory, ActivationEntry, ActivationState
 from zmqagents.protocol.agents.call_chains import Chains
-from zmqagents.protocol.agents.residents import SCAN_BATCH, ActivationEntry, ActivationState, Residents
 from zmqagents.protocol.effects import Evicted, Fate, Pack
 from zmqagents.protocol.link.calls import Adoption, window_of
 from zmqagents.protocol.members.placement import Policy
@@ -48,13 +48,13 @@ class _Move:
     retry_s: float | None = None
 
 
-class Moves:
+class MigrationManager:
     """The migrations from one node. ``adopt`` sends an ADOPT call; False if the node is no longer a member."""
 
     def __init__(
         self,
         state: NodeState,
-        residents: Residents,
+        activations: ActivationDirectory,
         chains: Chains,
         adopt: Callable[[NodeId, AgentKey, bytes, Adoption], bool],
         release: Callable[[ActivationEntry], None],
@@ -65,7 +65,7 @@ class Moves:
         ``redirect`` removes an agent and redirects its held messages to the node; None if nobody hosts the type.
         """
         self._state = state
-        self._activations = residents
+        self._activations = activations
         self.chains = chains
         self._adopt = adopt
         self._release = release
