@@ -5,8 +5,12 @@ from __future__ import annotations
 import codecs
 import json
 import re
+from typing import BinaryIO
+
+from zmqagents._secrets import has_credentials
 
 BOM = "\ufeff"
+_CHUNK_BYTES = 1 << 20
 _QUOTES = "\"'"
 _FLAGS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
 
@@ -28,6 +32,15 @@ def decode_text(content: bytes) -> str:
         raise ValueError(f"byte {error.start} is not valid {error.encoding}; save the file as UTF-8") from None
 
 
+def read_text(file: BinaryIO, max_bytes: int) -> str | None:
+    """As ``decode_text`` for a stream; None as soon as its text is certain to exceed ``max_bytes`` in UTF-8."""
+    content = bytearray(chunk := file.read(_CHUNK_BYTES))
+    unit_bytes = {"utf-16": 2, "utf-32": 4}.get(json.detect_encoding(chunk)[: len("utf-16")], 1)
+    while chunk and len(content) <= (max_bytes + len(codecs.BOM_UTF8)) * unit_bytes:
+        content += (chunk := file.read(_CHUNK_BYTES))
+    return None if chunk else decode_text(bytes(content))
+
+
 def strip_quotes(text: str) -> str:
     """Without the spaces and the pair of quotes that ``docker --env-file`` and ``set`` in cmd.exe pass on."""
     text = text.lstrip(BOM).strip()
@@ -42,17 +55,22 @@ def parse_flag(text: str) -> bool | None:
 
 def split_list(text: str) -> tuple[str, ...]:
     """The non-empty items of a comma-separated list, without quotes. An item may contain spaces."""
-    return tuple(item for part in text.split(",") if (item := part.strip().strip(_QUOTES).strip()))
+    return _split(text, ",")
 
 
 def split_endpoints(text: str) -> tuple[str, ...]:
     """The endpoints in a list, with ``tcp://`` before a bare ``host:port``. Spaces and semicolons separate too."""
-    return tuple(map(_with_scheme, split_list(re.sub(r"[\s;]", ",", text))))
+    return tuple(map(_with_scheme, _split(text, r"[\s;,]")))
 
 
 def listen_address(text: str) -> str:
     """``[tcp://]ADDRESS:PORT`` with a numeric address in place of ``localhost``."""
     return re.sub(r"(?i)^(tcp://)?localhost:", r"\g<1>127.0.0.1:", strip_quotes(text))
+
+
+def _split(text: str, separator: str) -> tuple[str, ...]:
+    parts = [text] if has_credentials(text) else re.split(separator, text)  # half a password would not be recognised
+    return tuple(item for part in parts if (item := part.strip().strip(_QUOTES).strip()))
 
 
 def _with_scheme(endpoint: str) -> str:

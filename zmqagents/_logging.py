@@ -1,4 +1,4 @@
-"""The loggers of this package. Text from users and peers can't forge log lines or control a terminal."""
+"""The package's loggers. Text from users and peers can't forge log lines, control a terminal or leak a key."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import logging
 import os
 from pathlib import Path
 
+from zmqagents._secrets import redacted
 from zmqagents._text import printable, traceback_of
 
 _PACKAGE = f"{Path(__file__).parent}{os.sep}"
@@ -29,9 +30,10 @@ def _make_harmless(record: logging.LogRecord) -> bool:
         message = record.getMessage()
     except Exception:  # noqa: BLE001 - the handler reports it when it formats the line
         return True
-    shown = printable(message)
+    shown = printable(redacted(message))
     if shown != message:
         record.msg, record.args = shown, ()
     if record.exc_info and record.exc_info[1] is not None and not record.exc_text:
-        record.exc_text = printable(traceback_of(record.exc_info[1], margin=_MARGIN).rstrip("\n"), lines=True)
+        traceback = traceback_of(record.exc_info[1], margin=_MARGIN).rstrip("\n")
+        record.exc_text = printable(redacted(traceback), lines=True)
     return True

@@ -14,6 +14,7 @@ from typing import Any, TypedDict
 
 from zmqagents._input import decode_text, listen_address, parse_flag, split_endpoints, split_list, strip_quotes
 from zmqagents._logging import get_logger
+from zmqagents._secrets import masked, may_be_secret, quoted
 from zmqagents._text import has_control
 from zmqagents.endpoints import ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
@@ -25,6 +26,7 @@ LOOPBACK = ("127.0.0.1",)
 ALL = ("all",)
 MAX_LABEL_BYTES = 255  # SPEC.md section 6.1
 MAX_HEARTBEAT_S = 1_000  # ZMTP sends the TTL, three intervals, in 16 bits as tenths of a second
+DEFAULT_MESSAGE_BYTES = 128 << 20
 MAX_MESSAGE_BYTES = 1 << 62  # the limit of libzmq: a signed 64-bit number
 
 MAX_WEIGHT = 1_000_000  # a record could hold more; a share below a millionth means "nothing", so write 0
@@ -64,7 +66,7 @@ class Placement:
 
     def __post_init__(self) -> None:
         if self.policy is not None and self.policy not in POLICIES:
-            raise ConfigError(f"policy={self.policy!r:.80}: write one of {', '.join(POLICIES)}")
+            raise ConfigError(f"policy={quoted(self.policy)}: write one of {', '.join(POLICIES)}")
         if self.weight is not None:
             check_weight(self.weight)
 
@@ -197,7 +199,7 @@ class RuntimeConfig:
     """How long stored events wait for a subscriber that has no host, and how long it recognises their duplicates."""
     cancel_grace_s: float = 0.5
     """A cancelled call cancels its handler's token at once, and the handler's task after this time."""
-    max_message_bytes: int = 128 << 20
+    max_message_bytes: int = DEFAULT_MESSAGE_BYTES
     """The largest serialized message. Use the same value in all processes of a cluster."""
     heartbeat_s: float = 1.0
     """The interval of gossip heartbeats. Lost gossip is repaired within about two of them."""
@@ -211,7 +213,7 @@ class RuntimeConfig:
         warn_of_literal_name(self.cluster)
         _check_text("instance_id", self.instance_id, empty=True)
         if self.discovery not in ("mdns", "none"):
-            raise ConfigError(f'discovery={self.discovery!r}: write "mdns", or "none" to use seeds alone')
+            raise ConfigError(f'discovery={quoted(self.discovery)}: write "mdns", or "none" to use seeds alone')
         self._check_flags()
         self._check_keys()
         self._read_broker_url()
@@ -233,9 +235,9 @@ class RuntimeConfig:
             rule = f"write a number of seconds above 0, and at most {MAX_HEARTBEAT_S:,}"
             check_number(name, getattr(self, name), _ABOVE_0, MAX_HEARTBEAT_S, rule)
         if self.traces not in TRACES:
-            raise ConfigError(f"traces={self.traces!r:.80}: write one of {', '.join(TRACES)}")
+            raise ConfigError(f"traces={quoted(self.traces)}: write one of {', '.join(TRACES)}")
         if self.metrics is not None and not _is_address_with_port(self.metrics):
-            raise ConfigError(f"metrics={self.metrics!r:.80}: write an address and a port, such as '127.0.0.1:9464'")
+            raise ConfigError(f"metrics={quoted(self.metrics)}: write an address and a port, such as '127.0.0.1:9464'")
         check_weight(self.weight)
         object.__setattr__(self, "placements", _placements(self.placements))
         object.__setattr__(self, "concurrency", _concurrency(self.concurrency))
@@ -256,9 +258,9 @@ class RuntimeConfig:
     def _check_flags(self) -> None:
         for name in ("insecure_lan", "guest"):
             if not isinstance(getattr(self, name), bool):
-                raise ConfigError(f"{name}={getattr(self, name)!r}: write True or False")
+                raise ConfigError(f"{name}={quoted(getattr(self, name))}: write True or False")
         if not isinstance(self.intervene_incoming, bool | None):
-            raise ConfigError(f"intervene_incoming={self.intervene_incoming!r}: write True or False")
+            raise ConfigError(f"intervene_incoming={quoted(self.intervene_incoming)}: write True or False")
 
     def _check_keys(self) -> None:
         if self.cluster_key is not None:
@@ -274,7 +276,7 @@ class RuntimeConfig:
         if "grpc://" in given:
             url = given.replace("grpc://", "tcp://")
             text = "broker_url=%r is treated as %r. It must be a zmqagents forwarder, not AutoGen's gRPC host"
-            logger.warning(text, self.broker_url, url)
+            logger.warning(text, masked(self.broker_url or ""), masked(url))
             object.__setattr__(self, "broker_url", url)
         self.forwarders()
 
@@ -286,7 +288,7 @@ class RuntimeConfig:
                 parse_endpoint(endpoint)
             except ConfigError:
                 raise ConfigError(
-                    f"broker_url={self.broker_url!r:.200}: write tcp://host:port of a forwarder, or several of them"
+                    f"broker_url={quoted(self.broker_url)}: write tcp://host:port of a forwarder, or several of them"
                     " separated by commas; leave it out to run without a forwarder"
                 ) from None
         return tuple(dict.fromkeys(given))
@@ -385,7 +387,7 @@ def make_config(settings: Mapping[str, Any], environment: Mapping[str, str] | No
         raise ConfigError("interfaces is empty: write 'loopback', 'all', or a list of names or addresses")
     for name in ("cluster", "instance_id", "discovery", "broker_url"):
         if not isinstance(merged.get(name) or "", str):
-            raise ConfigError(f"{name}={merged[name]!r}: write a string")
+            raise ConfigError(f"{name}={quoted(merged[name])}: write a string")
     return RuntimeConfig(**merged)
 
 
@@ -418,7 +420,7 @@ def warn_of_literal_name(cluster: str) -> None:
     """Log a warning if quotes or spaces surround the name. Removing them would select another default store."""
     if cluster != strip_quotes(cluster):
         text = "The cluster name %r includes quotes or spaces, so it is a different cluster from %r"
-        logger.warning(text, cluster, strip_quotes(cluster))
+        logger.warning(text, masked(cluster), masked(strip_quotes(cluster)))
 
 
 def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
@@ -436,11 +438,11 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
         if name in given:
             if not given[name].isdecimal():
                 rule = f"a whole number from 0 to {MAX_WEIGHT:,}" if name == "weight" else "a number from 0 to 65535"
-                raise ConfigError(f"{VARIABLES[name]}={given[name]!r}: write {rule}")
+                raise ConfigError(f"{VARIABLES[name]}={quoted(given[name])}: write {rule}")
             found[name] = int(given[name])
     if drain := given.get("drain_timeout_s"):
         if not drain.replace(".", "", 1).isdecimal():
-            raise ConfigError(f"{VARIABLES['drain_timeout_s']}={drain!r}: write a number of seconds, such as 60")
+            raise ConfigError(f"{VARIABLES['drain_timeout_s']}={quoted(drain)}: write a number of seconds, such as 60")
         found["drain_timeout_s"] = float(drain)
     return {**found, "insecure_lan": insecure_lan_from(environment)}
 
@@ -450,7 +452,7 @@ def insecure_lan_from(environment: Mapping[str, str]) -> bool:
     text = strip_quotes(environment.get("ZMQAGENTS_INSECURE_LAN", ""))
     insecure = parse_flag(text or "0")
     if insecure is None:
-        raise ConfigError(f"ZMQAGENTS_INSECURE_LAN={text!r}: write true or false")
+        raise ConfigError(f"ZMQAGENTS_INSECURE_LAN={quoted(text)}: write true or false")
     return insecure
 
 
@@ -462,7 +464,7 @@ def keys_from_environment(environment: Mapping[str, str]) -> dict[str, str]:
         return given
     if given:
         raise ConfigError("ZMQAGENTS_CLUSTER_KEY_FILE and a key variable are both set; unset one or the other")
-    return keys_from_file(path, f"ZMQAGENTS_CLUSTER_KEY_FILE={path!r}")
+    return keys_from_file(path, "ZMQAGENTS_CLUSTER_KEY_FILE")
 
 
 def keys_from_file(path: str, setting: str) -> dict[str, str]:
@@ -470,12 +472,14 @@ def keys_from_file(path: str, setting: str) -> dict[str, str]:
 
     Raises ConfigError, naming ``setting``.
     """
+    hint = "; it takes the path of a file, not the key itself" if may_be_secret(path) else ""
+    setting = f"{setting}={quoted(path)}"
     try:
         with key_file_path(path).open("rb") as file:
             content = file.read(_MAX_KEY_FILE_BYTES + 1)
         text = decode_text(content) if len(content) <= _MAX_KEY_FILE_BYTES else ""
     except OSError as error:
-        raise ConfigError(f"{setting} can't be read: {error.strerror}") from None
+        raise ConfigError(f"{setting} can't be read: {error.strerror}{hint}") from None
     except ValueError as error:
         raise ConfigError(f"{setting} can't be read: {error}") from None
     keys = [strip_quotes(word) for line in text.splitlines() if line.split()[:1] != ["#"] for word in line.split()]
@@ -491,7 +495,7 @@ def check_weight(weight: object) -> None:
 
 def _placements(placements: object) -> dict[str, Placement]:
     if not isinstance(placements, Mapping) or not all(isinstance(name, str) for name in placements):
-        raise ConfigError(f'placements={placements!r:.80}: write policies by agent type: {{"worker": "rebalance"}}')
+        raise ConfigError(f'placements={quoted(placements)}: write policies by agent type: {{"worker": "rebalance"}}')
     return {agent_type: _placement(agent_type, placed) for agent_type, placed in placements.items()}
 
 
@@ -499,7 +503,7 @@ def _placement(agent_type: str, placed: object) -> Placement:
     if isinstance(placed, Placement):
         return placed
     if not isinstance(placed, str):
-        raise ConfigError(f"placements[{agent_type!r}]={placed!r:.80}: write a policy's name, or Placement(...)")
+        raise ConfigError(f"placements[{agent_type!r}]={quoted(placed)}: write a policy's name, or Placement(...)")
     try:
         return Placement(placed)
     except ConfigError as error:
@@ -508,14 +512,16 @@ def _placement(agent_type: str, placed: object) -> Placement:
 
 def _concurrency(by_type: object) -> dict[str, Concurrency]:
     if not isinstance(by_type, Mapping) or not all(isinstance(name, str) for name in by_type):
-        raise ConfigError(f'concurrency={by_type!r:.80}: write limits by agent type: {{"worker": {{"per_agent": 1}}}}')
+        raise ConfigError(
+            f'concurrency={quoted(by_type)}: write limits by agent type: {{"worker": {{"per_agent": 1}}}}'
+        )
     found = {}
     for agent_type, limits in by_type.items():
         try:
             found[agent_type] = limits if isinstance(limits, Concurrency) else Concurrency(**limits)
         except TypeError:
             names = ", ".join(asdict(Concurrency()))
-            raise ConfigError(f"concurrency[{agent_type!r}]={limits!r:.80}: write a dictionary of {names}") from None
+            raise ConfigError(f"concurrency[{agent_type!r}]={quoted(limits)}: write a dictionary of {names}") from None
         except ConfigError as error:
             raise ConfigError(f"concurrency[{agent_type!r}]: {error}") from None
     return found
@@ -525,7 +531,7 @@ def _texts(name: str, value: object) -> tuple[str, ...]:
     if isinstance(value, str):
         return (value,)
     if not isinstance(value, Sequence) or not all(isinstance(text, str) for text in value):
-        raise ConfigError(f"{name}={value!r}: write a list of strings")
+        raise ConfigError(f"{name}={quoted(value)}: write a list of strings")
     return tuple(value)
 
 
@@ -533,32 +539,32 @@ def check_number(name: str, value: object, least: float, most: float, rule: str,
     """Raises ConfigError unless ``value`` is a number in the range; NaN never is."""
     number = isinstance(value, int if whole else (int, float)) and not isinstance(value, bool)
     if not number or not least <= value <= most:  # type: ignore[operator]  # it is a number there
-        raise ConfigError(f"{name}={value!r}: {rule}")
+        raise ConfigError(f"{name}={quoted(value)}: {rule}")
 
 
 def _check_text(name: str, value: str, *, empty: bool) -> None:
     try:
         size_bytes = len(value.encode())
     except UnicodeEncodeError:
-        raise ConfigError(f"{name}={value!r:.80}: write a string without lone surrogates") from None
+        raise ConfigError(f"{name}={quoted(value)}: write a string without lone surrogates") from None
     if size_bytes > MAX_LABEL_BYTES or (not value and not empty):
-        raise ConfigError(f"{name}={value!r:.80}: write a string of 1 to {MAX_LABEL_BYTES} bytes")
+        raise ConfigError(f"{name}={quoted(value)}: write a string of 1 to {MAX_LABEL_BYTES} bytes")
     if has_control(value):
-        raise ConfigError(f"{name}={value!r:.80}: write a string without line breaks or other control characters")
+        raise ConfigError(f"{name}={quoted(value)}: write a string without line breaks or other control characters")
 
 
 def _check_listen(listen: tuple[str, ...], *, open_to_all: bool) -> None:
     for one in listen:
         if ip_or_none(one) is None and (not one or any(mark in one for mark in ":/ ")):
             raise ConfigError(
-                f"listen={one!r}: write an address without port, such as '127.0.0.1' or '::1', the name of an"
+                f"listen={quoted(one)}: write an address without port, such as '127.0.0.1' or '::1', the name of an"
                 " interface, or 'all'"
             )
         if not open_to_all and not _is_loopback(one):
             raise ConfigError(
-                f"listen={one!r}: without a cluster key the runtime listens on loopback only, because anyone who can"
-                " connect can call every agent; set cluster_key to one that `zmqagents keygen` prints, the same for all"
-                " processes, or write 'loopback' or '::1', or, on a trusted network, insecure_lan=True"
+                f"listen={quoted(one)}: without a cluster key the runtime listens on loopback only, because anyone"
+                " who can connect can call every agent; set cluster_key to one that `zmqagents keygen` prints, the same"
+                " for all processes, or write 'loopback' or '::1', or, on a trusted network, insecure_lan=True"
             )
 
 

@@ -6,6 +6,7 @@ import ipaddress
 import re
 from typing import NamedTuple
 
+from zmqagents._secrets import may_be_secret, quoted
 from zmqagents.errors import ConfigError
 
 MAX_HOST_CHARS = 253  # RFC 1035 section 3.1: 255 octets on the wire are 253 characters of text
@@ -36,6 +37,15 @@ class Endpoint(NamedTuple):
 
 def parse_endpoint(text: str) -> Endpoint:
     """The endpoint that a user has written. Raises ConfigError, whose text says what to write instead."""
+    try:
+        return _parse(text)
+    except ConfigError:
+        if not may_be_secret(text):
+            raise
+    raise ConfigError(f"endpoint {quoted(text)} is invalid: {_EXAMPLE}")
+
+
+def _parse(text: str) -> Endpoint:
     scheme, separator, rest = text.partition("://")
     if not separator:
         hint = f"write 'tcp://{text}'" if re.fullmatch(r"[^/\s]+:[0-9]+", text) else _EXAMPLE
@@ -54,7 +64,7 @@ def parse_endpoint(text: str) -> Endpoint:
 
 
 def parse_numeric(text: str) -> Endpoint:
-    """The endpoint that a peer has told, which is dialled as it stands: its host is an address, in its shortest form.
+    """An endpoint that a peer has announced. Its host must be an address, and is returned in its shortest form.
 
     ValueError, with the reason, if it can't be dialled.
     """
@@ -71,7 +81,7 @@ def parse_address(text: str, *, wildcard: bool = False) -> IPAddress:
     """A numeric address that one machine can have, or a wildcard if that will do. ValueError, with the reason, else."""
     address = ip_or_none(text)
     if address is None:
-        raise ValueError(f"{text!r} is not a numeric address such as 127.0.0.1 or ::1")
+        raise ValueError(f"{quoted(text)} is not a numeric address such as 127.0.0.1 or ::1")
     zone = getattr(address, "scope_id", None)
     if zone is not None and not _ZONE.fullmatch(zone):
         raise ValueError(f"{zone!r} is not the name of a network interface")

@@ -16,7 +16,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Se
 from contextlib import aclosing, contextmanager
 from typing import Any
 
-try:
+from zmqagents._extras import importing_extra
+
+with importing_extra("agentchat", "agent-framework"):
     from agent_framework import (
         AgentResponse,
         AgentResponseUpdate,
@@ -33,10 +35,6 @@ try:
         ModelClientStreamingChunkEvent,
         TextMessage,
     )
-except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(
-        f"{error}; install it: pip install 'zmqagents[agentchat,agent-framework]'", name=error.name
-    ) from error
 from autogen_core import CancellationToken
 
 from zmqagents.agent_framework.streams import Asked, StreamedAgent, as_stream

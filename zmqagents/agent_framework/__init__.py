@@ -14,12 +14,10 @@ any process can continue it, and its turns can run as jobs.
 
 import importlib
 
-try:
+from zmqagents._extras import importing_extra
+
+with importing_extra("agent-framework"):
     importlib.import_module("agent_framework")
-except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(
-        f"{error}; install it: pip install 'zmqagents[agent-framework]'", name=error.name
-    ) from error
 
 # The names that __all__ omits could be imported from here in release 0.1.0.
 from zmqagents.agent_framework.agents import MAX_SESSIONS, FrameworkAgent, host  # noqa: F401

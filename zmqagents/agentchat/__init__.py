@@ -13,10 +13,10 @@ Each *conversation* is one Core agent in a hosting process. Its history stays th
 
 import importlib
 
-try:
+from zmqagents._extras import importing_extra
+
+with importing_extra("agentchat"):
     importlib.import_module("autogen_agentchat.agents")
-except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(f"{error}; install it: pip install 'zmqagents[agentchat]'", name=error.name) from error
 
 # The names that __all__ omits could be imported from here in release 0.1.0.
 from zmqagents.agentchat.chat import Chat, host  # noqa: F401

@@ -10,6 +10,8 @@ from collections.abc import Sequence
 
 import typer
 
+from zmqagents._extras import importing_extra
+from zmqagents._secrets import masked
 from zmqagents.cli.output import print_note
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.target import Target
@@ -20,13 +22,10 @@ WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - the user chooses
 
 
 async def serve_dashboard(target: Target, *, host: str, port: int, allowed_hosts: Sequence[str]) -> None:
-    """Serve the page until a signal comes. Raises typer.Exit if that fails."""
-    try:
+    """Serve the page until a signal comes. Raises CommandError, or ImportError without the extra."""
+    with importing_extra("dashboard"):
         from zmqagents.dashboard.serving import LOOPBACK, serve  # noqa: PLC0415 - the extra may not be installed
         from zmqagents.dashboard.watching import Watch  # noqa: PLC0415
-    except ModuleNotFoundError as error:
-        print_note(f"{error.name} is not installed, and the page needs it: pip install 'zmqagents[dashboard]'")
-        raise typer.Exit(1) from None
 
     token = secrets.token_urlsafe(16)
     shown = [f"[{one}]" if ":" in one else one for one in _reachable_at(host)]
@@ -58,8 +57,10 @@ def _bound(host: str, port: int) -> socket.socket:
         family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         both = host == "::" and socket.has_dualstack_ipv6()
         return socket.create_server(address[:2], family=family, dualstack_ipv6=both)
+    except UnicodeError:
+        raise CommandError(f"--host {masked(host)} is not an address or a host name") from None
     except OSError as error:
         is_port = error.errno in {errno.EADDRINUSE, errno.EACCES}
         advice = "Choose another --port" if is_port else "--host takes an address or a name of this machine"
         reason = str(error.strerror).partition(" (")[0]
-        raise CommandError(f"can't listen on {host}, port {port}: {reason}. {advice}") from None
+        raise CommandError(f"can't listen on {masked(host)}, port {port}: {reason}. {advice}") from None

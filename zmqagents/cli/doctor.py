@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 import typer
 
+from zmqagents._secrets import masked
 from zmqagents._text import printable
 from zmqagents.cli.checks import cluster as around
 from zmqagents.cli.checks import host, key, network
@@ -84,8 +85,9 @@ def _check_network(config: RuntimeConfig, adapters: Sequence[Adapter]) -> list[F
 
 
 def _summary(config: RuntimeConfig) -> str:
-    seeds = f", seeds {', '.join(config.seeds)}" if config.seeds else ""
-    return f"cluster {config.cluster!r}, discovery {config.discovery}{seeds}, listening on {', '.join(config.listen)}"
+    seeds = f", seeds {', '.join(map(masked, config.seeds))}" if config.seeds else ""
+    listen = ", ".join(map(masked, config.listen))
+    return f"cluster {config.cluster!r}, discovery {config.discovery}{seeds}, listening on {listen}"
 
 
 def _print(findings: list[Finding]) -> None:

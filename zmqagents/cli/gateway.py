@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import importlib.util
 import logging
 from typing import Any
 
 import typer
 
+from zmqagents._extras import importing_extra
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents.cli.output import print_note
 from zmqagents.cli.session import FAILED, WRONG_USE
@@ -18,23 +18,21 @@ from zmqagents.errors import ConfigError
 
 def serve(target: Target, *, verbose: bool, **settings: Any) -> None:
     """Run until SIGINT or SIGTERM. Raises typer.Exit if it can't."""
-    if any(importlib.util.find_spec(name) is None for name in ("grpc", "autogen_ext")):
-        print_note("the gateway needs gRPC and AutoGen's gRPC protocol: pip install 'zmqagents[grpc]'")
-        raise typer.Exit(FAILED)
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("zmqagents.gateway").setLevel(logging.INFO)
     if verbose:
         logging.getLogger("zmqagents").setLevel(logging.INFO)
     try:
         asyncio.run(_serve(target, settings))
-    except ConfigError as error:
+    except (ConfigError, ImportError) as error:
         print_note(str(error))
-        raise typer.Exit(WRONG_USE) from None
+        raise typer.Exit(WRONG_USE if isinstance(error, ConfigError) else FAILED) from None
 
 
 async def _serve(target: Target, settings: dict[str, Any]) -> None:
-    from zmqagents.gateway.gateway import Gateway  # noqa: PLC0415 - the extra may be missing
-    from zmqagents.gateway.settings import GatewaySettings  # noqa: PLC0415
+    with importing_extra("grpc"):
+        from zmqagents.gateway.gateway import Gateway  # noqa: PLC0415 - the extra may be missing
+        from zmqagents.gateway.settings import GatewaySettings  # noqa: PLC0415
 
     gateway = Gateway(GatewaySettings(**settings), target.guest_settings())
     ordered = asyncio.Event()

@@ -7,11 +7,15 @@ What a command does stands in a module of its own, which is imported when it run
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
+from zmqagents._secrets import without_arguments
 from zmqagents._version import __version__
 from zmqagents.cli import jobs, state
 from zmqagents.cli.options import AsJson, Cluster, KeyFile, MessageType, Verbose
@@ -19,7 +23,32 @@ from zmqagents.cli.session import run
 from zmqagents.cli.target import Target, takes_target
 from zmqagents.errors import ConfigError
 
+
+class _Commands(TyperGroup):
+    """Masks secrets in usage errors, which repeat the argument at fault."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        self._arguments = tuple(args)
+        with _masking(self._arguments):
+            return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        with _masking(self._arguments):
+            return super().invoke(ctx)
+
+
+@contextmanager
+def _masking(arguments: Sequence[str]) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # their base class is click's in some releases of typer, and private in others
+        if isinstance(message := vars(error).get("message"), str):
+            vars(error)["message"] = without_arguments(message, arguments)
+        raise
+
+
 app = typer.Typer(
+    cls=_Commands,
     name="zmqagents",
     epilog="Exit status: 0 done, 1 failed, 2 wrong argument or setting, 130 interrupted.",
     no_args_is_help=True,

@@ -8,8 +8,9 @@ from typing import Any, TypeVar
 
 import typer
 
-from zmqagents._input import BOM, decode_text
+from zmqagents._input import BOM, read_text
 from zmqagents.admin.raw import JSON, json_message
+from zmqagents.config import DEFAULT_MESSAGE_BYTES
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.peer_info import PeerInfo
 from zmqagents.runtime.serialization.content_types import TAGGED_JSON, read_as
@@ -23,7 +24,10 @@ _MAX_NAMES = 20  # message types in a hint
 def read_message(text: str, type_name: str) -> Any:
     """The message from the arguments; "-" reads the standard input. Raises typer.BadParameter."""
     try:
-        content = decode_text(sys.stdin.buffer.read()) if text == "-" else text.lstrip(BOM)
+        content = read_text(sys.stdin.buffer, DEFAULT_MESSAGE_BYTES) if text == "-" else text.lstrip(BOM)
+        if content is None:
+            limit = f"{DEFAULT_MESSAGE_BYTES:,} bytes (max_message_bytes)"
+            raise typer.BadParameter(f"standard input is over the limit of {limit}", param_hint="MESSAGE")
         return json_message(type_name, content)
     except SerializationError as error:
         raise typer.BadParameter(str(error), param_hint="--message-type") from None

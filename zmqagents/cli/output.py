@@ -13,6 +13,7 @@ from typing import Any
 
 import typer
 
+from zmqagents._secrets import redacted
 from zmqagents._text import printable
 
 
@@ -35,7 +36,7 @@ def print_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 def print_note(text: str) -> None:
     """Print a line for people to the standard error."""
-    typer.echo(printable(text, lines=True), err=True)
+    typer.echo(printable(redacted(text), lines=True), err=True)
 
 
 @contextmanager

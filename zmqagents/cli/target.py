@@ -34,7 +34,7 @@ class Target:
     def keys(self) -> dict[str, str]:
         """The keys by setting, from file or environment, not validated. Raises ConfigError for an invalid file."""
         if self.key_file is not None:
-            return keys_from_file(self.key_file, f"--key-file={self.key_file!r}")
+            return keys_from_file(self.key_file, "--key-file")
         return keys_from_environment(os.environ)
 
     def settings(self) -> Settings:

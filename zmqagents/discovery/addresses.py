@@ -25,6 +25,7 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from zmqagents._secrets import quoted
 from zmqagents.discovery.advert import MAX_ENDPOINTS
 from zmqagents.discovery.interfaces import MAX_INTERFACES, VIRTUAL_PREFIXES, Adapter
 from zmqagents.endpoints import Endpoint, ip_or_none, parse_endpoint
@@ -105,7 +106,7 @@ async def resolved(advertise: Sequence[str]) -> tuple[str, ...]:
             found += [_format(one, port) for one in await _look_up(name)]
         elif address.is_unspecified or address.is_multicast:
             raise ConfigError(
-                f"advertise={text!r}: peers cannot connect to that: write an address or name of this host"
+                f"advertise={quoted(text)}: peers cannot connect to that: write an address or name of this host"
             )
         else:
             found.append(text)
@@ -117,8 +118,8 @@ async def _look_up(name: str) -> list[str]:
         answers = await asyncio.get_running_loop().getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         raise ConfigError(
-            f"advertise={name!r}: the name can't be looked up ({error}): write a name that others can look up too, or"
-            " an address"
+            f"advertise={quoted(name)}: the name can't be looked up ({error}): write a name that others can look up"
+            " too, or an address"
         ) from None
     return list(dict.fromkeys(str(answer[4][0]) for answer in answers))
 
@@ -138,8 +139,8 @@ def _endpoint(text: str, endpoint: str) -> tuple[str, int]:
         return parse_endpoint(endpoint)
     except ConfigError:
         raise ConfigError(
-            f"advertise={text!r}: write addresses or names that others can dial, with a port where it is another one"
-            " there: '192.168.1.20', 'node1.example.org', '203.0.113.7:7000', '[2001:db8::7]:7000'"
+            f"advertise={quoted(text)}: write addresses or names that others can dial, with a port where it is another"
+            " one there: '192.168.1.20', 'node1.example.org', '203.0.113.7:7000', '[2001:db8::7]:7000'"
         ) from None
 
 
@@ -197,11 +198,11 @@ def _of_interface(name: str, host: Host) -> list[str]:
                 str(one) for one in addresses if (one.version == 4 or not one.is_link_local) and host.usable(str(one))
             ]
             if not found:
-                raise ConfigError(f"listen={name!r}: the interface has no address to listen on: bring it up")
+                raise ConfigError(f"listen={quoted(name)}: the interface has no address to listen on: bring it up")
             return sorted(found, key=lambda address: not _is_ipv4(address))
     there = ", ".join(adapter.name for adapter in host.adapters)
     raise ConfigError(
-        f"listen={name!r}: this host has no such interface: write one of {there}, 'loopback', 'all', or addresses"
+        f"listen={quoted(name)}: this host has no such interface: write one of {there}, 'loopback', 'all', or addresses"
         " without port, such as '127.0.0.1'"
     )
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 import ifaddr
 
+from zmqagents._secrets import quoted
 from zmqagents.endpoints import ip_or_none
 from zmqagents.errors import ConfigError
 
@@ -87,7 +88,7 @@ def choose(wanted: Sequence[str], adapters: Sequence[Adapter], probe: Probe) -> 
     """
     if "all" in wanted:
         if len(wanted) > 1:
-            raise ConfigError(f"interfaces is {list(wanted)}, and 'all' stands alone: write interfaces='all'")
+            raise ConfigError(f"interfaces is {quoted(list(wanted))}, and 'all' stands alone: write interfaces='all'")
         return _choose_all(adapters, probe)
     groups: list[list[LocalAddress]] = []
     for one in dict.fromkeys(wanted):
@@ -177,7 +178,9 @@ def _named(wanted: str, adapters: Sequence[Adapter]) -> list[LocalAddress]:
         if wanted_ip is not None and any(ip_or_none(address) == wanted_ip for address in adapter.addresses):
             return [LocalAddress(adapter.name, adapter.index, str(wanted_ip))]
     there = ", ".join(f"{adapter.name} ({', '.join(adapter.addresses)})" for adapter in adapters if adapter.addresses)
-    raise ConfigError(f"this host has no interface or address {wanted!r}: write one of {there}, 'loopback' or 'all'")
+    raise ConfigError(
+        f"this host has no interface or address {quoted(wanted)}: write one of {there}, 'loopback' or 'all'"
+    )
 
 
 def _one_per_family(adapter: Adapter, *, loopback: bool) -> list[LocalAddress]:

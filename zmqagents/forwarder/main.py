@@ -14,6 +14,7 @@ from typing import Any
 
 from zmqagents._input import strip_quotes
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
+from zmqagents._secrets import quoted, without_arguments
 from zmqagents._version import __version__
 from zmqagents.config import insecure_lan_from, keys_from_environment, keys_from_file
 from zmqagents.errors import ConfigError
@@ -69,7 +70,7 @@ _SPARE_DESCRIPTORS = 64  # besides one for each node
 def main(arguments: Sequence[str] | None = None, environment: Mapping[str, str] | None = None) -> int:
     """Run until SIGTERM or SIGINT. Returns the exit status."""
     environment = os.environ if environment is None else environment
-    given = _parser().parse_args(arguments)
+    given = _parse(sys.argv[1:] if arguments is None else arguments)
     try:
         options = _options(given, environment)
         _log_as(options.pop("log_format"), options.pop("log_level"))
@@ -85,13 +86,25 @@ def main(arguments: Sequence[str] | None = None, environment: Mapping[str, str] 
     return _OK
 
 
-def _parser(*, exit_on_error: bool = True) -> argparse.ArgumentParser:
+def _parse(arguments: Sequence[str]) -> argparse.Namespace:
+    """As ``parse_args``, whose errors would repeat a secret."""
+    parser = _parser()
+    try:
+        given, unknown = parser.parse_known_args(arguments)
+    except argparse.ArgumentError as error:
+        parser.error(without_arguments(str(error), arguments))
+    if unknown:
+        parser.error(without_arguments(f"unrecognized arguments: {' '.join(unknown)}", unknown))
+    return given
+
+
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="zmqagents-forwarder",
         description=_DESCRIPTION,
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
-        exit_on_error=exit_on_error,
+        exit_on_error=False,
     )
     add = parser.add_argument
     add(
@@ -115,7 +128,7 @@ def _parser(*, exit_on_error: bool = True) -> argparse.ArgumentParser:
 
 def _options(given: argparse.Namespace, environment: Mapping[str, str]) -> dict[str, Any]:
     """The given options, and the others from the environment, parsed alike. Raises ConfigError, naming the variable."""
-    parser = _parser(exit_on_error=False)
+    parser = _parser()
     found = argparse.Namespace(insecure_lan=insecure_lan_from(environment), log_format="text", log_level="info")
     for option, variable in _VARIABLES.items():
         text = environment.get(variable, "").strip()
@@ -124,14 +137,14 @@ def _options(given: argparse.Namespace, environment: Mapping[str, str]) -> dict[
         try:
             parser.parse_args([f"{option}={text}"] if text else [], found)
         except argparse.ArgumentError as error:
-            raise ConfigError(f"{variable}={text!r}: {error.message}") from None
+            raise ConfigError(f"{variable}={quoted(text)}: {without_arguments(error.message, [text])}") from None
     both = (*vars(found).items(), *vars(given).items())
     return {name: value for name, value in both if value is not None}
 
 
 def _settings(options: dict[str, Any], environment: Mapping[str, str]) -> ForwarderSettings:
     key_file = options.pop("key_file", None)
-    keys = keys_from_file(key_file, f"--key-file {key_file!r}") if key_file else keys_from_environment(environment)
+    keys = keys_from_file(key_file, "--key-file") if key_file else keys_from_environment(environment)
     key_file = key_file or environment.get("ZMQAGENTS_CLUSTER_KEY_FILE")
     if key_file:
         warn_of_readers(key_file)

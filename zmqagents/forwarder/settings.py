@@ -6,6 +6,7 @@ import ipaddress
 from dataclasses import dataclass, field
 
 from zmqagents._input import listen_address, split_endpoints, strip_quotes
+from zmqagents._secrets import quoted
 from zmqagents.config import warn_of_literal_name
 from zmqagents.errors import ConfigError
 from zmqagents.keys import check_key, curve_secret
@@ -86,13 +87,12 @@ class ForwarderSettings:
 
 def parse_bind(endpoint: str) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int]:
     """Address and port of ``tcp://ADDRESS:PORT``. Raises ConfigError."""
-    shown = repr(endpoint[:128])
     if endpoint.startswith(_SCHEME):
         parsed = _address_and_port(endpoint[len(_SCHEME) :])
         if parsed is not None:
             return parsed
     raise ConfigError(
-        f"--bind {shown}: write tcp://ADDRESS:PORT with a numeric address of this host, such as"
+        f"--bind {quoted(endpoint)}: write tcp://ADDRESS:PORT with a numeric address of this host, such as"
         " tcp://0.0.0.0:50051, tcp://[::]:50051 or tcp://127.0.0.1:50051; port 0 picks a free port"
     )
 
@@ -101,7 +101,7 @@ def parse_health(text: str) -> tuple[str, int]:
     """Address and port of ``ADDRESS:PORT``. Raises ConfigError."""
     parsed = _address_and_port(listen_address(text))
     if parsed is None:
-        raise ConfigError(f"--health {text[:128]!r}: write ADDRESS:PORT, such as 0.0.0.0:8080 or 127.0.0.1:8080")
+        raise ConfigError(f"--health {quoted(text)}: write ADDRESS:PORT, such as 0.0.0.0:8080 or 127.0.0.1:8080")
     return str(parsed[0]), parsed[1]
 
 

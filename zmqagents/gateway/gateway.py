@@ -5,6 +5,7 @@ from __future__ import annotations
 import grpc
 
 from zmqagents._logging import get_logger
+from zmqagents._secrets import masked, may_be_secret
 from zmqagents.config import Settings
 from zmqagents.errors import ConfigError
 from zmqagents.gateway.runtime import OpaqueRuntime
@@ -67,7 +68,10 @@ class Gateway:
             else:
                 port = self._server.add_secure_port(bind, grpc.ssl_server_credentials([certificate]))
         except RuntimeError as error:
-            raise ConfigError(f"--bind {bind}: can't listen there; is another gateway running? ({error})") from None
+            reason = "" if may_be_secret(bind) else f" ({error})"
+            raise ConfigError(
+                f"--bind {masked(bind)}: can't listen there; is another gateway running?{reason}"
+            ) from None
         await self._server.start()
         host, _ = self._settings.address
         if self._settings.token is None and not is_loopback(host):

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from zmqagents._input import decode_text
+from zmqagents._secrets import has_credentials, masked
 from zmqagents.config import check_number
 from zmqagents.endpoints import ip_or_none
 from zmqagents.errors import ConfigError
@@ -19,6 +20,7 @@ TOKEN_VARIABLE = "ZMQAGENTS_GATEWAY_TOKEN"  # noqa: S105 - its name
 _MIN_TOKEN_CHARS = 16  # of 64 values each: nobody tries that many
 _TOKEN = re.compile("[!-~]+")  # ASCII without spaces and control characters
 _MAX_PORT = 65_535
+_MAX_PEM_BYTES = 16 << 20  # thousands of certificates; a device or pipe may never end
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,9 +53,9 @@ class GatewaySettings:
             )
         if not is_loopback(host) and self.cert is None and self.token is None:
             raise ConfigError(
-                f"--bind {self.bind}: whoever can connect to a gateway can call every agent, so beyond loopback it"
-                f" needs a token that workers send ({TOKEN_VARIABLE}), TLS (--cert and --tls-key), or better both; or"
-                f" write --bind 127.0.0.1:{port}"
+                f"--bind {masked(self.bind)}: whoever can connect to a gateway can call every agent, so beyond"
+                f" loopback it needs a token that workers send ({TOKEN_VARIABLE}), TLS (--cert and --tls-key), or"
+                f" better both; or write --bind 127.0.0.1:{port}"
             )
         check_number("--max-message", self.max_message_bytes, 1 << 10, 1 << 30, "write 1 KiB to 1 GiB", whole=True)
         check_number("--answer-timeout", self.answer_timeout_s, 0.001, math.inf, "write a number of seconds above 0")
@@ -65,10 +67,10 @@ class GatewaySettings:
         host, _, port = self.bind.rpartition(":")
         if host.startswith("[") and host.endswith("]"):
             host = host[1:-1]
-        elif ":" in host or "/" in host:
+        elif ":" in host or "/" in host or has_credentials(host):
             host = ""
         if not host or not (port.isascii() and port.isdigit() and int(port) <= _MAX_PORT):
-            raise ConfigError(f"--bind {self.bind}: write HOST:PORT, such as {DEFAULT_BIND} or [::1]:50051")
+            raise ConfigError(f"--bind {masked(self.bind)}: write HOST:PORT, such as {DEFAULT_BIND} or [::1]:50051")
         return host, int(port)
 
     def certificate(self) -> tuple[bytes, bytes] | None:
@@ -86,11 +88,12 @@ def is_loopback(host: str) -> bool:
 
 def _read(option: str, path: str) -> bytes:
     try:
-        content = Path(path).read_bytes()
+        with Path(path).open("rb") as file:
+            content = file.read(_MAX_PEM_BYTES)
     except OSError as error:
-        raise ConfigError(f"{option} {path} can't be read: {error.strerror}") from None
+        raise ConfigError(f"{option} {masked(path)} can't be read: {error.strerror}") from None
     with suppress(ValueError):  # OpenSSL skips whatever surrounds the PEM blocks
         content = decode_text(content).encode()
     if b"-----BEGIN " not in content:
-        raise ConfigError(f"{option} {path} is not a PEM file: it has no line that starts with -----BEGIN")
+        raise ConfigError(f"{option} {masked(path)} is not a PEM file: it has no line that starts with -----BEGIN")
     return content

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
+from zmqagents._secrets import quoted
 from zmqagents._text import printable
 from zmqagents.errors import ConfigError, ZmqAgentsError
 
@@ -18,7 +19,9 @@ def parse_reference(reference: str) -> tuple[str, str]:
     """Module and attribute of ``module:function``. Raises ConfigError."""
     module, _, name = reference.partition(":")
     if module.endswith(".py") or not name.isidentifier() or not all(module.split(".")) or {"/", "\\"} & set(module):
-        raise ConfigError(f"{reference!r}: write MODULE:FUNCTION, such as shop.app:setup for setup() in shop/app.py")
+        raise ConfigError(
+            f"{quoted(reference)}: write MODULE:FUNCTION, such as shop.app:setup for setup() in shop/app.py"
+        )
     return module, name
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
+from zmqagents._secrets import redacted
+
 
 class Status(Enum):
     """``FAIL``: something will not work. ``WARN``: something may not work, or not as expected."""
@@ -36,14 +38,14 @@ class Finding:
 
 def ok(check: str, seen: str) -> Finding:
     """Everything is fine."""
-    return Finding(check, Status.OK, seen)
+    return Finding(check, Status.OK, redacted(seen))
 
 
 def warn(check: str, seen: str, advice: str) -> Finding:
     """This may or may not be intended."""
-    return Finding(check, Status.WARN, seen, advice)
+    return Finding(check, Status.WARN, redacted(seen), redacted(advice))
 
 
 def fail(check: str, seen: str, advice: str) -> Finding:
     """Something will not work."""
-    return Finding(check, Status.FAIL, seen, advice)
+    return Finding(check, Status.FAIL, redacted(seen), redacted(advice))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from zmqagents._secrets import masked
 from zmqagents.cli.checks.findings import Finding, fail, ok, warn
 from zmqagents.cli.target import Target
 from zmqagents.config import RuntimeConfig
@@ -42,8 +43,9 @@ def check_exposure(config: RuntimeConfig) -> Finding | None:
     exposed = config.exposed()
     if not exposed:
         return None
+    addresses = ", ".join(map(masked, exposed))
     return warn(
         "exposure",
-        f"insecure_lan is set and there is no key: whoever can connect to {', '.join(exposed)} can call every agent",
+        f"insecure_lan is set and there is no key: whoever can connect to {addresses} can call every agent",
         "make a key with `zmqagents keygen` and give it to all processes",
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from importlib import import_module
 from importlib.metadata import version
 from typing import Any, cast
@@ -22,6 +23,10 @@ from zmqagents._platform.threads import in_daemon_thread
 from zmqagents._tasks import create_task
 from zmqagents._version import __version__
 from zmqagents.cli.mcp.catalog import ToolCatalog, UnknownToolError
+from zmqagents.cli.session import CommandError
+from zmqagents.config import DEFAULT_MESSAGE_BYTES
+
+MAX_LINE_BYTES = DEFAULT_MESSAGE_BYTES + (1 << 20)  # the largest message, within a request
 
 
 class ToolServer:
@@ -31,18 +36,35 @@ class ToolServer:
         self._catalog = catalog
         self._send_list_changed: Callable[[], Awaitable[None]] | None = None
         """Set when the client lists the tools."""
+        self._line_too_long = False
 
     async def run(self) -> None:
-        """Serve until the standard input ends or the task is cancelled. Calls in progress are then cancelled."""
+        """Serve until the standard input ends or the task is cancelled. Calls in progress are then cancelled.
+
+        Raises:
+            CommandError: A request is over the size limit. Its id is unknown, so only closing can notify the client.
+        """
         server = self._with_sdk_1() if version("mcp").startswith("1.") else self._with_sdk_2()
         options = server.create_initialization_options(NotificationOptions(tools_changed=True))
-        async with stdio_server(stdin=cast("Any", _input_lines())) as (incoming, outgoing):
+        async with stdio_server(stdin=cast("Any", self._input_lines())) as (incoming, outgoing):
             watching = create_task(self._catalog.watch(self._notify))
             try:
                 await server.run(incoming, outgoing, options)
             finally:
                 watching.cancel()
                 await asyncio.gather(watching, return_exceptions=True)
+        if self._line_too_long:
+            raise CommandError(f"a request is over the limit of {DEFAULT_MESSAGE_BYTES:,} bytes (max_message_bytes)")
+
+    async def _input_lines(self) -> AsyncIterator[str]:
+        """The standard input. The SDK's own reader can't be cancelled, so the process would outlive SIGTERM."""
+        # Not sys.stdin, and never closed: closing waits for a lock that the blocked thread holds.
+        stream = open(sys.stdin.fileno(), "rb", closefd=False)  # noqa: ASYNC230, SIM115
+        while line := await in_daemon_thread(partial(stream.readline, MAX_LINE_BYTES + 1), "zmqagents-mcp-input"):
+            if len(line) > MAX_LINE_BYTES:
+                self._line_too_long = True
+                return
+            yield line.decode(errors="replace")
 
     async def _notify(self) -> None:
         if self._send_list_changed is not None:
@@ -90,11 +112,3 @@ class ToolServer:
             on_call_tool=on_call,
             on_subscriptions_listen=subscriptions.ListenHandler(bus),
         )
-
-
-async def _input_lines() -> AsyncIterator[str]:
-    """The standard input. The SDK's own reader can't be cancelled, so the process would outlive SIGTERM."""
-    # Not sys.stdin, and never closed: closing waits for a lock that the blocked thread holds.
-    stream = open(sys.stdin.fileno(), "rb", closefd=False)  # noqa: ASYNC230, SIM115
-    while line := await in_daemon_thread(stream.readline, "zmqagents-mcp-input"):
-        yield line.decode(errors="replace")

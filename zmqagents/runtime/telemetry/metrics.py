@@ -25,7 +25,7 @@ class Kind(Enum):
     """What a metric's values are."""
 
     COUNTER = auto()  # it only grows
-    GAUGE = auto()  # how many there are now; values of several processes can be added up
+    GAUGE = auto()  # a current value
     HISTOGRAM = auto()
 
 

@@ -5,17 +5,20 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 
-from opentelemetry.sdk.metrics import export as sdk
-from opentelemetry.sdk.util.instrumentation import InstrumentationScope
-
+from zmqagents._extras import importing_extra
 from zmqagents._version import __version__
 from zmqagents.runtime.telemetry.metrics import Kind, Metric, Times, metrics_of
 from zmqagents.runtime.telemetry.stats import BOUNDS_S, Stats
 
+with importing_extra("otel"):
+    from opentelemetry.sdk.metrics import export as sdk
+    from opentelemetry.sdk.metrics.export import MetricProducer  # an older SDK lacks it
+    from opentelemetry.sdk.util.instrumentation import InstrumentationScope
+
 _CUMULATIVE = sdk.AggregationTemporality.CUMULATIVE
 
 
-class StatsProducer(sdk.MetricProducer):
+class StatsProducer(MetricProducer):
     """Asks for the statistics whenever a reader collects; before the runtime is started, ``take`` gives None."""
 
     def __init__(self, take: Callable[[float], Stats | None]) -> None:
@@ -33,7 +36,7 @@ class StatsProducer(sdk.MetricProducer):
 
 
 def _metric(metric: Metric, times: tuple[int, int]) -> sdk.Metric:
-    data: sdk.Sum | sdk.Histogram
+    data: sdk.Sum | sdk.Gauge | sdk.Histogram
     if metric.kind is Kind.HISTOGRAM:
         data = sdk.Histogram([*_histograms(metric, times)], _CUMULATIVE)
     else:
@@ -42,7 +45,7 @@ def _metric(metric: Metric, times: tuple[int, int]) -> sdk.Metric:
             for attributes, value in metric.values.items()
             if not isinstance(value, Times)
         ]
-        data = sdk.Sum(points, _CUMULATIVE, is_monotonic=metric.kind is Kind.COUNTER)
+        data = sdk.Gauge(points) if metric.kind is Kind.GAUGE else sdk.Sum(points, _CUMULATIVE, is_monotonic=True)
     return sdk.Metric(metric.name, metric.text, metric.unit, data)
 
 

@@ -1,13 +1,15 @@
 """Spans by OpenTelemetry's semantic conventions: CLIENT and SERVER for a call, PRODUCER and CONSUMER for an event.
 
-They are made by hand, since ``start_as_current_span`` takes a cancelled handler for a successful one, and costs half as
-much again. Where a trace isn't sampled, its context goes on, and no spans are made.
+They are started by hand, since ``start_as_current_span`` takes a cancelled handler for a successful one, and costs half
+as much again. If a trace isn't sampled and the sampler is known to follow the parent, only its context is propagated.
 """
 
 from __future__ import annotations
 
+import re
 from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
+from typing import Any
 
 from autogen_core import AgentId, MessageContext, TopicId
 from opentelemetry import context as contexts
@@ -21,6 +23,10 @@ from zmqagents.runtime.telemetry.trace_parent import PassedOn
 SYSTEM = "zmqagents"
 
 _NOTHING: AbstractContextManager[None] = nullcontext()
+_PARENT_BASED = re.compile(
+    r"ParentBased\{.*,remoteParentNotSampled:AlwaysOffSampler,localParentSampled:\w+"
+    r",localParentNotSampled:AlwaysOffSampler\}"
+)
 
 
 class Ending(AbstractContextManager[None]):
@@ -66,23 +72,25 @@ class Current(Ending):
 
 
 class Spans:
-    """Makes them for one process, which ``instance_id`` names in each."""
+    """Starts the spans of one process, which ``instance_id`` names in each."""
 
     def __init__(self, tracer: trace.Tracer, instance_id: str) -> None:
         self._tracer = tracer
         self._instance_id = instance_id
+        self.skips_unsampled = _drops_unsampled(getattr(tracer, "sampler", None))
+        """Whether the tracer need not be asked about a span whose parent is not sampled."""
 
     def calling(self, recipient: AgentId, message: object) -> Span | None:
         """A span for a call; None if the trace isn't sampled."""
         here = contexts.get_current()
-        if _is_unsampled(here):
+        if self.skips_unsampled and _is_unsampled(here):
             return None
         return self._start(SpanKind.CLIENT, recipient.type, message, here, {"zmqagents.agent": str(recipient)})
 
     def publishing(self, topic: TopicId, message: object) -> AbstractContextManager[None]:
         """Around the sending of an event."""
         here = contexts.get_current()
-        if _is_unsampled(here):
+        if self.skips_unsampled and _is_unsampled(here):
             return _NOTHING
         attributes = {"messaging.operation.name": "publish", "messaging.operation.type": "send"}
         attributes["messaging.destination.name"] = topic.type
@@ -93,7 +101,7 @@ class Spans:
     ) -> AbstractContextManager[None]:
         """Around a handler; ``origin`` is the sender's context if it came from another process."""
         started_in = contexts.get_current() if origin is None else origin
-        if _is_unsampled(started_in):
+        if self.skips_unsampled and _is_unsampled(started_in):
             return Current(trace.get_current_span(started_in), started_in)
         attributes = {"zmqagents.agent": str(agent)}
         if context.sender is not None:
@@ -116,6 +124,13 @@ class Spans:
         else:
             attributes["messaging.system"] = SYSTEM
         return self._tracer.start_span(name, context, kind, attributes)
+
+
+def _drops_unsampled(sampler: Any) -> bool:
+    """Whether it is the SDK's parent-based sampler with the default for unsampled parents. Any other one decides."""
+    if type(sampler).__module__ != "opentelemetry.sdk.trace.sampling":
+        return False
+    return _PARENT_BASED.fullmatch(sampler.get_description()) is not None
 
 
 def _is_unsampled(context: Context) -> bool:

@@ -127,8 +127,8 @@ class Telemetry:
         return self.span("intercept", name) if self._as_autogen else self._tracer.start_as_current_span(name)
 
     def passes_on(self, carrier: dict[str, str] | None) -> bool:
-        """Whether a message's trace isn't sampled. It is the current one then, for the rest of this context."""
-        if self._as_autogen or not carrier or not is_unsampled(carrier):
+        """Whether a message needs no span, as its trace isn't sampled. If so, that trace becomes the current one."""
+        if self._as_autogen or not (carrier and self._spans.skips_unsampled and is_unsampled(carrier)):
             return False
         attach(trace.set_span_in_context(PassedOn(carrier), Context()))
         return True

@@ -1,0 +1,38 @@
+"""Errors name the extra that is missing."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.timeouts import DEADLINE_S
+from zmqagents import _extras
+
+COMMAND = "from zmqagents.cli.main import app; app([{!r}, '--discovery', 'none'])"
+PRODUCER = "from zmqagents import ZmqAgentRuntime; ZmqAgentRuntime().metric_producer()"
+
+
+@pytest.mark.parametrize(
+    ("module", "code", "extra"),
+    [
+        ("grpc", COMMAND.format("gateway"), "grpc"),
+        ("jsonschema", COMMAND.format("mcp"), "mcp"),
+        ("uvicorn", COMMAND.format("dashboard"), "dashboard"),
+        ("opentelemetry.sdk", PRODUCER, "otel"),
+    ],
+    ids=lambda text: text if len(text) < 20 else "",
+)
+def test_feature_without_its_extra_says_what_to_install(module, code, extra):
+    command = [sys.executable, "-c", f"import sys; sys.modules[{module!r}] = None; {code}"]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert ended.returncode == 1
+    assert ended.stderr.splitlines()[-1].endswith(f"pip install 'zmqagents[{extra}]'")
+
+
+def test_extra_that_needs_a_newer_python_says_so(monkeypatch):
+    monkeypatch.setitem(_extras.MIN_PYTHON, "future", (9, 1))
+    message = r"'absent_package'; the extra future needs Python 9\.1 or later, and this is 3\.\d+;.*\[mcp,future\]"
+    with pytest.raises(ModuleNotFoundError, match=message), _extras.importing_extra("mcp", "future"):
+        __import__("absent_package")
