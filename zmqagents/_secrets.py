@@ -67,7 +67,7 @@ def quoted(value: object) -> str:
 
 def without_arguments(message: str, arguments: Iterable[str]) -> str:
     """An argument parser's message, in which the command line arguments that may be secrets are masked."""
-    values = {one.partition("=")[2] if one.startswith("--") else one for one in arguments}
+    values = {re.sub(r"^--[\w-]+=", "", one) for one in arguments}
     for value in sorted(filter(may_be_secret, values), key=len, reverse=True):
         escaped = ".{1,6}?".join(map(re.escape, _ESCAPED.split(value)))  # parsers escape these, and may lower the case
         message = re.sub(escaped, masked(value), message, flags=re.IGNORECASE | re.DOTALL)
