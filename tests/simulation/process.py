@@ -22,7 +22,7 @@ from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId, short
 from zmqagents.protocol.wire.records import HostedType, Phase, SubscriptionKind
-from zmqagents.runtime.identities import is_made_here
+from zmqagents.runtime.identities import is_generated_id
 
 JOIN_TIMEOUT_S = 3.0
 DRAIN_TIMEOUT_S = 10.0  # the default of the runtime
@@ -257,7 +257,7 @@ class Process(Application):
     ) -> AgentCall:
         """Call an agent wherever it is; ``again`` is a call that has failed and is repeated."""
         message_id = self.new_message_id() if again is None else again.message_id
-        losses = 0 if again is None else again.losses + is_made_here(message_id)  # else it is the application's call
+        losses = 0 if again is None else again.losses + is_generated_id(message_id)  # else it is the application's call
         call = AgentCall(self, key, text, message_id, deadline_s, chain, losses)
         self.asked.append(call)
         self._open.append(call)
