@@ -1,4 +1,4 @@
-"""The bench: the runtimes of one test, behind one face for each kind.
+"""The bench: the runtimes of one test, behind one interface for every kind.
 
 ``autogen`` is AutoGen's own SingleThreadedAgentRuntime: the oracle. ``single`` is one ZmqAgentRuntime in which
 everything lives. ``pair`` is two of one cluster, over loopback TCP: agents are registered on ``host``, and calls and

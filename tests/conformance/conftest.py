@@ -1,4 +1,4 @@
-"""The kinds of runtime that every test runs on, and benches that are closed after it."""
+"""The kinds of runtime that every test runs on, and benches that are closed after each test."""
 
 from __future__ import annotations
 

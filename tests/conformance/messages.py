@@ -1,4 +1,4 @@
-"""What the agents of this suite say to each other: at module level, so that another process can read it too."""
+"""Messages of this suite, defined at module level so that another process can deserialize them."""
 
 from __future__ import annotations
 

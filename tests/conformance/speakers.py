@@ -1,4 +1,4 @@
-"""Participants of AgentChat teams that say what they were told to say."""
+"""AgentChat team participants with scripted messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a handler is told about the message it handles."""
+"""The context that a handler receives with its message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Intervention handlers: they see, change, drop and refuse messages on their way."""
+"""Intervention handlers observe, change, drop and refuse messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Agents that are no RoutedAgent: a BaseAgent with one method, and a class that only follows the Agent protocol."""
+"""Agents other than RoutedAgent: a BaseAgent with one method, and a class that only follows the Agent protocol."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calling an agent: results, errors, order, and calls within calls."""
+"""Calling an agent: results, errors, order and nested calls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A team of one process and agents of another: who listens to its output, and who asks it for work."""
+"""A team in one process, with listeners and callers in another."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""AgentChat's GraphFlow on a runtime that the user brings."""
+"""AgentChat's GraphFlow on a user-supplied runtime."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""AgentChat's RoundRobinGroupChat on a runtime that the user brings."""
+"""AgentChat's RoundRobinGroupChat on a user-supplied runtime."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""AgentChat's SelectorGroupChat, Swarm and AssistantAgent on a runtime that the user brings."""
+"""AgentChat's SelectorGroupChat, Swarm and AssistantAgent on a user-supplied runtime."""
 
 from __future__ import annotations
 

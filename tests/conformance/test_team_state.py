@@ -1,4 +1,4 @@
-"""Saving AgentChat teams and going on from what was saved."""
+"""Saving AgentChat teams and resuming them."""
 
 from __future__ import annotations
 

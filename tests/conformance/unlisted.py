@@ -1,4 +1,4 @@
-"""A message class in a module of its own, where nobody who reads Text would look for it."""
+"""A message class in its own module, so that it is not discovered together with Text."""
 
 from __future__ import annotations
 

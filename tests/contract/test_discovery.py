@@ -1,4 +1,4 @@
-"""What every Discovery promises: the in-memory twin and mDNS pass the same tests."""
+"""The Discovery contract: the in-memory twin and mDNS pass the same tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What every store does: each engine, the twin in memory and the one in the guide pass the same tests."""
+"""The store contract: each engine, the in-memory twin and the guide's example pass the same tests."""
 
 from __future__ import annotations
 

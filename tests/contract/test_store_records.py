@@ -1,4 +1,4 @@
-"""What every store with records does: the engines and the twin pass the same tests."""
+"""The contract of stores with records: the engines and the twin pass the same tests."""
 
 from __future__ import annotations
 

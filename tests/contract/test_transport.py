@@ -1,4 +1,4 @@
-"""What every transport does. Each test runs over ZeroMQ, with and without a key, and over the in-memory twin."""
+"""The transport contract. Each test runs over ZeroMQ, with and without a key, and over the in-memory twin."""
 
 from __future__ import annotations
 

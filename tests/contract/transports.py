@@ -1,4 +1,4 @@
-"""What the transport tests share: a recorder of callbacks that can be waited on, and a way to make nodes."""
+"""Shared by the transport tests: an awaitable recorder of callbacks, and a node factory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads examples/deploy: what each container of each file runs, with what, and what is asked of it."""
+"""Parses examples/deploy: the command, environment and probes of each container in each file."""
 
 from __future__ import annotations
 

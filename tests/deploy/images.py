@@ -1,8 +1,8 @@
-"""Makes, without an engine, what the images of examples/deploy hold: an environment with the package, and the files.
+"""Builds the contents of the images in examples/deploy without a container engine: an environment and the files.
 
-What ``.dockerignore`` lets through is copied first, and all else is made of that copy: a file that an image needs and
-that isn't let through is missed here as it would be there. Dependencies come from the environment of the tests; the
-package itself is installed by pip, with its console scripts.
+The build context is copied first, filtered by ``.dockerignore``, and everything is built from that copy. A needed file
+that is ignored is therefore missing here, as in a real build. Dependencies come from the test environment; pip installs
+the package itself, with its console scripts.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Runs the containers of examples/deploy as processes of this machine: their commands, with their environments.
+"""Runs the containers of examples/deploy as local processes, with their commands and environments.
 
-Each has a loopback address of its own, as a pod has one. What stands in for the engine's work is all that is changed in
-a command or a variable: ``0.0.0.0`` becomes that address, ports become free ones, names of Services become addresses,
-the mounted key's place becomes a file of the test, and ``metadata.name`` the pod's name.
+Each has its own loopback address, like a pod. Only what the container engine would provide is substituted in commands
+and variables: ``0.0.0.0`` becomes that address, ports become free ones, Service names become addresses, the key's mount
+path becomes a file of the test, and ``metadata.name`` becomes the pod's name.
 """
 
 from __future__ import annotations

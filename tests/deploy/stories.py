@@ -1,4 +1,4 @@
-"""What is to happen in a cluster to which the manifests of examples/deploy are applied, wherever its pods run."""
+"""Scenarios for a cluster deployed from the manifests of examples/deploy, wherever its pods run."""
 
 from __future__ import annotations
 

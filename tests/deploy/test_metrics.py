@@ -1,4 +1,4 @@
-"""Dashboard and alert rules of examples/deploy name metrics and labels that a running process gives."""
+"""The dashboard and alert rules of examples/deploy use only metrics and labels that a running process exports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The files of examples/deploy are what their readers take: by Kubernetes' and Compose's own schemas."""
+"""The files of examples/deploy are valid against the Kubernetes and Compose schemas."""
 
 from __future__ import annotations
 

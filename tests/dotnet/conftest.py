@@ -1,4 +1,4 @@
-"""What the tests of the .NET library start, and what ends it."""
+"""Fixtures that start and stop the processes of the .NET tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""C# programs: built once for all processes that run tests beside each other, for .NET and for Mono."""
+"""C# programs for .NET and Mono, built once and shared by parallel test processes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Python and C# processes call each other and publish, while some of them are killed, frozen and cut off at random.
+"""Python and C# processes call each other and publish, while some are killed, frozen and cut off at random.
 
-``python -m tests.dotnet.soak --seconds 600`` runs it for ten minutes. Promises: every call ends; no handler runs twice
-for one call; no event is lost; and when the faults are over, everybody reaches everybody.
+``python -m tests.dotnet.soak --seconds 600`` runs it for ten minutes. Invariants: every call ends; no handler runs
+twice for one call; no event is lost; and after the faults end, every process reaches every other.
 """
 
 from __future__ import annotations

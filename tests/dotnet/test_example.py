@@ -1,4 +1,4 @@
-"""The example of examples/dotnet: its README's commands, as they stand there."""
+"""The commands in the README of examples/dotnet, run verbatim."""
 
 from __future__ import annotations
 

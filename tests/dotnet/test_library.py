@@ -1,4 +1,4 @@
-"""The .NET library by itself: its own tests."""
+"""Runs the unit tests of the .NET library."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a .NET process gets into a cluster, and how it leaves it."""
+"""How a .NET process joins and leaves a cluster."""
 
 from __future__ import annotations
 

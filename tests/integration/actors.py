@@ -1,4 +1,4 @@
-"""Starts the program ``actor`` several times in one cluster, and asks its processes."""
+"""Starts several ``actor`` processes in one cluster, and sends them commands."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the tests of runtimes in several processes start, and what ends it."""
+"""Fixtures that start and stop runtimes and processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the programs of examples/ as a reader of it does, and reads what they print."""
+"""Runs the programs of examples/ as a user would, and reads their output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the agents that count their calls are sent and say."""
+"""Requests and responses of the agents that count their calls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A hostile program that has no key, and what it costs the process that it is hostile to."""
+"""A hostile program without a key, and measurements of its effect on the target process."""
 
 from __future__ import annotations
 

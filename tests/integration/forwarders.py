@@ -1,4 +1,4 @@
-"""Forwarders, and nodes that are nothing but a DEALER, for tests. What is started here ends with its block."""
+"""Forwarders, and nodes that are a bare DEALER. Everything started here ends with its block."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gateways of a test's own process, and AutoGen's real gRPC workers on them."""
+"""In-process gateways, with AutoGen's real gRPC workers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients that speak AutoGen's gRPC protocol by themselves: as its .NET runtime does, or as it must not be spoken."""
+"""Raw clients of AutoGen's gRPC protocol, which imitate its .NET runtime or violate the protocol."""
 
 from __future__ import annotations
 

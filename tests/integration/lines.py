@@ -1,4 +1,4 @@
-"""Lines between two processes of one machine that can be slow, and break."""
+"""TCP proxies between two local processes, which can be slowed down and broken."""
 
 from __future__ import annotations
 

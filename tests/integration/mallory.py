@@ -1,4 +1,4 @@
-"""A program that speaks to nodes with raw sockets, and breaks the rules."""
+"""A peer that uses raw sockets to violate the protocol."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the agents of this suite say to each other."""
+"""Messages of this suite."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Python programs that a test starts as processes of their own, and that are gone when it ends, however it ends.
+"""Python programs that a test starts as separate processes, and that exit however the test ends.
 
-A program is a module of ``tests.integration.programs``. It reports by lines of JSON on its standard output, takes
-commands the same way on its standard input, and ends when that is closed, so nothing outlives even a killed pytest.
+A program is a module of ``tests.integration.programs``. It reports in JSON lines on its standard output, reads commands
+the same way from its standard input, and exits when that is closed, so nothing outlives even a killed pytest.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Hosts of tallies that die, freeze and come back under load, while every call is repeated until it is answered."""
+"""Hosts of tallies that die, freeze and restart under load, while every call is retried until it succeeds."""
 
 from __future__ import annotations
 

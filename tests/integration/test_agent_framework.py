@@ -1,4 +1,4 @@
-"""Agents of Agent Framework that are hosted elsewhere: they do what they would do here."""
+"""Remotely hosted Agent Framework agents behave like local ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What AutoGen's runtime offers on an agent, for an agent that lives in another process."""
+"""AutoGen's agent operations, applied to an agent in another process."""
 
 from __future__ import annotations
 

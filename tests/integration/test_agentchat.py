@@ -1,4 +1,4 @@
-"""AgentChat teams whose participants are hosted elsewhere: what they say, and what becomes of their states."""
+"""AgentChat teams with remote participants: their transcripts and states."""
 
 from __future__ import annotations
 

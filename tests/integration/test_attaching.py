@@ -1,4 +1,4 @@
-"""Runtimes that know one another by forwarders alone: real sockets, and forwarders as processes of their own."""
+"""Runtimes that meet only through forwarders, with real sockets and forwarder processes."""
 
 from __future__ import annotations
 

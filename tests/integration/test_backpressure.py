@@ -1,4 +1,4 @@
-"""A receiver that is slower than its senders: they wait, and then are told."""
+"""A receiver that is slower than its senders: they wait, and then get an error."""
 
 from __future__ import annotations
 

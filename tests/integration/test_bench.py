@@ -1,4 +1,4 @@
-"""The bench as a user runs it: every row has its figures, whatever they are, and nothing of it stays afterwards."""
+"""The bench as a user runs it: every row gets results, and no process is left behind."""
 
 from __future__ import annotations
 

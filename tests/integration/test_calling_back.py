@@ -1,4 +1,4 @@
-"""Agents that are called back by what they wait for, while they are to move to another process."""
+"""Migrating agents accept callbacks from the calls that they are waiting for."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls whose handlers take long, or ask back: other calls and events to their process go on."""
+"""Handlers that run long or call back don't block other calls and events to their process."""
 
 from __future__ import annotations
 

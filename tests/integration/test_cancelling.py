@@ -1,4 +1,4 @@
-"""Calls that their caller gives up, and deadlines: what becomes of the call, and what its handler learns of it."""
+"""Cancellation and deadlines, as seen by the caller and by the handler."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A call that finds nobody says why, as far as this process has seen it."""
+"""An undeliverable call names the likely cause, as far as this process knows it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""tools/chaos: briefly by default; as a soak, with faults that may cost nothing, and with all of them."""
+"""tools/chaos: briefly by default; as a soak test, with faults that must lose nothing, and with all faults."""
 
 from __future__ import annotations
 

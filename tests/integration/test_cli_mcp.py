@@ -1,4 +1,4 @@
-"""``zmqagents mcp``, asked by the client of the protocol's own SDK."""
+"""``zmqagents mcp``, tested with the official SDK's client."""
 
 from __future__ import annotations
 

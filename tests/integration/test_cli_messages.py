@@ -1,4 +1,4 @@
-"""``zmqagents call`` and ``publish``: a process without any class of the cluster speaks to its agents."""
+"""``zmqagents call`` and ``publish``: a process without the message classes talks to the cluster's agents."""
 
 from __future__ import annotations
 

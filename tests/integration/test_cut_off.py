@@ -1,4 +1,4 @@
-"""Handlers that their process does not wait for any longer when it ends: nobody takes their work for done."""
+"""Handlers that are interrupted by their process's shutdown are never treated as finished."""
 
 from __future__ import annotations
 

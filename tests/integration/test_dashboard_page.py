@@ -1,4 +1,4 @@
-"""What the dashboard's page makes of given looks at a cluster, in a real browser."""
+"""How the dashboard page renders given cluster snapshots, in a real browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls that wait in the socket of a program that stands still: given up by then, they are not handled."""
+"""Calls that expire in the socket of a stalled process are not handled."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The demo as a user runs it, and that nothing of it is left however it ends."""
+"""The demo as a user runs it; it leaves nothing behind, however it ends."""
 
 from __future__ import annotations
 

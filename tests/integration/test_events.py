@@ -1,4 +1,4 @@
-"""Events across processes: whom they reach, in which order, and not twice."""
+"""Events across processes: recipients, order and deduplication."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Events to a type whose only process restarts: they wait for the next one, as calls do, and nothing vanishes."""
+"""Events for a type whose only process restarts wait for the next one, as calls do, and none is lost."""
 
 from __future__ import annotations
 

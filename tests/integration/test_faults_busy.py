@@ -1,4 +1,4 @@
-"""Processes whose event loop stands still: nobody gives them up, and no work starts in them that nobody waits for."""
+"""A process with a blocked event loop is not declared dead, and starts no work that its callers have abandoned."""
 
 from __future__ import annotations
 

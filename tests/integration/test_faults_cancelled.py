@@ -1,4 +1,4 @@
-"""Each way of giving a call up reaches its handler, in another process."""
+"""Each way of cancelling a call reaches its handler in another process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""SIGSTOP and SIGCONT: a process that answers nothing is given up in time, and taken back when it goes on."""
+"""SIGSTOP and SIGCONT: an unresponsive process is declared dead in time, and rejoins when it resumes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""SIGKILL: everybody notices, and goes on; a process that is started again replaces its old life."""
+"""SIGKILL: all members notice and continue; a restarted process supersedes its previous incarnation."""
 
 from __future__ import annotations
 

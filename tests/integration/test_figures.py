@@ -1,4 +1,4 @@
-"""What processes tell about themselves is what has happened in them."""
+"""The statistics that processes report match what happened in them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whoever tells the figures of three processes, they are the numbers that the agents have counted."""
+"""Every source of statistics for three processes gives the numbers that the agents have counted."""
 
 from __future__ import annotations
 

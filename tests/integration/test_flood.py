@@ -1,4 +1,4 @@
-"""Who has no key, or speaks no ZMTP, keeps members from nothing."""
+"""Clients without a key, or that don't speak ZMTP, cannot disrupt members."""
 
 from __future__ import annotations
 

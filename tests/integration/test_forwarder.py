@@ -1,4 +1,4 @@
-"""A forwarder over real sockets, with nodes that are nothing but a DEALER."""
+"""A forwarder over real sockets, with nodes that are a bare DEALER."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The forwarder as a program: signals, logs, the health endpoint, many nodes, and strangers."""
+"""The forwarder as a program: signals, logs, the health endpoint, many nodes, and unidentified peers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""AutoGen's own gRPC workers as members of a cluster, by way of a gateway."""
+"""AutoGen's own gRPC workers as cluster members, through a gateway."""
 
 from __future__ import annotations
 

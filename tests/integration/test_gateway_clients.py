@@ -1,4 +1,4 @@
-"""What a gateway does with clients that come back, are no workers of AutoGen's in Python, or none at all."""
+"""How a gateway treats reconnecting clients, non-Python workers and invalid clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A handler that holds the event loop is named, with the line where it is."""
+"""A handler that blocks the event loop is reported, with its current line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A type that several processes host: each agent lives in one of them, the same for everybody."""
+"""A type hosted by several processes: each agent lives in one of them, and all callers agree on which."""
 
 from __future__ import annotations
 

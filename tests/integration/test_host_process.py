@@ -1,4 +1,4 @@
-"""A runtime in somebody else's application: its children and its patches."""
+"""A runtime inside a host application, with that application's child processes and patches."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Peers that break the rules, at every socket: what they send is dropped and counted, and nobody else is disturbed."""
+"""Protocol violations at every socket: the input is dropped and counted, and no other peer is affected."""
 
 from __future__ import annotations
 

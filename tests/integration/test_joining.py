@@ -1,4 +1,4 @@
-"""Joining a cluster: in any order, and knowing everybody who is there already once ``start`` has returned."""
+"""Joining a cluster in any order; when ``start`` returns, all existing members are known."""
 
 from __future__ import annotations
 

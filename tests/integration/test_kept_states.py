@@ -1,4 +1,4 @@
-"""With a state store, no answered call is forgotten, and none counts twice: on each engine, by killing processes."""
+"""With a state store, killing processes loses no confirmed call and applies none twice, on each engine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names of processes: those that nobody gave are unique, and a given one is a process's over its restarts."""
+"""Process names: generated ones are unique, and a given one identifies a process across restarts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages about the size from which on they are not copied on their way in."""
+"""Messages near the size threshold for zero-copy receiving."""
 
 from __future__ import annotations
 

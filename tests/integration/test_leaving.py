@@ -1,4 +1,4 @@
-"""A process that leaves hands its agents over with their states, however many and busy; what is lost is told."""
+"""A leaving process hands off its agents with their states, however many and busy; losses are logged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A process that lives on after its event loop has ended: nobody takes it for busy."""
+"""A process that outlives its event loop is not considered busy."""
 
 from __future__ import annotations
 

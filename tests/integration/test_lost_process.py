@@ -1,4 +1,4 @@
-"""A process that is killed, stands still, or is not there."""
+"""A process that is killed, stalled or absent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A notebook whose cells run again: the runtime of the last time still runs, and the event loop goes on."""
+"""A notebook whose cells are rerun while the previous runtime and the event loop are still running."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whatever an application hands over, a message that can't be sent is an error of its own and costs nobody else."""
+"""Whatever an application passes, an unsendable message fails on its own and affects no other."""
 
 from __future__ import annotations
 

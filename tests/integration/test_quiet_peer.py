@@ -1,4 +1,4 @@
-"""A peer that knows nothing but SPEC.md is a member like others, and is missed when it is killed."""
+"""A peer built from SPEC.md alone is a member like any other, and its death is detected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The socket of a forwarder: whose connections ended, and what is done with parts."""
+"""The forwarder's socket: detecting ended connections, and handling parts."""
 
 from __future__ import annotations
 

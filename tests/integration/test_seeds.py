@@ -1,4 +1,4 @@
-"""Processes that are told of each other instead of finding each other."""
+"""Processes that join through seeds instead of mDNS."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A process that is told to end: it finishes what it handles, says goodbye, and exits with 0."""
+"""On a stop signal, a process finishes its handlers, says goodbye, and exits with 0."""
 
 from __future__ import annotations
 

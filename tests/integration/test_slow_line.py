@@ -1,4 +1,4 @@
-"""A large message over a slow line: it takes long, and arrives, and others pass it."""
+"""A large message over a slow network arrives eventually, and small ones overtake it."""
 
 from __future__ import annotations
 

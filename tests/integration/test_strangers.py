@@ -1,4 +1,4 @@
-"""Whoever can connect to a process, and speaks no ZMTP of today or nothing at all."""
+"""Clients that connect to a process and send obsolete ZMTP or nothing at all."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Answers that come in parts: what callers and handlers see, in one process and between two."""
+"""Streamed responses as callers and handlers see them, in one process and between two."""
 
 from __future__ import annotations
 

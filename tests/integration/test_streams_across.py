@@ -1,4 +1,4 @@
-"""Answers that come in parts from another process: a slow reader, many streams at once, and a host that is killed."""
+"""Streamed responses from another process: a slow reader, many concurrent streams, and a killed host."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pytest plugin, as a test of a user's has it."""
+"""The pytest plugin, as a user's test sees it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No exception of user code ends a task of the runtime, even if it is no ``Exception``."""
+"""No exception from user code ends a task of the runtime, even if it is not an ``Exception``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keys at the ZeroMQ transport: who is let in, who is told, and how often strangers try. Real sockets."""
+"""Keys in the ZeroMQ transport, on real sockets: admission, error reports, and the retry rate of refused peers."""
 
 from __future__ import annotations
 

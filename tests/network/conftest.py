@@ -1,4 +1,4 @@
-"""What the tests on networks of their own start, and what ends it."""
+"""Fixtures that create and remove the networks of these tests."""
 
 from __future__ import annotations
 

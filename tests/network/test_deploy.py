@@ -1,8 +1,8 @@
-"""The manifests of examples/deploy on a network of hosts, which are the pods: nothing in them is replaced.
+"""The manifests of examples/deploy, unmodified, on a network whose hosts are the pods.
 
-Each pod has an address of its own and the ports that the manifest says; the names of Services resolve to the addresses
-of all pods behind them; the key is mounted where the manifest has it; the root file system is read-only, and the
-process has no capabilities. Not so here: it runs as root, because the tests' own Python may be root's alone.
+Each pod has its own address and the manifest's ports; Service names resolve to the addresses of all pods behind them;
+the key is mounted at the manifest's path; the root file system is read-only, and the process has no capabilities.
+Unlike a real pod it runs as root, because the tests' Python may be accessible only to root.
 """
 
 from __future__ import annotations

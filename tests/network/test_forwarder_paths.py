@@ -1,4 +1,4 @@
-"""Hosts that reach each other directly, and by a forwarder while they can't, under calls and events all the while."""
+"""Hosts under constant load that connect directly, and through a forwarder while they can't."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two hosts on one bridge that find each other by multicast: who has the key is let in, and nobody else."""
+"""Two hosts on one bridge that find each other by multicast: only those with the key are admitted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hosts on one bridge that are told the cluster's key and nothing else, and what makes that harder."""
+"""Hosts on one bridge that are configured with only the cluster key, including awkward network setups."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The network that the other tests of this folder cut: that it carries packets, loses them, and is gone afterwards."""
+"""The test network itself: it carries packets, drops them on demand, and is removed afterwards."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""tools/netlab as a person uses it: what it makes works, and nothing is left of it."""
+"""tools/netlab as a user runs it: its networks work, and it leaves nothing behind."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls and events that go both ways between two processes while their network changes, and what became of them."""
+"""Two-way calls and events between two processes while their network changes, and their outcomes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hypothesis strategies for what the protocol sends: frames, envelopes, gossip, records, and bytes that went wrong."""
+"""Hypothesis strategies for the wire protocol: frames, envelopes, gossip, records and corrupted bytes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A caller that asks for room before each call never has too many of them served, whatever both ends do."""
+"""A caller that checks for capacity before each call never overflows the receiver's window, whatever both ends do."""
 
 from __future__ import annotations
 

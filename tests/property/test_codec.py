@@ -1,4 +1,4 @@
-"""What is encoded comes back; what is anything else gives a typed error."""
+"""Encoded values round-trip; any other input gives a typed error."""
 
 from __future__ import annotations
 

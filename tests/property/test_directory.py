@@ -1,4 +1,4 @@
-"""The directory answers as one that looks at all records anew for each question, whatever changed in between."""
+"""After any changes, the directory agrees with a model that scans all records for each query."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Exceptions that a peer describes: whatever it says, what comes of it can be shown, copied, pickled and compared."""
+"""Any exception description from a peer gives an exception that can be printed, copied, pickled and compared."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Large JSON is written as the same bytes, and read as the same objects, whichever way is taken."""
+"""Large JSON is written as the same bytes, and read as the same objects, on every code path."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hosts that leave in any order, while their handlers still need agents: each agent is one for all of them."""
+"""Hosts leave in any order while their handlers still need agents: each agent has a single activation."""
 
 from __future__ import annotations
 

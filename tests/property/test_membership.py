@@ -1,4 +1,4 @@
-"""The gossip table is a CRDT: what was heard decides what is known, not in which order nor how often."""
+"""The gossip table is a CRDT: its state depends on which updates arrived, not on their order or repetition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The parts of an answer come in order and whole, a handler is never far ahead, and never waits without need."""
+"""The parts of a response arrive whole and in order; a handler is never far ahead, and never waits needlessly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Agents of a few nodes that come and go, asked and told things in any order of delivery (SPEC.md section 8.6)."""
+"""Agent placement on a few nodes that join and leave, under any order of delivery (SPEC.md section 8.6)."""
 
 from __future__ import annotations
 

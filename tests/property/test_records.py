@@ -1,4 +1,4 @@
-"""Records come back from msgpack, their bytes are deterministic, and anything else gives a typed error."""
+"""Records round-trip through msgpack, their bytes are deterministic, and any other input gives a typed error."""
 
 from __future__ import annotations
 

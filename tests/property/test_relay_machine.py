@@ -1,4 +1,4 @@
-"""A forwarder under anything that nodes may do: rosters end up true, nothing goes astray, all is bounded."""
+"""A forwarder under any node behaviour: rosters converge, nothing is misrouted, and everything is bounded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Events among nodes that disagree about where an agent is, in any way and for as long as they like."""
+"""Events among nodes that disagree about an agent's location, arbitrarily and indefinitely."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Payloads of generated message classes come back as they were, and any bytes at all give one of three things."""
+"""Generated messages round-trip, and arbitrary bytes give a value, an unknown payload or a serialization error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What leads from one state of a session to the next is all that another process needs."""
+"""The changes between two session states are enough for another process to reconstruct the second."""
 
 from __future__ import annotations
 

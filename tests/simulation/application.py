@@ -1,4 +1,4 @@
-"""The application of a simulated process: agents that handle, count, pack up and settle in; and a record of it all."""
+"""The application of a simulated process: agents that handle, count and migrate, and a log of all that."""
 
 from __future__ import annotations
 

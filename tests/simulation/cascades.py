@@ -1,4 +1,4 @@
-"""Processes whose event handlers publish further events, in causal order, and which wait until a cascade is over."""
+"""Processes whose event handlers publish further events, in causal order, and which wait for a cascade to end."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls to agents by their keys, which go on to wherever the agent is said to be, as the runtime's do."""
+"""Calls to agents by key, which follow redirects as the runtime's do."""
 
 from __future__ import annotations
 

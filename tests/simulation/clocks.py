@@ -1,4 +1,4 @@
-"""Clocks of simulated processes, which are never quite right."""
+"""Clocks of simulated processes, with offset and drift."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Connections as libzmq's over TCP: they keep order, lose what is on its way when they break, and are dialled again.
+"""Connections modelled on libzmq's over TCP: ordered, losing messages in flight when they break, and redialled.
 
-A cut or a suspended process holds up what is on its way, as TCP does; it arrives when the hindrance ends before ZMTP
-times out, and is lost with the connection after that. What a forwarder might do besides is chance, and a property of
-the network: envelopes that are lost, come twice, or come late.
+A cut or a suspended process delays messages in flight, as TCP does. They arrive if the fault ends before ZMTP times
+out, and are otherwise lost with the connection. What a forwarder might add is random, and a property of the network:
+lost, duplicated or late envelopes.
 """
 
 from __future__ import annotations

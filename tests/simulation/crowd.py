@@ -1,8 +1,7 @@
-"""A network and shells plain enough for a thousand nodes, which exchange millions of messages.
+"""A network and shells simple enough for a thousand nodes, which exchange millions of messages.
 
-A connection is a delay that stays the same, so that it keeps order. Nothing is lost but what is on its way to a killed
-node. What the promises under faults are is the subject of the other modules here; this one is for what large clusters
-cost.
+A connection is a constant delay, so it preserves order. Only messages in flight to a killed node are lost. The other
+modules here test guarantees under faults; this one measures what large clusters cost.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The faults that a run may have, and the hand that deals them out."""
+"""The faults that a run may have, and their injector."""
 
 from __future__ import annotations
 

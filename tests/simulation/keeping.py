@@ -1,7 +1,7 @@
-"""A simulated process whose agents' states are kept in a store, by the code that does so in a real one.
+"""A simulated process that persists its agents' states with the real runtime's code.
 
-The runtime's package ``hosting`` runs here unchanged: agents, handling, keeping, outcomes and moves of states. Its
-tasks run on a loop in virtual time. An agent's state is the list of the messages that it has handled.
+Activation, dispatch, commits, outcomes and state migration run here unchanged, as tasks on a loop in virtual time. An
+agent's state is the list of the messages that it has handled.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Deliberate breakages of the core, each of which the simulation has to notice.
+"""Deliberate faults in the core, each of which the simulation has to detect.
 
-A mutant is a small patch of one function, as somebody might break it by mistake. One that no seed catches shows what
-the simulation doesn't look at. What a link does with sessions of its earlier lives is left to
-tests/property/test_link.py.
+A mutant is a small patch to one function that imitates a plausible mistake. One that no seed catches shows a gap in the
+simulation. How a link treats earlier sessions is left to tests/property/test_link.py.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Several ``Node`` cores over a network in virtual time: the same seed gives the same run, to the last envelope.
 
-All faults are attributes (shares of messages, from 0 to 1) and methods of :class:`Network`; what they have caused is
-counted in ``caused``. Those between two processes name the processes, or their places, which outlive them.
+All faults are attributes (fractions of messages, from 0 to 1) and methods of :class:`Network`; their effects are
+counted in ``caused``. Faults between two processes name the processes, or their addresses, which outlive them.
 """
 
 from __future__ import annotations

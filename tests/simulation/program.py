@@ -1,4 +1,4 @@
-"""What every simulated program has: inputs that may have to wait, and what a whole process suffers."""
+"""The base of every simulated program: inputs that may have to wait, and process-wide faults."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A quiet member that does what SPEC.md section 13 asks of one, and nothing else: full members have to cope with that.
+"""A quiet member that implements only what SPEC.md section 13 requires; full members have to cope with it.
 
-It handles whatever comes at once. Its handshakes and links are the real ones, as its subject is what is above them.
+It handles every message at once. It uses the real handshakes and links, since the layers above them are under test.
 """
 
 from __future__ import annotations

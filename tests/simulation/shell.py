@@ -1,4 +1,4 @@
-"""A ``Node`` and a shell around it as thin as the real one: sockets, timers, and what a whole process suffers."""
+"""A ``Node`` in a shell as thin as the real one: sockets, timers and process-wide faults."""
 
 from __future__ import annotations
 

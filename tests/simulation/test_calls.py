@@ -1,4 +1,4 @@
-"""Calls and events between processes whose connections and lives end: each call has one outcome, and the right one."""
+"""Calls and events under broken connections and killed processes: each call has one outcome, and the right one."""
 
 from __future__ import annotations
 

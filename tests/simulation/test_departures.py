@@ -1,4 +1,4 @@
-"""How links end: BYE's acknowledgement tells what was certainly not executed, in whatever order the news comes."""
+"""How links end: BYE's acknowledgement shows what was certainly not executed, in any order of arrival."""
 
 from __future__ import annotations
 

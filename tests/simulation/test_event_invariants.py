@@ -1,4 +1,4 @@
-"""The invariants of ``events.py`` hold, and notice when they don't."""
+"""The invariants of ``events.py`` hold, and detect violations."""
 
 from functools import partial
 from unittest import mock

@@ -1,4 +1,4 @@
-"""Processes that are wrongly taken for dead, ports that change hands, and bytes that break the rules."""
+"""Processes wrongly declared dead, ports that change hands, and protocol violations."""
 
 from __future__ import annotations
 

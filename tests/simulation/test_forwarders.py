@@ -1,4 +1,4 @@
-"""Nodes that meet and talk through forwarders, and what becomes of that when paths come and go."""
+"""Nodes that meet and talk through forwarders while paths come and go."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The invariants of ``jobs.py`` hold, and notice when they don't."""
+"""The invariants of ``jobs.py`` hold, and detect violations."""
 
 import pytest
 

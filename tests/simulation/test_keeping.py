@@ -1,4 +1,4 @@
-"""Agents whose states are kept in a store, while processes are killed and stopped and the store fails."""
+"""Persisted agents, while processes are killed and stopped and the store fails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who is known dead when, who is not, and who is back: SPEC.md section 6.4."""
+"""Failure detection: who is declared dead and when, who is not, and who rejoins (SPEC.md section 6.4)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each deliberate breakage of the core is noticed."""
+"""Each deliberate fault in the core is detected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Processes that dial, and that nobody can dial: behind NAT, or without endpoints (SPEC.md section 6.4)."""
+"""Processes that can dial but cannot be dialled: behind NAT, or without endpoints (SPEC.md section 6.4)."""
 
 from __future__ import annotations
 

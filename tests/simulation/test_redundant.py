@@ -1,4 +1,4 @@
-"""Pairs that have closed the second of their two data connections (SPEC.md section 6.4): they are none the worse."""
+"""Closing the redundant one of a pair's two data connections does no harm (SPEC.md section 6.4)."""
 
 from __future__ import annotations
 

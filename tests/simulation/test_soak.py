@@ -1,6 +1,6 @@
-"""Hundreds of random runs; whatever is promised holds in each. A seed that fails says how to replay it.
+"""The invariants hold in hundreds of random runs. A failing seed prints its replay command.
 
-Each deliberate breakage of the core shows within 30 seeds (test_mutants.py); `tools/simulate` runs thousands.
+Each deliberate fault in the core shows within 30 seeds (test_mutants.py); `tools/simulate` runs thousands.
 """
 
 from __future__ import annotations

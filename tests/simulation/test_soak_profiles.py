@@ -1,4 +1,4 @@
-"""As test_soak.py, with some of the faults, or in other networks; a file of its own, so that it runs beside that."""
+"""Like test_soak.py, with subsets of the faults or other networks; a separate file, so that the two run in parallel."""
 
 from __future__ import annotations
 

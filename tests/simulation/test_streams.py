@@ -1,4 +1,4 @@
-"""Answers in parts between processes whose connections and lives end: no part is lost, repeated or out of order."""
+"""Streamed responses under broken connections and killed processes: no part is lost, duplicated or reordered."""
 
 from __future__ import annotations
 

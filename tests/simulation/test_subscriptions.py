@@ -1,4 +1,4 @@
-"""A node with many subscriptions tells of changes only; whoever misses one is told the whole record."""
+"""A node with many subscriptions gossips only changes; a peer that misses one is sent the whole record."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A store in memory, with faults on demand: the twin of the real ones, for tests.
+"""An in-memory store with faults on demand: the twin of the real ones, for tests.
 
-Stores that are given the same ``MemoryData`` see the same rows, as processes do that use one database.
+Stores that are given the same ``MemoryData`` see the same rows, like processes that share a database.
 """
 
 from __future__ import annotations

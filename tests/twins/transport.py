@@ -1,12 +1,12 @@
-"""A transport within one process: the twin of the ZeroMQ one, for tests, with faults on demand.
+"""An in-process transport with faults on demand: the twin of the ZeroMQ one, for tests.
 
-It promises what ``base.py`` says and passes the same contract tests. Nodes meet in a ``MemoryHub``. Everything that a
-transport reports is reported from the event loop by ``call_soon`` or ``call_later``, never from within a call, and in
-the order in which it happened; so a loop with a virtual clock makes a run repeatable.
+It implements the contract of ``base.py`` and passes the same contract tests. Nodes meet in a ``MemoryHub``. Callbacks
+run from the event loop, by ``call_soon`` or ``call_later``, never from within a call, and in the order of their causes.
+A loop with a virtual clock therefore makes a run repeatable.
 
-A way that is cut, or a frozen node, behaves as TCP does: what was sent waits, and arrives if the fault ends before the
-heartbeat timeout. After it the connection counts as lost at both ends and what waited is gone. Dialling across the
-fault is neither answered nor refused; dialling a node that was killed or closed is refused.
+A cut path or a frozen node behaves as in TCP: sent messages wait, and arrive if the fault ends before the heartbeat
+timeout. After that, the connection is lost at both ends, with the waiting messages. Dialling across the fault is
+neither answered nor refused; dialling a killed or closed node is refused.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The bench: what it makes of what was measured, whom it leaves out, what it refuses, and that nothing of it stays."""
+"""The bench: how it evaluates results, skips contenders, refuses arguments and cleans up."""
 
 from __future__ import annotations
 

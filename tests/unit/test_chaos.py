@@ -1,4 +1,4 @@
-"""The plan of tools/chaos, and its audit: each promise that it looks after can be broken, and is excused by a death."""
+"""The plan of tools/chaos, and its audit: each guarantee that it checks can be violated, and is excused by a death."""
 
 from __future__ import annotations
 

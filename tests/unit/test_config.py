@@ -1,4 +1,4 @@
-"""Settings: what they default to, where they come from, and that a wrong one says what to write."""
+"""Settings: their defaults, their sources, and errors that suggest a fix."""
 
 from __future__ import annotations
 

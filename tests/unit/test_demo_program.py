@@ -1,4 +1,4 @@
-"""The demo's conductor: what it does with processes that end, hang or talk nonsense, and what counts as a good end."""
+"""The demo's conductor: processes that exit, hang or print garbage, and what counts as success."""
 
 from __future__ import annotations
 

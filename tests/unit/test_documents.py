@@ -1,4 +1,4 @@
-"""The documents of the project: lines that a terminal shows whole, and links that lead somewhere."""
+"""The project's documents have short lines and working links."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``tcp://host:port`` texts of users, and of peers."""
+"""``tcp://host:port`` strings from users and peers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What others say stays within its line, and does nothing to a terminal."""
+"""Text from peers cannot break a log line or control a terminal."""
 
 from __future__ import annotations
 

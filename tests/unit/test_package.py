@@ -1,4 +1,4 @@
-"""The package's public names: all there, and loaded when they are asked for."""
+"""The package's public names all exist, and are loaded lazily."""
 
 from __future__ import annotations
 

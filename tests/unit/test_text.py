@@ -1,4 +1,4 @@
-"""Which texts may go over the wire."""
+"""Which strings may go over the wire."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A process of a cluster that calls, publishes and tells what it sees as the test commands."""
+"""A cluster member that calls, publishes and reports on the test's commands."""
 
 from __future__ import annotations
 

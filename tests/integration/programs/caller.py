@@ -1,4 +1,4 @@
-"""Keeps many calls to one agent in flight, and tells which of them had an answer that was not theirs."""
+"""Keeps many calls to one agent in flight, and reports those that got another call's response."""
 
 from __future__ import annotations
 

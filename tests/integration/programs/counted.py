@@ -1,4 +1,4 @@
-"""A process whose agents count what they handle, and which gives its metrics to Prometheus and OpenTelemetry."""
+"""A process whose agents count what they handle, and which exports its metrics to Prometheus and OpenTelemetry."""
 
 from __future__ import annotations
 

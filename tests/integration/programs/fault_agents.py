@@ -1,4 +1,4 @@
-"""Agents that tell what has happened to them: how often, where, and in which order. Their processes get hurt."""
+"""Agents for fault injection. They report which messages they handled, where, and in which order."""
 
 from __future__ import annotations
 

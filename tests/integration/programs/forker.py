@@ -1,4 +1,4 @@
-"""Starts a runtime, forks, and tells what becomes of each use of it in the child and in the parent."""
+"""Starts a runtime, forks, and reports the result of each use of it in the child and in the parent."""
 
 from __future__ import annotations
 

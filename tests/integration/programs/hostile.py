@@ -1,4 +1,4 @@
-"""Throws random bytes at some ports, over many connections at a time, of which each is made anew when it is ended."""
+"""Sends random bytes to some ports over many concurrent connections, and reconnects whenever one is closed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commits to a store as fast as it can, and writes down what was confirmed."""
+"""Commits to a store as fast as it can, and journals each confirmed commit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A process of a cluster: hosts the agents that the test names, and does what it commands until it is told to end."""
+"""A cluster member that hosts the agents named by the test, and executes its commands until stopped."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Many nodes in one process, each nothing but a DEALER that has attached to a forwarder and then reads nothing."""
+"""Many nodes in one process, each a bare DEALER that attaches to a forwarder and then reads nothing."""
 
 from __future__ import annotations
 

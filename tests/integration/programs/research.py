@@ -1,4 +1,4 @@
-"""A process of a research cluster, for looking at: agents that ask each other, take their time, and fail if told to."""
+"""A process of a sample research cluster to monitor: its agents call each other, take time, and fail on request."""
 
 from __future__ import annotations
 

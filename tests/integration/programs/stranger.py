@@ -1,7 +1,7 @@
-"""The smallest peer that SPEC.md allows, made of pyzmq and msgpack alone: a quiet member that nobody can dial.
+"""The smallest peer that SPEC.md allows, using only pyzmq and msgpack: a quiet member that cannot be dialled.
 
-It hosts the type ``clerk``, which answers a Text in capitals, unless that is "wait". It calls ``echo/a`` once somebody
-hosts it, and reports the answer. It trusts its connections, so it sends nothing again.
+It hosts the type ``clerk``, which responds to a Text in capitals, unless the text is "wait". It calls ``echo/a`` once
+that has a host, and reports the response. It trusts its connections, so it never retransmits.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Hosts agents that answer in parts; each part says when it was sent."""
+"""Hosts agents that stream their responses; each part carries the time it was sent."""
 
 from __future__ import annotations
 

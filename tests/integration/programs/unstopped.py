@@ -1,4 +1,4 @@
-"""A process that goes on after its event loop has ended, and that has never stopped its runtime."""
+"""A process that keeps running after its event loop has ended, without stopping its runtime."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Forks within ``async with``; the child leaves it, and ends as a program does."""
+"""Forks within ``async with``; the child leaves the block and exits normally."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The worker of AutoGen's documentation on distributed runtimes, with ours in the place of the gRPC one."""
+"""The worker from AutoGen's documentation on distributed runtimes, with our runtime instead of the gRPC one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What must hold in every run, whatever goes wrong; apart from what makes it go wrong."""
+"""Invariants that must hold in every run, kept apart from the fault injection."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No event overtakes its causes, and nobody takes a cascade to be over while it runs."""
+"""No event overtakes its causes, and no cascade is considered finished while it runs."""
 
 from __future__ import annotations
 

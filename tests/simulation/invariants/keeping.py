@@ -1,4 +1,4 @@
-"""What a state store is for: no answered change is missing, none is applied twice, and nobody uses an old state.
+"""State store invariants: no confirmed change is lost, none is applied twice, and no stale state is used.
 
 The state of an agent is the list of the messages that it has handled.
 """

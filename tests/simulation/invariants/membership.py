@@ -1,4 +1,4 @@
-"""Who is in the cluster: nobody comes back from the dead, and everybody who lives is seen."""
+"""Membership invariants: no dead node returns, and every live node is known."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Everything that a peer can make grow has a bound, and keeps it."""
+"""Everything that a peer can grow stays within its bound."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An agent lives once, is found by everybody, and keeps its state as it moves."""
+"""An agent has one activation, is found by every caller, and keeps its state when it migrates."""
 
 from __future__ import annotations
 

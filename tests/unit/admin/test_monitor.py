@@ -1,4 +1,4 @@
-"""What two looks at the same processes tell."""
+"""What the monitor derives from two polls of the same processes."""
 
 from __future__ import annotations
 

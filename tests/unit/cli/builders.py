@@ -1,4 +1,4 @@
-"""Peers as ``peers()`` tells of them."""
+"""Builds peers as ``peers()`` reports them."""
 
 from __future__ import annotations
 

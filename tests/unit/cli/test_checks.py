@@ -1,4 +1,4 @@
-"""The checks of ``zmqagents doctor``, each with what it is to find."""
+"""The checks of ``zmqagents doctor``, each with the problem that it must find."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which cluster a command means."""
+"""How a command selects its cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where a node listens on hosts of all kinds, and what it tells the others to dial."""
+"""Which addresses a node binds and advertises on various kinds of host."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A discovery in a thread of its own: what it shows, and how the thread ends."""
+"""Discovery in its own thread: what it reports, and how the thread ends."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the forwarder takes as settings, and what it says of others."""
+"""Valid forwarder settings, and the errors for invalid ones."""
 
 from __future__ import annotations
 

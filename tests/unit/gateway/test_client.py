@@ -1,4 +1,4 @@
-"""What a worker registers is known to the cluster once, whatever it says twice, and outlives its connection."""
+"""A worker's registrations are published once, even if repeated, and outlive its connection."""
 
 from __future__ import annotations
 

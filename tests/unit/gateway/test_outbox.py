@@ -1,4 +1,4 @@
-"""Messages leave in order, as fast as they are taken, and nobody waits for an outbox that has ended."""
+"""Messages leave in order, as fast as they are read, and closing an outbox releases its waiters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A gateway listens beyond loopback only if something keeps strangers out; errors say what to write."""
+"""A gateway listens beyond loopback only with a token or TLS; errors suggest a fix."""
 
 from __future__ import annotations
 

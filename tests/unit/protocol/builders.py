@@ -1,4 +1,4 @@
-"""Short ways to write what the tests of the protocol are about."""
+"""Builders for the values that the protocol tests use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One node core, spoken to frame by frame; several of them over a network are in tests/simulation."""
+"""One node core, driven frame by frame; several of them over a network are in tests/simulation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shell in the docstring of ``protocol/node.py`` is one: two nodes under it find each other, and call."""
+"""The shell in the docstring of ``protocol/node.py`` works: two nodes that use it find and call each other."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A runtime that is fed data frames by hand, as if a peer had sent them, and what that peer reads in answer."""
+"""A runtime that is fed data frames directly, as if a peer had sent them, and the frames that it sends back."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The deadline that calls inherit from what is around them."""
+"""The deadline that calls inherit from their context."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One call that makes a runtime from arguments, or from the environment."""
+"""One call that creates a runtime from arguments, or from the environment."""
 
 from __future__ import annotations
 

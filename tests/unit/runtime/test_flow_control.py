@@ -1,4 +1,4 @@
-"""Messages that wait for room, each in its turn."""
+"""Messages queue for window capacity and leave in order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""AutoGen's agent ids as texts, and message ids: UUIDs that are not given twice."""
+"""AutoGen's agent ids as strings, and message ids as unique UUIDs."""
 
 from __future__ import annotations
 

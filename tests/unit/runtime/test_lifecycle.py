@@ -1,4 +1,4 @@
-"""Starting and stopping, where the integration tests can't look."""
+"""Starting and stopping: the cases that integration tests can't observe."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whoever closes an event loop ends the runtimes on it."""
+"""Closing an event loop ends the runtimes on it."""
 
 from __future__ import annotations
 

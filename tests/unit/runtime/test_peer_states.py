@@ -1,4 +1,4 @@
-"""What ``peers()`` tells of how the others stand with this process."""
+"""The peer states that ``peers()`` reports."""
 
 from __future__ import annotations
 

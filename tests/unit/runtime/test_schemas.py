@@ -1,4 +1,4 @@
-"""Which messages an agent says that it answers."""
+"""The schemas of the messages that an agent handles."""
 
 from __future__ import annotations
 

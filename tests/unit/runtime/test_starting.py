@@ -1,4 +1,4 @@
-"""Handlers that must not start: their call is given up, or its deadline has passed, before they are called."""
+"""Handlers must not start once their call is cancelled or its deadline has passed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Wrong arguments: whoever passes them is told at once what to write."""
+"""Invalid arguments raise at once, with a suggested fix."""
 
 from __future__ import annotations
 

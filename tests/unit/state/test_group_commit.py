@@ -1,4 +1,4 @@
-"""Many callers, one call at a time to the store; and what they learn when that fails."""
+"""Many callers share one store call at a time; and the errors they get when it fails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What can be written as the state store, and what is said of anything else."""
+"""Valid values of the state store setting, and the errors for invalid ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What waits for slow readers is bounded, for each and for all."""
+"""The backlog for slow readers is bounded, per reader and in total."""
 
 from __future__ import annotations
 

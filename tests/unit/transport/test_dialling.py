@@ -1,4 +1,4 @@
-"""A connection's life as the monitor's events tell it, without a network."""
+"""A connection's lifecycle, driven by monitor events without a network."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Log lines about what was dropped: enough to see who does what, and no flood."""
+"""Logging of dropped messages: enough to identify the sender and the reason, without flooding."""
 
 from __future__ import annotations
 

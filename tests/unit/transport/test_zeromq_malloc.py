@@ -1,4 +1,4 @@
-"""What the thresholds are for: no page faults with every large message, nor with the application's buffers."""
+"""The purpose of the malloc thresholds: no repeated page faults for large messages or the application's buffers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the tests of this directory start from."""
+"""Fixtures for the tests in this directory."""
 
 from __future__ import annotations
 

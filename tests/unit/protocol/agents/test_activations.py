@@ -1,4 +1,4 @@
-"""The table of the agents here: which stay follows which, and what waits for whom."""
+"""The table of local activations: their transitions, and the messages held for them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node does with a message for an agent: serve it, hold it, send it on."""
+"""What a node does with a message for an agent: serve, hold or forward it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An event that comes again, as a link was lost: it is handled once."""
+"""An event that is redelivered after a lost link is handled once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Events on their way: one way at a time, in order, to the end."""
+"""Events in flight use one route at a time, stay in order, and finish."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where a sender takes an agent to be."""
+"""A sender's cache of agent locations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Agents that go to another node: on leaving, on a join, with their state."""
+"""Agents that migrate with their state when a node leaves or joins."""
 
 from __future__ import annotations
 

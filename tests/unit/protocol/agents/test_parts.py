@@ -1,4 +1,4 @@
-"""Answers in parts: SPEC.md section 8.8."""
+"""Streamed responses: SPEC.md section 8.8."""
 
 from __future__ import annotations
 

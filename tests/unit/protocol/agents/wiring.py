@@ -1,7 +1,7 @@
-"""Several real nodes, wired to each other without sockets: what one sends waits until a test delivers it.
+"""Several real nodes, wired together without sockets: messages wait until a test delivers them.
 
-Each site has a small application: agents that note which messages they have handled, and callers that follow their
-agents as the runtime's do.
+Each site has a small application: agents that record the messages they have handled, and callers that follow redirects
+as the runtime's do.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Whom a node looks for, where, when, and for how long."""
+"""Which candidates a node dials, where, when, and for how long."""
 
 from __future__ import annotations
 

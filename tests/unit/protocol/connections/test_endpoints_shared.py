@@ -1,4 +1,4 @@
-"""Endpoints at which somebody else is, because two hosts have one address, or nobody, because it leads nowhere."""
+"""Endpoints that reach another node, because two hosts share an address, or that reach nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node says to forwarders, and makes of what they say."""
+"""A node's side of the forwarder protocol."""
 
 from __future__ import annotations
 

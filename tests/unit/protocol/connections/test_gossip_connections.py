@@ -1,4 +1,4 @@
-"""Who is listened to where."""
+"""Which gossip endpoint a node subscribes to for each member."""
 
 from __future__ import annotations
 

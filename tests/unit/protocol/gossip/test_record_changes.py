@@ -1,4 +1,4 @@
-"""What it costs others that one of many subscriptions changes: its page, told and read, and nothing else."""
+"""Changing one of many subscriptions sends and decodes only its page."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How news spreads in small clusters and in large ones (SPEC.md section 6.3)."""
+"""How updates spread in small and large clusters (SPEC.md section 6.3)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Large payloads in pieces: SPEC.md section 5.1."""
+"""Fragmentation of large payloads: SPEC.md section 5.1."""
 
 from __future__ import annotations
 

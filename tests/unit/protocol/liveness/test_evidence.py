@@ -1,4 +1,4 @@
-"""What connections say about a member's life (SPEC.md section 6.4)."""
+"""Connections as evidence of a member's liveness (SPEC.md section 6.4)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Peers that we have no connection with, while their own to us may be up; and how a member stands with us."""
+"""The status of members, including those whose only connection is the one that they dialled."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which newcomer takes the place of which older node."""
+"""Which new incarnation supersedes which older node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members that can't be dialled are asked, by way of others, to dial us; and how a node helps others with that."""
+"""Members that can't be dialled are asked, through others, to dial us; and how a node relays such requests."""
 
 from __future__ import annotations
 

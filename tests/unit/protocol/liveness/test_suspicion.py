@@ -1,4 +1,4 @@
-"""Whom a node asks about a member that it can't reach, what it makes of the answers, and how it answers itself."""
+"""Indirect probes of an unreachable member: choosing helpers, judging their responses, and acting as a helper."""
 
 from __future__ import annotations
 

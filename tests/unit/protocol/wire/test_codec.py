@@ -1,4 +1,4 @@
-"""What the codec promises beside the vectors: its layout, its bounds, and little memory for hostile bytes."""
+"""Codec guarantees beyond the vectors: its layout, its bounds, and bounded memory for hostile bytes."""
 
 from __future__ import annotations
 

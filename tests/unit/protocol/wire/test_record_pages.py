@@ -1,4 +1,4 @@
-"""A map in pages is the map that it was made of, and a change of it leaves all pages but one as they were."""
+"""A paged map equals the map that it was built from, and a change touches only one page."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a record promises beside the vectors: legal once made, deterministic bytes, little memory for hostile ones."""
+"""Record guarantees beyond the vectors: valid once created, deterministic bytes, bounded memory for hostile input."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Agents being made: once for each id, whoever asks and however many do."""
+"""Agent creation happens once for each id, however many requests arrive."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""States of agents that come and go."""
+"""The states of migrating agents."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How users say where agents live, and what the record tells of it."""
+"""How users configure placement, and how the member record publishes it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""States in a store: what is durable before an answer leaves, and who may write."""
+"""Persisted states: what is committed before a response is sent, and who may write."""
 
 from __future__ import annotations
 

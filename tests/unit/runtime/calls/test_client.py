@@ -1,4 +1,4 @@
-"""Calls on a network with faults: each ends once, and goes to where its agent lives now if it was not executed."""
+"""Calls on a faulty network: each ends once, and follows its agent if it was not executed."""
 
 from __future__ import annotations
 

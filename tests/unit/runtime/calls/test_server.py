@@ -1,4 +1,4 @@
-"""What a runtime answers to others: also when it leaves, and when nobody waits for the answer any more."""
+"""How a runtime responds to requests, also while it leaves and when the caller no longer waits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls that come again with their message id: the handler runs once, and each copy gets its outcome."""
+"""Calls retried with the same message id: the handler runs once, and each duplicate gets its outcome."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Events on a network with faults: what was not finished goes to the agents' next homes, but not for ever."""
+"""Events on a faulty network: unfinished ones go to their agents' next homes, a limited number of times."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Subscriptions as they stand in the record, and those that only their owner can evaluate."""
+"""Subscriptions in the member record, and those that only their owner can evaluate."""
 
 from __future__ import annotations
 

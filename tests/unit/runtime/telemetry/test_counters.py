@@ -1,4 +1,4 @@
-"""What is counted of messages, and how it is bounded."""
+"""Message counters and their bounds."""
 
 from __future__ import annotations
 

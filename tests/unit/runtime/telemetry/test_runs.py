@@ -1,4 +1,4 @@
-"""Single handlers are recorded while somebody looks."""
+"""Individual handler runs are recorded while a viewer polls."""
 
 from __future__ import annotations
 
