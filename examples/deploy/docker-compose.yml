@@ -83,7 +83,7 @@ services:
       <<: *settings
       ZMQAGENTS_STATE: redis://state:6379
     restart: unless-stopped
-    stop_grace_period: 75s  # more than --drain, 60 s by default, and the time to hand agents over
+    stop_grace_period: 90s  # the image's --drain, plus 30 s to hand over idle agents and to kill a worker that hangs
     healthcheck:
       test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:8080/readyz', timeout=2)"]
       interval: 5s

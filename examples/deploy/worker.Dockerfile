@@ -13,9 +13,10 @@ WORKDIR /app
 COPY examples/__init__.py examples/
 COPY examples/deploy examples/deploy
 ENV PATH=/opt/zmqagents/bin:$PATH PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
-# A number, so that Kubernetes can tell that it isn't root (runAsNonRoot).
+# A number, so that Kubernetes can verify that it isn't root (runAsNonRoot).
 USER 10001:10001
 EXPOSE 8080
 # Without a shell in between: SIGTERM reaches the runner.
 ENTRYPOINT ["python", "-m"]
-CMD ["zmqagents", "run", "examples.deploy.worker:setup", "--health", "0.0.0.0:8080"]
+CMD ["zmqagents", "run", "examples.deploy.worker:setup", "--health", "0.0.0.0:8080", \
+     "--drain", "60", "--stall-timeout", "300"]

@@ -38,6 +38,7 @@ from zmqagents.config import RuntimeConfig, make_config
 from zmqagents.forwarder.main import _options, _parser, _settings
 from zmqagents.forwarder.settings import DEFAULT_DRAIN_S, ForwarderSettings
 from zmqagents.keys import make_key
+from zmqagents.runner.process import UNRESPONSIVE_S
 
 GUIDE = (DEPLOY.parents[1] / "docs" / "containers.md").read_text()
 IMAGES = [image(file.name.removesuffix(".Dockerfile")) for file in DOCKERFILES]
@@ -163,7 +164,9 @@ def test_container_reads_the_key_where_it_is_mounted(container: Container) -> No
 @each_container
 def test_container_grace_period_exceeds_its_drain_timeout(container: Container, tmp_path: Path) -> None:
     settings, _ = settings_of(container, tmp_path / "cluster.key")
-    drain_s = DRAIN_S if isinstance(settings, RuntimeConfig) else DEFAULT_DRAIN_S
+    drain_s = DRAIN_S + UNRESPONSIVE_S if isinstance(settings, RuntimeConfig) else DEFAULT_DRAIN_S
+    if "--drain" in container.command:
+        assert float(container.command[container.command.index("--drain") + 1]) == DRAIN_S
     if container.probes:  # a caller that has asked has nothing to drain
         assert container.grace_s >= drain_s + SPARE_S
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import ctypes
 import json
 import os
 import re
@@ -32,11 +33,13 @@ BROKEN = "import missing_dependency\n"
 
 
 class Runner:
-    def __init__(self, folder, arguments, environment):
+    def __init__(self, folder, arguments, environment, **options):
         self._log = folder / "runner.log"
         command = [sys.executable, "-m", "zmqagents", "run", "--health", "127.0.0.1:0", *arguments]
         with self._log.open("w") as log:
-            self.process = subprocess.Popen(command, cwd=folder, env=environment, stderr=log, start_new_session=True)
+            self.process = subprocess.Popen(
+                command, env=environment, stderr=log, start_new_session=True, **{"cwd": folder, **options}
+            )
 
     @property
     def log(self):
@@ -76,11 +79,11 @@ async def caller(cluster):
 def run(cluster, caller, tmp_path):
     started = []
 
-    def start(*options, app=APP, reference="app:setup", **variables):
+    def start(*options, app=APP, reference="app:setup", popen=None, **variables):
         (tmp_path / "app.py").write_text(app)
         own = {"PYTHONPATH": str(ROOT), "XDG_STATE_HOME": str(tmp_path), **variables}
         target = ["--cluster", cluster.name, "--discovery", "none", "--seed", cluster.endpoints()[0]]
-        started.append(Runner(tmp_path, [reference, *target, *options], clean_environment() | own))
+        started.append(Runner(tmp_path, [reference, *target, *options], clean_environment() | own, **popen or {}))
         return started[-1]
 
     yield start
@@ -100,6 +103,11 @@ def is_gone(process):
     with contextlib.suppress(psutil.NoSuchProcess):
         return process.status() == psutil.STATUS_ZOMBIE
     return True
+
+
+def become_subreaper():
+    """Inherit orphans, as PID 1 does."""
+    ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER
 
 
 def adjacent_free_ports():
@@ -191,6 +199,47 @@ async def test_frozen_worker_and_its_child_end_with_the_runner(run, caller, tmp_
     await eventually(lambda: all(map(is_gone, descendants)))
     with pytest.raises(PeerLost):
         await within(call)
+
+
+async def test_reload_follows_the_link_to_a_new_release_and_keeps_the_store(run, caller, tmp_path):
+    for release in ("v1", "v2"):
+        (tmp_path / release).mkdir()
+        (tmp_path / release / "app.py").write_text(f"{APP}import sys; print('runs {release}', file=sys.stderr)")
+    current = tmp_path / "current"
+    current.symlink_to("v1")
+    runner = run(popen={"cwd": current}, PWD=str(current), ZMQAGENTS_STATE="sqlite:state.db")
+    await runner.ready()
+    await caller.send_message(3, CLERK)
+    current.unlink()
+    runner.process.send_signal(signal.SIGHUP)
+    await runner.logs("reload aborted")
+    current.symlink_to("v2")
+    runner.process.send_signal(signal.SIGHUP)
+    await runner.logs("reload complete")
+    assert re.findall(r"runs (v\d)", runner.log) == ["v1", "v2"]
+    assert psutil.Process(*await runner.ready()).cwd() == str(tmp_path / "v2")
+    assert await caller.send_message(4, CLERK) == 7
+
+
+async def test_blocked_worker_is_replaced_after_the_stall_timeout(run, caller, tmp_path):
+    runner = run("--stall-timeout", "1")
+    await runner.ready()
+    call = await busy(caller, Freeze(str(tmp_path / "frozen")))
+    with pytest.raises(PeerLost):
+        await within(call)
+    await runner.logs("event loop blocked for 1 s (--stall-timeout); killing it")
+    await runner.logs("is ready as", times=2)
+    assert await within(caller.send_message(1, CLERK)) == 1
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has subreapers")
+async def test_runner_reaps_the_orphans_that_it_inherits(run):
+    app = APP + "import os; os.system('for i in 1 2 3; do sleep 0.2 & done')"
+    runner = run(app=app, popen={"preexec_fn": become_subreaper})
+    workers = await runner.ready()
+    await eventually(lambda: {child.pid for child in psutil.Process(runner.process.pid).children()} == workers)
+    runner.process.terminate()
+    assert await runner.exit_status() == 0
 
 
 async def test_import_error_is_shown_once_from_the_applications_frame(run):

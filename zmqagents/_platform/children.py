@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Container
 from contextlib import suppress
 from typing import Any, NoReturn
 
@@ -28,6 +29,17 @@ def kill_own_group() -> NoReturn:
     """End this process at once, from any thread."""
     kill_group(os.getpid())
     os._exit(1)
+
+
+def reap_orphans(own: Container[int | None]) -> None:
+    """Collect the exited processes that this one has adopted as PID 1 or as a subreaper, which only Linux has.
+
+    The children in ``own`` are left to whoever waits for their status. Those behind one are collected by the next call.
+    """
+    if sys.platform == "linux":
+        with suppress(ChildProcessError):
+            while (exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) and exited.si_pid not in own:
+                os.waitpid(exited.si_pid, 0)
 
 
 def hold_lifeline() -> None:

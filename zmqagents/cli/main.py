@@ -72,7 +72,7 @@ Examples:
 _RUN_EXAMPLES = """\b
 Examples:
   zmqagents run app:setup --workers 3
-  zmqagents run shop.agents:setup --drain 120 --health 0.0.0.0:8080
+  zmqagents run shop.agents:setup --drain 120 --stall-timeout 300 --health 0.0.0.0:8080
 """
 _PEERS_EXAMPLES = """\b
 Examples:
@@ -169,6 +169,10 @@ def run_workers(
     ] = None,
     health: Annotated[str | None, typer.Option(metavar="ADDRESS:PORT", help="Serve /healthz and /readyz.")] = None,
     start_timeout: Annotated[float, typer.Option(metavar="S", min=1.0, help="Seconds for a worker to start.")] = 120.0,
+    stall_timeout: Annotated[
+        float,
+        typer.Option(metavar="S", min=0.0, help="Replace a worker whose event loop is blocked this long; 0 for never."),
+    ] = 0.0,
     app_dir: Annotated[
         Path, typer.Option(metavar="PATH", exists=True, file_okay=False, help="Where to import MODULE from.")
     ] = Path(),
@@ -185,9 +189,19 @@ def run_workers(
     """
     from zmqagents.cli.runner import serve
     from zmqagents.runner.control import Application
+    from zmqagents.runner.release import Release
 
-    application = Application(setup, runtime, str(app_dir.absolute()), verbose, monitored=health is not None)
-    serve(application, target, workers=workers, drain_s=drain, start_timeout_s=start_timeout, health=health)
+    release = Release(app_dir)
+    serve(
+        Application(setup, runtime, str(release.app_dir), verbose, monitored=health is not None),
+        release,
+        target,
+        workers=workers,
+        drain_s=drain,
+        start_timeout_s=start_timeout,
+        stall_timeout_s=stall_timeout,
+        health=health,
+    )
 
 
 @app.command(epilog=_KEYGEN_EXAMPLES)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import signal
 import sys
@@ -25,6 +26,8 @@ from zmqagents.forwarder.settings import parse_health
 from zmqagents.runner.control import Application
 from zmqagents.runner.health import health_pages
 from zmqagents.runner.loading import parse_reference
+from zmqagents.runner.process import Timeouts
+from zmqagents.runner.release import Release
 from zmqagents.runner.slots import Slots
 from zmqagents.runner.supervisor import StartError, Supervisor
 
@@ -37,11 +40,13 @@ _DUPLICATE_S = 0.5  # a launcher may forward a signal that the whole process gro
 
 def serve(
     application: Application,
+    release: Release,
     target: Target,
     *,
     workers: int,
     drain_s: float | None,
     start_timeout_s: float,
+    stall_timeout_s: float,
     health: str | None,
 ) -> None:
     """Run until SIGINT or SIGTERM. Raises typer.Exit unless the workers start, and stop cleanly."""
@@ -51,11 +56,13 @@ def serve(
         parse_reference(application.setup)
         parse_reference(application.factory)
         check_number("--start-timeout", start_timeout_s, 0, MAX_WAIT_S, "write a number of seconds")
+        check_number("--stall-timeout", stall_timeout_s, 0, math.inf, "write a number of seconds")
         if drain_s is None:
             drain_s = target.config().drain_timeout_s if os.environ.get(VARIABLES["drain_timeout_s"]) else DRAIN_S
         drain_s = min(drain_s, MAX_WAIT_S)
         slots = Slots(workers, lambda: {**target.settings(), "drain_timeout_s": drain_s})
-        is_clean = asyncio.run(_supervise(Supervisor(application, slots, start_timeout_s=start_timeout_s), health))
+        timeouts = Timeouts(start_timeout_s, drain_s, stall_timeout_s or None)
+        is_clean = asyncio.run(_supervise(Supervisor(application, release, slots, timeouts), health))
     except ConfigError as error:
         print_note(str(error))
         raise typer.Exit(WRONG_USE) from None
@@ -70,7 +77,7 @@ async def _supervise(supervisor: Supervisor, health: str | None) -> bool:
     if health is not None:
         await server.start(*parse_health(health))
         logger.info("probes at http://%s/healthz and /readyz", server.address)
-    running = create_task(supervisor.run())
+    running, reaping = create_task(supervisor.run()), create_task(supervisor.reap_orphans())
     _handle_signals(supervisor, running)
     count, cluster = supervisor.slots.workers, supervisor.slots.config.cluster
     logger.info("runner (pid %d) starts %d worker%s in cluster %r", os.getpid(), count, "s" * (count > 1), cluster)
@@ -79,6 +86,7 @@ async def _supervise(supervisor: Supervisor, health: str | None) -> bool:
             await running
     finally:
         is_clean = await supervisor.drain()
+        reaping.cancel()
         await server.close()
     return is_clean
 

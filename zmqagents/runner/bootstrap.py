@@ -53,7 +53,7 @@ def main() -> int:
         sys.exit(f"zmqagents worker: could not connect to the runner: {error}")
     application = runner.launch.application
     try:
-        sys.path.insert(0, application.directory)
+        sys.path.insert(0, os.path.realpath(application.directory))  # late imports stay within this release
         setup, factory = load(application.setup), load(application.factory)
         from zmqagents.runner.worker import serve  # noqa: PLC0415 - imports AutoGen
 

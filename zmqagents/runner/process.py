@@ -6,9 +6,9 @@ import asyncio
 import os
 import secrets
 import subprocess
-import sys
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
 from time import monotonic
 
 import msgspec
@@ -24,10 +24,20 @@ logger = get_logger("zmqagents.runner")
 UNRESPONSIVE_S = 10.0  # without a heartbeat; a shorter stall is usually an import or a large computation
 
 
+@dataclass(frozen=True, slots=True)
+class Timeouts:
+    """How long a worker may take."""
+
+    start_s: float
+    drain_s: float
+    stall_s: float | None
+    """For which its event loop may be blocked; None for no limit."""
+
+
 class WorkerProcess:
     """Starts a worker, and calls ``changed`` whenever it reports and when it has exited."""
 
-    def __init__(self, slot: int, launch: Launch, drain_s: float, changed: Callable[[], None]) -> None:
+    def __init__(self, slot: int, launch: Launch, python: str, timeouts: Timeouts, changed: Callable[[], None]) -> None:
         self.slot = slot
         self.instance_id: str = launch.settings["instance_id"]
         self.report = Report()
@@ -35,13 +45,16 @@ class WorkerProcess:
         self.status: int | None = None
         """The exit status."""
         self._launch = launch
-        self._drain_s = drain_s
+        self._python = python
+        self._timeouts = timeouts
         self._changed = changed
         self._token = secrets.token_hex(16)
         self._process: subprocess.Popen[bytes] | None = None
         self._writer: asyncio.StreamWriter | None = None
         self._reading: asyncio.Task[None] | None = None
         self._heard_s = monotonic()
+        self._missed_heartbeats = 0
+        """Counted instead of timed, so that a runner that was itself suspended accuses nobody."""
         self._stopping_s: float | None = None
         self._killed = False
         self._task = create_task(self._run())
@@ -115,19 +128,29 @@ class WorkerProcess:
 
     def _spawn(self, port: int) -> subprocess.Popen[bytes]:
         environment = {"PYTHONUNBUFFERED": "1", **os.environ, VARIABLE: f"{port}:{self._token}"}
-        command = [sys.executable, "-m", "zmqagents.runner.bootstrap"]
+        command = [self._python, "-m", "zmqagents.runner.bootstrap"]
         return subprocess.Popen(command, stdin=subprocess.PIPE, env=environment, **OWN_GROUP)  # noqa: S603
 
     async def _watch(self, process: subprocess.Popen[bytes]) -> int:
         """A responsive runtime bounds its own drain, and may need longer to hand over many agents."""
         exited = create_task(in_daemon_thread(process.wait, "zmqagents-worker-exit"))
         while not exited.done():
-            is_overdue = self._stopping_s is not None and monotonic() - self._stopping_s > self._drain_s
-            if is_overdue and monotonic() - self._heard_s > UNRESPONSIVE_S and not self._killed:
-                logger.warning("%s is unresponsive after the drain time of %g s; killing it", self, self._drain_s)
+            if not self._killed and (reason := self._reason_to_kill()):
+                logger.warning("%s %s; killing it", self, reason)
                 self.kill()
             await asyncio.wait([exited], timeout=HEARTBEAT_S)
+            self._missed_heartbeats += 1
         return exited.result()
+
+    def _reason_to_kill(self) -> str | None:
+        drain_s, stall_s = self._timeouts.drain_s, self._timeouts.stall_s
+        if self._stopping_s is not None:  # heartbeats end before the clean-up, so only the drain time applies
+            is_stuck = monotonic() - self._stopping_s > drain_s and monotonic() - self._heard_s > UNRESPONSIVE_S
+            return f"is unresponsive after the drain time of {drain_s:g} s" if is_stuck else None
+        blocked_s = (self._missed_heartbeats - 2) * HEARTBEAT_S  # at least: checks and heartbeats aren't in phase
+        if stall_s and self.joined_s is not None and blocked_s >= stall_s:
+            return f"has had its event loop blocked for {stall_s:g} s (--stall-timeout)"
+        return None
 
     async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError, ValueError, asyncio.TimeoutError, msgspec.DecodeError):
@@ -141,6 +164,7 @@ class WorkerProcess:
 
     def _receive(self, report: Report) -> None:
         previous, self.report, self._heard_s = self.report, report, monotonic()
+        self._missed_heartbeats = 0
         if report.phase == "stopping" and self._stopping_s is None:
             self._stopping_s = self._heard_s
         if report.phase == "running" and report != previous:

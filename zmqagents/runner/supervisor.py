@@ -14,15 +14,18 @@ from dataclasses import dataclass, field
 from time import monotonic
 
 from zmqagents._logging import get_logger
+from zmqagents._platform.children import reap_orphans
 from zmqagents._tasks import create_task
 from zmqagents.errors import ConfigError
 from zmqagents.runner.control import Application, Launch
-from zmqagents.runner.process import WorkerProcess
+from zmqagents.runner.process import Timeouts, WorkerProcess
+from zmqagents.runner.release import Release
 from zmqagents.runner.slots import Slots
 
 logger = get_logger("zmqagents.runner")
 
 FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.5, 30.0
+REAP_EVERY_S = 1.0
 STABLE_S = 30.0  # a worker that ran this long is not in a crash loop
 
 
@@ -39,10 +42,11 @@ class _Position:
 class Supervisor:
     """The workers of one ``zmqagents run``."""
 
-    def __init__(self, application: Application, slots: Slots, *, start_timeout_s: float) -> None:
+    def __init__(self, application: Application, release: Release, slots: Slots, timeouts: Timeouts) -> None:
         self.slots = slots
         self._application = application
-        self._start_timeout_s = start_timeout_s
+        self._release = release
+        self._timeouts = timeouts
         self._processes: list[WorkerProcess] = []
         self._positions: list[_Position] = []
         self._changed = asyncio.Event()
@@ -83,6 +87,12 @@ class Supervisor:
         """End all workers at once."""
         for worker in self.workers:
             worker.kill()
+
+    async def reap_orphans(self) -> None:
+        """Until cancelled, collect the exited descendants of workers, which a container's PID 1 inherits."""
+        while True:
+            await asyncio.sleep(REAP_EVERY_S)
+            reap_orphans({worker.pid for worker in self.workers})
 
     async def _keep_running(self, position: _Position) -> None:
         backoff_s = FIRST_BACKOFF_S
@@ -147,11 +157,12 @@ class Supervisor:
     def _spawn(self, slot: int) -> WorkerProcess:
         siblings = [worker.report.endpoint for worker in self.workers if worker.report.endpoint]
         try:
+            self._release.enter()
             launch = Launch(self._application, self.slots.settings(slot, siblings))
         except ConfigError as error:
             logger.error("worker %d failed to start: %s", slot + 1, error)  # noqa: TRY400 - the message suffices
             raise StartError from error
-        worker = WorkerProcess(slot, launch, self.slots.config.drain_timeout_s, self._changed.set)
+        worker = WorkerProcess(slot, launch, self._release.python, self._timeouts, self._changed.set)
         self._processes = [*self.workers, worker]
         return worker
 
@@ -161,7 +172,7 @@ class Supervisor:
 
         settled = create_task(self._until(lambda: has_started() or worker.has_exited or bool(worker.report.error)))
         try:  # before Python 3.12, wait_for can swallow the cancellation that stands for SIGTERM
-            await asyncio.wait([settled], timeout=self._start_timeout_s)
+            await asyncio.wait([settled], timeout=self._timeouts.start_s)
         finally:
             settled.cancel()
         if has_started():
@@ -172,7 +183,7 @@ class Supervisor:
         elif worker.has_exited:
             logger.error("%s %s while starting", worker, worker.outcome)
         else:
-            logger.error("%s was not ready within %g s (--start-timeout)", worker, self._start_timeout_s)
+            logger.error("%s was not ready within %g s (--start-timeout)", worker, self._timeouts.start_s)
         worker.stop()
         await worker.wait()
         raise StartError

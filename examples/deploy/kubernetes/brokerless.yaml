@@ -41,8 +41,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false  # a Service named "zmqagents" would set ZMQAGENTS_PORT=tcp://..., which is a setting
-      # More than --drain, 60 s by default, and the time to hand agents over.
-      terminationGracePeriodSeconds: 75
+      # --drain, plus 30 s to hand over idle agents and to kill a worker that hangs.
+      terminationGracePeriodSeconds: 90
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -53,7 +53,8 @@ spec:
       containers:
         - name: worker
           image: zmqagents-worker:1
-          args: [zmqagents, run, "examples.deploy.worker:setup", --health, "0.0.0.0:8080"]
+          args: [zmqagents, run, "examples.deploy.worker:setup", --health, "0.0.0.0:8080",
+                 --drain, "60", --stall-timeout, "300"]
           env:
             - name: INSTANCE_ID
               valueFrom:
@@ -87,14 +88,14 @@ spec:
               port: probes
             periodSeconds: 2
             timeoutSeconds: 2
-          # A handler that blocks the event loop for more than 30 s needs a higher threshold here, or a thread.
+          # 360 s, so that --stall-timeout replaces a blocked worker before the whole container is restarted.
           livenessProbe:
             httpGet:
               path: /healthz
               port: probes
             periodSeconds: 10
             timeoutSeconds: 5
-            failureThreshold: 3
+            failureThreshold: 36
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -1,0 +1,60 @@
+"""Follows a symbolic link such as ``current`` to the release that it points to now.
+
+The kernel resolves the working directory when a process starts, so a relative path would name the first release for
+ever. The path with its links comes from ``--app-dir``, or from the shell's ``PWD``.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from zmqagents.config import VARIABLES
+from zmqagents.errors import ConfigError
+from zmqagents.state import urls
+
+
+class Release:
+    """The runner's working directory, application directory and interpreter, with their links unresolved."""
+
+    def __init__(self, app_dir: Path) -> None:
+        resolved = Path.cwd()
+        spellings = (app_dir, Path(os.environ.get("PWD", "")))
+        self._directory = next((one for one in spellings if one.is_absolute() and _is_same(one, resolved)), resolved)
+        self.app_dir = self._directory / app_dir
+        self._python = Path(sys.executable)
+        if self._directory != resolved:
+            _pin_state_file()
+            if self._python.is_relative_to(resolved):  # each release has its own virtual environment
+                self._python = self._directory / self._python.relative_to(resolved)
+
+    @property
+    def python(self) -> str:
+        """The interpreter for a new worker."""
+        return str(self._python) if self._python.exists() else sys.executable
+
+    def enter(self) -> None:
+        """Change to the present release, which new workers inherit. Raises ConfigError if the link is broken."""
+        if _is_same(self._directory, Path()):
+            return
+        try:
+            os.chdir(self._directory)
+        except OSError as error:
+            raise ConfigError(f"can't enter {self._directory}: {error.strerror}") from None
+
+
+def _is_same(one: Path, other: Path) -> bool:
+    with suppress(OSError):
+        return one.samefile(other)
+    return False
+
+
+def _pin_state_file() -> None:
+    """Make a relative SQLite path absolute: old and new workers must share one store."""
+    variable = VARIABLES["state"]
+    with suppress(ValueError):  # the workers report an invalid URL
+        if (file := urls.file_of(os.environ.get(variable, ""))) is not None and file.is_relative_to(Path.cwd()):
+            _, mark, options = urls.normalize(os.environ[variable]).partition("?")
+            os.environ[variable] = f"{urls.url_of(file)}{mark}{options}"
