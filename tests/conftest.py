@@ -7,6 +7,7 @@ import os
 import signal
 import tempfile
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,7 +15,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests import effort
-from tests.compatibility.releases import LATEST, checkout
+from tests.compatibility.releases import RELEASES, checkout
 from tests.integration.single_file import built_in
 from tests.timeouts import FACTOR
 
@@ -66,9 +67,15 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.fixture(scope="session")
-def earlier(tmp_path_factory):
-    """The source of the latest release, for ``launch(..., source=earlier)`` and ``run_python``."""
-    return checkout(LATEST, tmp_path_factory.mktemp("earlier"))
+def source_of(tmp_path_factory):
+    """Returns the source of a release, for ``launch(..., source=source_of("0.2.0"))`` and ``run_python``."""
+    return cache(lambda version: checkout(RELEASES[version], tmp_path_factory.mktemp("release")))
+
+
+@pytest.fixture(scope="session", params=RELEASES)
+def earlier(request, source_of):
+    """The source of each release in turn."""
+    return source_of(request.param)
 
 
 @pytest.fixture(scope="session")

@@ -16,15 +16,15 @@ import typer
 
 import zmqagents
 from zmqagents.cli.main import app
-from zmqagents.config import VARIABLES
+from zmqagents.config import VARIABLES, Placement
 from zmqagents.forwarder.main import _parser
 
 PACKAGE = Path(zmqagents.__file__).parent
-MODULES = ["", ".agentchat", ".errors", ".state", ".state.store", ".testing"]
+MODULES = ["", ".agentchat", ".errors", ".forwarder", ".state", ".state.store", ".testing"]
 if find_spec("agent_framework"):
     MODULES += [".agent_framework", ".migration"]
 SPECIAL_METHODS = {"__aenter__", "__aexit__", "__aiter__", "__anext__", "__await__", "__enter__", "__exit__"}
-CREATED_BY_THE_RUNTIME = {"Stream"}
+CREATED_BY_THE_RUNTIME = {"BlockingJob", "BlockingStream", "Job", "Stream"}
 
 
 def is_ours(value):
@@ -100,6 +100,7 @@ def literals(folder, pattern):
 
 
 def facts():
+    yield from of_class("zmqagents.config.Placement", Placement)
     for module in MODULES:
         yield from of_module(import_module(f"zmqagents{module}"))
     yield from of_command("zmqagents", typer.main.get_command(app))

@@ -1,15 +1,17 @@
-"""Earlier releases, taken from the clone's history. EARLIER_VERSION names the commit of the latest one."""
+"""Earlier releases, taken from the clone's history."""
 
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 from tests.integration.processes import ROOT
 from tests.requirements import require
 from tests.timeouts import DEADLINE_S
 
-LATEST = Path(__file__).with_name("EARLIER_VERSION").read_text().strip()
+RELEASES = {"0.1.0": "5ab7fc7", "0.2.0": "e8de1f9"}
+"""The commit of each version, oldest first."""
+
+LATEST = list(RELEASES)[-1]
 PRERELEASE = "f3eb68a"  # claims wire protocol 1, but encodes frames differently
 
 
@@ -18,6 +20,14 @@ def checkout(commit, folder, paths=("zmqagents", "tests")):
     archive = subprocess.run(["git", "archive", commit, *paths], cwd=ROOT, capture_output=True, check=False)
     require(archive.returncode == 0, f"needs a clone with its history: {archive.stderr.decode()}")
     subprocess.run(["tar", "x", "-C", folder], input=archive.stdout, check=True)
+    return folder
+
+
+def with_current_tests(commit, folder):
+    """As ``checkout``, for running today's test programs on the package of that commit."""
+    checkout(commit, folder, ["zmqagents"])
+    for name in ("tests", "examples"):
+        (folder / name).symlink_to(ROOT / name)
     return folder
 
 

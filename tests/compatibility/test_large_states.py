@@ -36,8 +36,8 @@ asyncio.run(main())
 """
 
 
-async def test_earlier_release_takes_over_states_that_were_in_chunks(earlier, tmp_path):
-    name, hosts = uuid.uuid4().hex, []
+async def test_first_release_takes_over_states_that_were_in_chunks(source_of, tmp_path):
+    name, hosts, earlier = uuid.uuid4().hex, [], source_of("0.1.0")
     books = {AgentId("book", str(n)): {"lines": list(range(n, 30_000))} for n in range(6)}
 
     async def start(**place):

@@ -27,12 +27,12 @@ async def stored_as(url, rows, records):
         await store.close()
 
 
-async def test_reminders_follow_an_upgrade_and_a_rollback(cluster, launch, earlier, tmp_path):
-    url, seen = f"sqlite://{tmp_path}/shop.db", []
+async def test_reminders_follow_an_upgrade_and_a_rollback(cluster, launch, source_of, tmp_path):
+    url, seen, earlier = f"sqlite://{tmp_path}/shop.db", [], source_of("0.1.0")
 
     class Counted(RoutedAgent):
         def __init__(self):
-            super().__init__("As that of the program")
+            super().__init__("Like the agent of reporting_each")
 
         @rpc
         async def on_text(self, message: Text, ctx: MessageContext) -> None:

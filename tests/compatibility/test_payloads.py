@@ -1,4 +1,4 @@
-"""The latest release and this version read each other's payloads."""
+"""Each release and this version read each other's payloads."""
 
 import ast
 

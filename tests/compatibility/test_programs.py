@@ -1,8 +1,10 @@
-"""Programs written against the latest release work with this tree."""
+"""Programs written against any release work with this tree."""
+
+from functools import cache
 
 import pytest
 
-from tests.compatibility.releases import LATEST, checkout, run_python
+from tests.compatibility.releases import RELEASES, checkout, run_python
 from tests.integration.processes import ROOT
 from tests.timeouts import DEADLINE_S
 
@@ -20,6 +22,7 @@ ONE_OF_EACH_KIND = {
 }
 
 
+@cache
 def interface_of(source):
     return set(run_python(source, ROOT / "tests/compatibility/interface.py").splitlines())
 
@@ -32,8 +35,9 @@ def test_names_arguments_settings_variables_flags_and_routes_remain(earlier):
 
 
 @pytest.mark.parametrize("selection", ["subscriber", pytest.param("not subscriber", marks=pytest.mark.soak)])
-def test_examples_of_the_release_pass_its_tests_unedited(tmp_path, selection):
-    checkout(LATEST, tmp_path, ["examples", "tests", "pyproject.toml"])
+@pytest.mark.parametrize("version", RELEASES)
+def test_examples_of_the_release_pass_its_tests_unedited(tmp_path, version, selection):
+    checkout(RELEASES[version], tmp_path, ["examples", "tests", "pyproject.toml"])
     (tmp_path / "zmqagents").symlink_to(ROOT / "zmqagents")  # an editable install is shadowed by their state folder
     tests = ["tests/integration/test_examples.py", "examples/testing"]
     assert " passed" in run_python(tmp_path, "-m", "pytest", "-q", "-k", selection, *tests, timeout_s=4 * DEADLINE_S)

@@ -1,7 +1,6 @@
 """Two versions of the package in one cluster: all its processes are replaced one by one, under load, and back.
 
-EARLIER_VERSION names the commit of the other version. It changes with releases only: if this test fails, today's wire
-protocol needs a version number of its own (SPEC.md section 4).
+If this test fails, today's wire protocol needs a version number of its own (SPEC.md section 4).
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ async def replace(launch: Launch, cluster: str, hosts: list[Program], source: Pa
     return new
 
 
-def heard(host: Program) -> Counter[tuple[str, str]]:
+def events_handled(host: Program) -> Counter[tuple[str, str]]:
     """Agent and text of each event that it has handled."""
     return Counter((report["agent"], report["text"]) for report in host._reports if report["what"] == "event")
 
@@ -74,4 +73,4 @@ async def test_versions_replace_each_other_under_load(cluster: Cluster, launch: 
     assert {key: total - 1 for key, (_, total) in counted.items()} == sent
     for host in third:
         await host.stop()
-    assert sum((heard(host) for host in (*first, *second, *third)), Counter()) == published
+    assert sum((events_handled(host) for host in (*first, *second, *third)), Counter()) == published

@@ -1,4 +1,4 @@
-"""What the latest release stored or exported opens whole."""
+"""The states and reminders that any release stored or exported open in full."""
 
 import asyncio
 from datetime import datetime, timezone
@@ -9,6 +9,7 @@ from autogen_core import AgentId
 from tests.compatibility import shop
 from tests.compatibility.releases import run_python
 from tests.compatibility.shop import ANN, BOB, DETAILS, WEEK_S, Cart, Item
+from tests.databases import RedisServer, running
 from tests.integration.clusters import within
 from tests.integration.commands import run
 
@@ -16,13 +17,14 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(scope="module")
-def stores(earlier, tmp_path_factory, redis_server, postgresql_server):
+def stores(earlier, tmp_path_factory, postgresql_server):
     """URLs of stores that the release has filled."""
     folder = tmp_path_factory.mktemp("stores")
     urls = {name: f"sqlite://{folder}/{name}.db" for name in ("sqlite", "exported")}
-    urls |= {"redis": redis_server.fresh_url(), "postgresql": postgresql_server.fresh_url()}
-    run_python(earlier, shop.__file__, *urls.values())
-    return urls
+    with running(RedisServer()) as redis_server:  # the shared one is emptied by each test that uses it
+        urls |= {"redis": redis_server.url, "postgresql": postgresql_server.fresh_url()}
+        run_python(earlier, shop.__file__, *urls.values())
+        yield urls
 
 
 async def open_shop(cluster, url):
