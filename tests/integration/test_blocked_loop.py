@@ -49,11 +49,13 @@ async def test_handler_that_blocks_is_reported_once_with_its_line(
     [held] = (await host.figures()).held
     line = compute.__code__.co_firstlineno + 1
     assert (held.to, held.message, held.handler) == ("researcher", "Number", "Researcher.on_number")
-    assert held.place == f"test_held_loop.py:{line}"
+    assert held.place == f"test_blocked_loop.py:{line}"
     assert held.longest_s >= HELD_S - 0.1
     told = [record.message for record in caplog.records if "blocked the event loop" in record.message]
     assert len(told) == 1
-    assert re.match(rf"Researcher\.on_number \(researcher, Number\) blocked .* s at test_held_loop\.py:{line}", told[0])
+    assert re.match(
+        rf"Researcher\.on_number \(researcher, Number\) blocked .* s at test_blocked_loop\.py:{line}", told[0]
+    )
 
 
 async def test_handler_that_awaits_is_not_reported(cluster: Cluster) -> None:
