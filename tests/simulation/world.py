@@ -16,8 +16,8 @@ from tests.simulation.faults import ALL, GENTLE, LIVES, MOVES, STORE, Fault, Fau
 from tests.simulation.forwarders import Forwarder
 from tests.simulation.invariants import ALWAYS, KEPT, BrokenInvariantError, is_keyed
 from tests.simulation.invariants.causality import CausesFirst, IdleMeansOver
-from tests.simulation.keeping import KeepingProcess, may_be_repeated
 from tests.simulation.network import Network
+from tests.simulation.persistence import PersistentProcess, may_be_repeated
 from tests.simulation.process import Process, converged
 from tests.simulation.quiet import QuietMember
 from tests.simulation.store import SharedStore
@@ -187,7 +187,7 @@ class World:
         """A new life at ``place``."""
         make: Callable[..., Process] = partial(CascadingProcess, self.cascades) if self._cascading else Process
         if self.store is not None:
-            make = partial(KeepingProcess, self.store, idle_s=self.random.choice((None, IDLE_S)))
+            make = partial(PersistentProcess, self.store, idle_s=self.random.choice((None, IDLE_S)))
         process = make(
             self.network,
             f"{place}.{len(self.everybody)}",

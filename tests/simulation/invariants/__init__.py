@@ -5,7 +5,9 @@ from __future__ import annotations
 from tests.simulation.invariants.base import BrokenInvariantError, Invariant, Run, is_keyed
 from tests.simulation.invariants.calls import CalledBack, Executed, HandlersEnd, NoFailure, OneOutcome
 from tests.simulation.invariants.events import EventOrder, NoEventLost
-from tests.simulation.invariants.keeping import (
+from tests.simulation.invariants.membership import Converged, DeathKnown, NoResurrection, NothingIllegal
+from tests.simulation.invariants.memory import BoundedQueues, BoundedTables
+from tests.simulation.invariants.persistence import (
     AnsweredIsKept,
     AppliedOnce,
     EventsKept,
@@ -14,8 +16,6 @@ from tests.simulation.invariants.keeping import (
     OneWriter,
     TasksEnd,
 )
-from tests.simulation.invariants.membership import Converged, DeathKnown, NoResurrection, NothingIllegal
-from tests.simulation.invariants.memory import BoundedQueues, BoundedTables
 from tests.simulation.invariants.placement import SingleHome, StateKept
 
 __all__ = ["ALWAYS", "KEPT", "BrokenInvariantError", "Invariant", "Run", "is_keyed"]

@@ -72,7 +72,7 @@ class News(Text):
 class Chronicler(RoutedAgent):
     """Its state is the messages that it has handled. Answers say how many there were before."""
 
-    def __init__(self, process: KeepingProcess) -> None:
+    def __init__(self, process: PersistentProcess) -> None:
         super().__init__("")
         self._process = process
         self._handled: list[str] = []
@@ -110,7 +110,7 @@ class Chronicler(RoutedAgent):
         self._handled = list(state["handled"])
 
 
-class KeepingProcess(Process):
+class PersistentProcess(Process):
     """A process with a store. Its agents of type ``any`` live everywhere, and keep nothing."""
 
     def __init__(self, store: SharedStore, *arguments: Any, idle_s: float | None = None, **named: Any) -> None:
@@ -269,7 +269,7 @@ class _Driver:
 
     closed = False
 
-    def __init__(self, process: KeepingProcess) -> None:
+    def __init__(self, process: PersistentProcess) -> None:
         self._process = process
         self.node = process.node
 
@@ -287,7 +287,7 @@ class _Driver:
             await asyncio.sleep(0.05)
 
 
-def agent_is_kept(key: AgentKey) -> bool:
+def agent_is_persisted(key: AgentKey) -> bool:
     """Whether the store has the agent's state."""
     return agent_type_of(key) != "any"
 

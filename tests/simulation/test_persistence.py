@@ -11,8 +11,8 @@ from tests.simulation.application import READ
 from tests.simulation.campaign import explain
 from tests.simulation.clients import AgentCall
 from tests.simulation.faults import PROFILES, STORE
-from tests.simulation.keeping import KeepingProcess
 from tests.simulation.network import Network
+from tests.simulation.persistence import PersistentProcess
 from tests.simulation.process import converged
 from tests.simulation.store import SharedStore
 from tests.simulation.world import Report, Scenario, run_seed
@@ -39,10 +39,10 @@ def test_store_fails_in_every_way() -> None:
     assert {kind.value for kind in STORE if not caused[kind.value]} == set()
 
 
-def start(store: SharedStore, *names: str) -> list[KeepingProcess]:
+def start(store: SharedStore, *names: str) -> list[PersistentProcess]:
     """Processes that have found one another and use the store."""
     network = store.network
-    processes = [KeepingProcess(store, network, name, types=["worker"]) for name in names]
+    processes = [PersistentProcess(store, network, name, types=["worker"]) for name in names]
     for process in processes:
         process.sight(*(other for other in processes if other is not process))
     network.run_until(lambda: converged(processes) and all(one.node.is_synchronised() for one in processes))
@@ -57,7 +57,7 @@ def answer_of(call: AgentCall) -> str:
     return bytes(outcome.payload).decode()
 
 
-def agent_at(process: KeepingProcess) -> str:
+def agent_at(process: PersistentProcess) -> str:
     """An agent whose home is the process."""
     keys = (f"worker/{number}" for number in range(100))
     return next(key for key in keys if process.node.directory.home(key) == process.node_id)

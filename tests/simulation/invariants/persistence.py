@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from tests.simulation.application import READ
 from tests.simulation.clients import AgentCall
 from tests.simulation.invariants.base import Invariant, Run
-from tests.simulation.keeping import KeepingProcess, agent_is_kept
+from tests.simulation.persistence import PersistentProcess, agent_is_persisted
 from tests.simulation.store import SharedStore, Write
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey
@@ -47,7 +47,7 @@ class Kept(Invariant):
         """The calls that were answered, and how many messages the agent had handled before each."""
         for process in self.run.everybody:
             for call in process.asked:
-                if agent_is_kept(call.key) and call.outcomes and isinstance(call.outcomes[0], f.Reply):
+                if agent_is_persisted(call.key) and call.outcomes and isinstance(call.outcomes[0], f.Reply):
                     yield call, int(bytes(call.outcomes[0].payload).split()[-1])
 
 
@@ -148,7 +148,7 @@ class EventsKept(Kept):
 
     def check_end(self) -> None:
         dead = {one for process in self.run.everybody for one in process.dead}
-        kept = {key: set(self.store.handled(key)) for key in self.run.agents if agent_is_kept(key)}
+        kept = {key: set(self.store.handled(key)) for key in self.run.agents if agent_is_persisted(key)}
         for publisher in self.run.alive:
             for message_id, keys in publisher.published.items():
                 for key in keys:
@@ -163,5 +163,5 @@ class TasksEnd(Invariant):
 
     def check(self) -> None:
         for process in self.run.everybody:
-            if isinstance(process, KeepingProcess) and process.loop.errors:
+            if isinstance(process, PersistentProcess) and process.loop.errors:
                 raise self.fail(f"{process.name}: {process.loop.errors[0]}")
