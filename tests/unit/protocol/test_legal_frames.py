@@ -111,13 +111,13 @@ def fate(frame: Any, state: str) -> str:
     codes = [effect.code for effect in wire.node.take_effects() if isinstance(effect, Strayed | PeerRefused)]
     if WireCode.ILLEGAL_NOW in codes:
         return "illegal"
-    return "taken" if wire.taken else "dropped"
+    return "accepted" if wire.taken else "dropped"
 
 
 def rules() -> dict[str, list[str]]:
     """The table: by the name of a frame, or "data frames", what happens to it in each of the states."""
     text = SPEC.read_text(encoding="utf-8")
-    table = text[text.index("| frames | from a stranger |") :].partition("\n\n")[0]
+    table = text[text.index("| frames | sender unidentified |") :].partition("\n\n")[0]
     rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()[2:]]
     return {name: fates for names, *fates in rows for name in names.split(", ")}
 
