@@ -104,13 +104,13 @@ class Node:
         self._dialling = dialling = Dialling(state, self._greeter)
         self._lost = lost = LostConnections(state, self._greeter, dialling, self._bury)
         self._traffic = traffic = Traffic(state, dialling.reachable, dialling.has_strangers, now_s)
-        self._subscriptions = GossipSubscriptions(state, dialling.gossip, dialling.reachable)
+        self._listening = GossipSubscriptions(state, dialling.gossip, dialling.reachable)
         self._sync = Sync(
-            state, self._subscriptions, traffic.router.record_changed, self._member_changed, self._doubts_death, now_s
+            state, self._listening, traffic.router.record_changed, self._member_changed, self._doubts_death, now_s
         )
         self._restarts = Restarts(state, self._bury)
         self._departures = Departures(state, lost.forget)
-        self._router = MessageRouter(state, self._greeter, dialling, lost, self._sync, traffic)
+        self._receiving = MessageRouter(state, self._greeter, dialling, lost, self._sync, traffic)
         self._left = False
         self._bye_recipients: list[Peer] = []
         """The peers to send BYE to after the next transmission."""
@@ -135,12 +135,12 @@ class Node:
     def receive(self, path: PathId, parts: Sequence[f.Part], now_s: float) -> None:
         """Handle a multipart message from ``path``. An invalid one is dropped and reported as Strayed."""
         if not self._left:
-            self._router.message(path, parts, now_s)
+            self._receiving.message(path, parts, now_s)
 
     def receive_gossip(self, parts: Sequence[f.Part], now_s: float) -> None:
         """Handle gossip from its author's PUB. Invalid gossip is dropped and reported as Strayed."""
         if not self._left:
-            self._router.gossip(parts, now_s)
+            self._receiving.gossip(parts, now_s)
 
     # -- time and output ---------------------------------------------------------------------------------------
 
@@ -178,7 +178,7 @@ class Node:
                 continue
             link = peer.link
             if link.up and (peer.told_version < own_version or peer.accused_version):
-                self._sync.tell_news(peer)
+                self._sync.queue_updates(peer)
             while peer.controls:
                 messages.append((path, encode_envelope(peer.link.envelope(peer.controls[:MAX_CONTROLS]))))
                 del peer.controls[:MAX_CONTROLS]
@@ -327,10 +327,10 @@ class Node:
 
     def _member_changed(self, change: MemberChange, now_s: float) -> None:
         gone = change.change in (Change.LEFT, Change.DIED)
-        previous, record = self._greeter.mate(change.previous), self._greeter.mate(change.record)
+        previous, record = self._greeter.if_compatible(change.previous), self._greeter.if_compatible(change.record)
         self.agents.record_changed(previous, None if gone else record)
         self._state.effects.append(MemberChanged(change))
-        self._subscriptions.changed(change, now_s)
+        self._listening.changed(change, now_s)
         self._dialling.changed(change, now_s)
         self._restarts.changed(change, now_s)
         node_id = change.record.node_id
@@ -360,4 +360,4 @@ class Node:
     def _bury(self, node_id: NodeId, now_s: float) -> None:
         record = self.membership.get(node_id)
         if record is not None:
-            self._sync.bury(node_id, record.version, now_s)
+            self._sync.declare_dead(node_id, record.version, now_s)

@@ -153,19 +153,23 @@ class MessageRouter:
         if isinstance(first, f.Bye):
             return
         if envelope.destination == ANYONE and isinstance(first, f.Ping):
-            self._state.say(path, envelope.source, f.Pong(first.token))
+            self._state.send_on_path(path, envelope.source, f.Pong(first.token))
             return
         if envelope.destination == ANYONE:
-            self._state.say(path, envelope.source, f.Bye(WireCode.ILLEGAL_NOW, "this is a node, not a forwarder"))
-            raise RemoteProtocolError(WireCode.ILLEGAL_NOW, "it takes this node for a forwarder")
-        self._state.say(path, envelope.source, f.Bye(WireCode.WRONG_NODE, "another process has this endpoint now"))
+            self._state.send_on_path(
+                path, envelope.source, f.Bye(WireCode.ILLEGAL_NOW, "this is a node, not a forwarder")
+            )
+            raise RemoteProtocolError(WireCode.ILLEGAL_NOW, "it handle_own this node for a forwarder")
+        self._state.send_on_path(
+            path, envelope.source, f.Bye(WireCode.WRONG_NODE, "another process has this endpoint now")
+        )
         raise RemoteProtocolError(WireCode.WRONG_NODE, f"addressed to {short(envelope.destination)}, which is not here")
 
     def _accept_unidentified(self, path: PathId, envelope: f.Envelope, now_s: float) -> Peer | None:
         """Handle an envelope from a node without a link: a new peer, a seed's response, or a dropped peer."""
         first = envelope.frames[0]
         source = envelope.source
-        if self._dialling.attachments.takes(path, envelope, now_s):
+        if self._dialling.attachments.handle_own(path, envelope, now_s):
             return None
         if isinstance(first, f.Hello):
             return self._state.peer(source)
@@ -192,7 +196,12 @@ class MessageRouter:
         routing_id = path if isinstance(path, bytes) else None
         self._state.effects.append(Strayed(peer.node_id if peer is not None else routing_id, error.code, str(error)))
         sender = peer.node_id if peer is not None else author or routing_id
-        if sender and error.code in _UNREADABLE and self._greeter.is_stranger(sender) and is_greeting(parts, sender):
+        if (
+            sender
+            and error.code in _UNREADABLE
+            and self._greeter.is_unidentified(sender)
+            and is_greeting(parts, sender)
+        ):
             self._greeter.refuse_incompatible(sender, path)
         if peer is None or error.code is WireCode.WRONG_NODE:
             return
@@ -204,7 +213,7 @@ class MessageRouter:
     def _close_link(self, peer: Peer, error: RemoteProtocolError, now_s: float) -> None:
         """Reset the link after a protocol error: send the reason, and greet again a little later."""
         if peer.path is not None:
-            self._state.say_on_link(peer.path, peer, f.Bye(error.code, str(error)[:1_000]))
+            self._state.send_on_link(peer.path, peer, f.Bye(error.code, str(error)[:1_000]))
         self._state.reset_link(peer)
         self._greeter.greet_later(peer, now_s)
 
@@ -235,7 +244,7 @@ class MessageRouter:
         if frame.token == CLOSE_TOKEN:
             self._lost.idle.proposed(peer, path, now_s)
         else:
-            self._state.say_on_link(path, peer, f.Pong(frame.token))
+            self._state.send_on_link(path, peer, f.Pong(frame.token))
 
     def _pong(self, peer: Peer, path: PathId, envelope: f.Envelope, frame: f.Pong, now_s: float) -> None:
         if not envelope.session and frame.token == PROBE_TOKEN and self._greeter.is_unanswered(peer, path):
@@ -269,6 +278,6 @@ class MessageRouter:
         elif frame.code:
             self._lost.refused(peer)
         elif member:
-            self._lost.bury(peer.node_id, now_s)
+            self._lost.declare_dead(peer.node_id, now_s)
         else:
             self._lost.forget(peer.node_id)

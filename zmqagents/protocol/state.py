@@ -117,11 +117,11 @@ class NodeState:
         self.effects.append(Publish(parts))
         self.direct += [(path, [*parts]) for path in self.forwarders]
 
-    def say(self, path: PathId, node_id: NodeId, frame: ControlFrame) -> None:
+    def send_on_path(self, path: PathId, node_id: NodeId, frame: ControlFrame) -> None:
         """Send ``frame`` on that path, without requiring a link with the node."""
         self.direct.append((path, encode_envelope(Envelope(self.node_id, node_id, 0, 0, 0, 0, [frame]))))
 
-    def say_on_link(self, path: PathId, peer: Peer, frame: ControlFrame) -> None:
+    def send_on_link(self, path: PathId, peer: Peer, frame: ControlFrame) -> None:
         """Send ``frame`` on that path, with the session and acknowledgement of the peer's link."""
         self.direct.append((path, encode_envelope(peer.link.envelope([frame]))))
 

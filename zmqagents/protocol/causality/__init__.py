@@ -1,1 +1,1 @@
-"""What follows from one message causing another: causal order and idle detection (SPEC.md section 8.9)."""
+"""Causal order and idle detection (SPEC.md section 8.9)."""

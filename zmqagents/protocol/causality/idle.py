@@ -49,11 +49,11 @@ class Activity:
     def __init__(
         self,
         state: NodeState,
-        tell: Callable[[NodeId, f.DataFrame], bool],
+        send: Callable[[NodeId, f.DataFrame], bool],
         unfinished: Callable[[], Iterable[f.Event]],
     ) -> None:
         self._state = state
-        self._tell = tell
+        self._send = send
         self._unfinished = unfinished
         self._running: dict[object, tuple[AgentKey, bytes]] = {}
         self._periods: dict[bytes, int] = {}
@@ -112,7 +112,7 @@ class Activity:
         if node_id == self._state.node_id:
             self.reports[node_id] = self._report(node_id, token)
         else:
-            self._tell(node_id, f.IdleQuery(token))
+            self._send(node_id, f.IdleQuery(token))
         return token
 
     def receive(self, peer: NodeId, frame: f.IdleQuery | f.IdleReport) -> None:
@@ -122,7 +122,7 @@ class Activity:
         if isinstance(frame, f.IdleReport):
             self.reports[peer] = frame
         elif self._state.peers[peer].link.has_room():
-            self._tell(peer, self._report(peer, frame.token))
+            self._send(peer, self._report(peer, frame.token))
 
     def _report(self, asker: NodeId, token: int) -> f.IdleReport:
         origin = origin_of(asker)
@@ -191,7 +191,7 @@ class IdleWait:
             self._asked.setdefault(node_id, self._activity.query(node_id))
 
     def _collect(self, now_s: float) -> bool:
-        """Take the reports that have come. Returns whether none is outstanding."""
+        """Take the reports that have arrived. Returns whether none is outstanding."""
         for node_id, token in list(self._asked.items()):
             report = self._activity.reports.get(node_id)
             if report is not None and report.token >= token:

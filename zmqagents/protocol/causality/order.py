@@ -78,11 +78,11 @@ class CausalOrder:
     def __init__(
         self,
         state: NodeState,
-        tell: Callable[[NodeId, f.DataFrame], bool],
+        send: Callable[[NodeId, f.DataFrame], bool],
         unfinished: Callable[[], Iterable[f.Event]],
     ) -> None:
         self._state = state
-        self._tell = tell
+        self._send = send
         self._unfinished = unfinished
         self._last_number = 0
         self._marks: dict[_Stream, int] = {}
@@ -196,14 +196,14 @@ class CausalOrder:
         self._release(lane)
         while lane.waiting:
             first = lane.waiting[0]
-            self._chase(first, now_s)
+            self._query_missing(first, now_s)
             if not first.woken:
                 if lane.waiting[-1] is not first:  # the response for the newest often releases the whole lane
-                    self._chase(lane.waiting[-1], now_s)
+                    self._query_missing(lane.waiting[-1], now_s)
                 lane.query_at_s = now_s + min(now_s - first.since_s, MAX_QUERY_INTERVAL_S)
                 return
 
-    def _chase(self, waiter: Waiter, now_s: float) -> None:
+    def _query_missing(self, waiter: Waiter, now_s: float) -> None:
         key, waited_s = waiter.key, now_s - waiter.since_s
         for stamp in self._missing(key, waiter.after):
             if waited_s >= MAX_WAIT_S:
@@ -224,17 +224,17 @@ class CausalOrder:
         record, peer = state.membership.get(node_id), state.peers.get(node_id)
         understands = record is not None and CAUSALITY in record.features and node_id != state.node_id
         if understands and (peer is None or peer.link.has_room()):
-            self._tell(node_id, query)
+            self._send(node_id, query)
 
     def receive(self, peer: NodeId, frame: f.EventQuery | f.EventSettled, now_s: float) -> None:
         """Respond to a query, or apply a response."""
         if isinstance(frame, f.EventSettled):
             self._advance(_stream(frame.agent, frame.stamp), frame.stamp.number)
         elif self._state.peers[peer].link.has_room() and self._is_settled(frame.agent, frame.stamp, now_s):
-            self._tell(peer, f.EventSettled(frame.agent, frame.stamp))
+            self._send(peer, f.EventSettled(frame.agent, frame.stamp))
 
     def _is_settled(self, key: AgentKey, stamp: f.Stamp, now_s: float) -> bool:
-        """Whether this node knows that the event is no longer on its way to the agent."""
+        """Whether this node knows that the event is no longer in transit to the agent."""
         stream = _stream(key, stamp)
         if self._marks.get(stream, 0) >= stamp.number:
             return True

@@ -1,1 +1,1 @@
-"""Whom a node dials, how it greets, and whom it reaches by a forwarder (SPEC.md sections 1, 4 and 12)."""
+"""Dialling, handshakes and paths through forwarders (SPEC.md sections 1, 4 and 12)."""

@@ -5,8 +5,8 @@
 - **Moved**: a member that discovery shows at endpoints which its record lacks.
 - **Forwarded**: a member that is reached by a forwarder may also be reachable directly, or become so.
 
-Behind NAT, an endpoint of a record may belong to another process. So a new connection belongs to no peer, and says
-nothing about any, until the node there has given its id. The same goes for connections to seeds.
+Behind NAT, an endpoint of a record may belong to another process. So a new connection belongs to no peer, and is no
+evidence about any, until the node there has identified itself. The same applies to connections to seeds.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import ANYONE, NodeId
 
-ASK_AGAIN_S = 2.0  # for the id of a node that has not answered
+IDENTIFY_RETRY_S = 2.0  # of the PING that asks an unidentified peer for its id
 SOON_S = 2.0  # after a failed attempt, if the member has no other path, or shares its endpoint with another one
 
 
@@ -38,16 +38,16 @@ class Reason(Enum):
 @dataclass(frozen=True, slots=True)
 class _Rule:
     most: int
-    """How many are kept. All forwarded members are, but no more than this are dialled at a time."""
+    """The size of the table. For forwarded members, which are all listed, the number of concurrent dials."""
     first_wait_s: float = 0.0
     """After a failed attempt; doubles each time."""
-    last_wait_s: float = 0.0
+    max_wait_s: float = 0.0
     try_s: float = float("inf")
     """Timeout of one attempt."""
 
 
 RULES = {
-    # The newest; those that are back tell of the others. A crash is likelier than a cut.
+    # Only the newest: those that return bring the others' records. A crash is likelier than a partition.
     Reason.DEAD: _Rule(64, 2.0, 16.0),
     Reason.LOST: _Rule(4, 16.0, 16.0, try_s=5.0),  # few, because hosts that are gone for good stay in the table
     Reason.MOVED: _Rule(16, try_s=5.0),
@@ -57,7 +57,7 @@ RULES = {
 
 @dataclass(slots=True, eq=False)
 class Candidate:
-    """One node."""
+    """A node to dial, and the state of the attempts."""
 
     reason: Reason
     node_id: NodeId
@@ -72,7 +72,7 @@ class Candidate:
 
 
 class Candidates:
-    """The table of one node."""
+    """The candidates of one node."""
 
     def __init__(self, state: NodeState, greeter: Greeter, data: DataConnections, seeds: Seeds) -> None:
         self._state = state
@@ -80,7 +80,7 @@ class Candidates:
         self._data = data
         self._seeds = seeds
         self._nodes: dict[Reason, dict[NodeId, Candidate]] = {reason: {} for reason in Reason}
-        self._going_direct = 0
+        self._direct_attempts = 0
         """Current attempts to reach forwarded members directly."""
 
     def _add(self, reason: Reason, node_id: NodeId, endpoints: tuple[str, ...], dial_at_s: float) -> Candidate:
@@ -97,9 +97,9 @@ class Candidates:
         self.drop(Reason.MOVED, node_id)
         free = tuple(endpoint for endpoint in endpoints if not self._data.at(endpoint))
         if free:
-            self._look_for(self._add(Reason.MOVED, node_id, free, now_s), free, now_s)
+            self._attempt(self._add(Reason.MOVED, node_id, free, now_s), free, now_s)
 
-    # -- the dead ----------------------------------------------------------------------------------------------
+    # -- dead members ------------------------------------------------------------------------------------------
 
     def died(self, node_id: NodeId, endpoints: tuple[str, ...], now_s: float, *, seen: bool = False) -> None:
         """Keep dialling a dead member while its tombstone lasts; at once if discovery has ``seen`` it."""
@@ -124,12 +124,12 @@ class Candidates:
             if candidate.dial_at_s <= now_s and not is_dialled:
                 free = tuple(endpoint for endpoint in candidate.endpoints if not self._is_taken(endpoint))
                 if free:
-                    self._look_for(candidate, free, now_s)
+                    self._attempt(candidate, free, now_s)
                 else:  # another process has the port, and dialling it again would end our connection with that
                     self.drop(candidate.reason, candidate.node_id)
 
     def withdraw(self, endpoint: str) -> None:
-        """Stop looking for dead members at a seed address that DNS no longer gives."""
+        """Stop dialling dead members at a seed address that DNS no longer returns."""
         for candidate in [*self._nodes[Reason.DEAD].values(), *self._nodes[Reason.LOST].values()]:
             if endpoint in candidate.endpoints:
                 self.drop(candidate.reason, candidate.node_id)
@@ -146,20 +146,20 @@ class Candidates:
         record = self._state.membership.get(peer.node_id)
         if record is None or not record.endpoints or peer.dialled is not None or peer.accepted:
             return
-        if self._going_direct >= RULES[Reason.FORWARDED].most:
+        if self._direct_attempts >= RULES[Reason.FORWARDED].most:
             return
         candidate = self._forwarded(peer.node_id, now_s)
         if candidate.connection is not None:
             return
         if candidate.dial_at_s <= now_s or (peer.path is None and now_s - candidate.failed_s >= SOON_S):
-            self._look_for(candidate, record.endpoints, now_s)
+            self._attempt(candidate, record.endpoints, now_s)
 
     def leave_direct(self, peer: Peer, now_s: float) -> None:
         """Close the direct connection to such a member, and try again later."""
         was = peer.path
         if peer.dialled is not None:
             self._data.close(peer.dialled)
-        self._put_off(self._forwarded(peer.node_id, now_s), now_s)
+        self._postpone(self._forwarded(peer.node_id, now_s), now_s)
         if peer.path is not None and peer.path != was:
             self._greeter.greet(peer, peer.path, now_s)
 
@@ -182,26 +182,26 @@ class Candidates:
                 self.leave_direct(peer, now_s)
             self.go_direct(peer, now_s)
 
-    # -- who is there ------------------------------------------------------------------------------------------
+    # -- identification ----------------------------------------------------------------------------------------
 
-    def _look_for(self, candidate: Candidate, endpoints: tuple[str, ...], now_s: float) -> None:
+    def _attempt(self, candidate: Candidate, endpoints: tuple[str, ...], now_s: float) -> None:
         candidate.connection = self._data.open(endpoints, now_s, sought=candidate.node_id)
         candidate.dial_at_s = now_s + RULES[candidate.reason].try_s
-        self._going_direct += candidate.reason is Reason.FORWARDED
+        self._direct_attempts += candidate.reason is Reason.FORWARDED
 
-    def _put_off(self, candidate: Candidate, now_s: float, *, soon: bool = False) -> None:
+    def _postpone(self, candidate: Candidate, now_s: float, *, soon: bool = False) -> None:
         """End the attempt and schedule the next one, with exponential backoff unless ``soon``."""
         self._release(candidate)
         candidate.dial_at_s, candidate.failed_s = now_s + (SOON_S if soon else candidate.wait_s), now_s
         if not soon:
-            candidate.wait_s = min(2 * candidate.wait_s, RULES[candidate.reason].last_wait_s)
+            candidate.wait_s = min(2 * candidate.wait_s, RULES[candidate.reason].max_wait_s)
 
     def _release(self, candidate: Candidate) -> None:
         if candidate.connection is not None:
             candidate.connection = None
-            self._going_direct -= candidate.reason is Reason.FORWARDED
+            self._direct_attempts -= candidate.reason is Reason.FORWARDED
 
-    def _on(self, connection: DataConnection) -> Candidate | None:
+    def _candidate_for(self, connection: DataConnection) -> Candidate | None:
         """The candidate whose attempt the connection is."""
         for table in self._nodes.values():
             candidate = table.get(connection.sought) if connection.sought is not None else None
@@ -213,7 +213,7 @@ class Candidates:
         """A connection to an unidentified node is up: ask for its id. Only one connection per endpoint is kept.
 
         A ROUTER keeps the newest connection of a node and closes the others. Their DEALERs would reconnect and displace
-        that one in turn, faster than a distant node can answer. A connection of a known peer takes precedence, then
+        that one in turn, faster than a distant node can respond. A connection of a known peer takes precedence, then
         that of a seed.
         """
         there = self._data.at(connection.dial.endpoint)
@@ -224,52 +224,52 @@ class Candidates:
         for other in there:
             if other is kept:
                 continue
-            both = self._on(other), self._on(kept)
+            both = self._candidate_for(other), self._candidate_for(kept)
             take_turns = all(one is not None and one.reason is Reason.FORWARDED for one in both)
             self.failed(other, now_s, soon=take_turns)
         if kept is connection:
-            self._ask(connection, now_s)
+            self._request_id(connection, now_s)
 
-    def _ask(self, connection: DataConnection, now_s: float) -> None:
-        self._state.say(connection.path, ANYONE, f.Ping(connection.path, 0))
+    def _request_id(self, connection: DataConnection, now_s: float) -> None:
+        self._state.send_on_path(connection.path, ANYONE, f.Ping(connection.path, 0))
         connection.asked_s = now_s
 
     def answered(self, path: int, node_id: NodeId, now_s: float) -> None:
         """The node that was asked on ``path`` is ``node_id``: the connection belongs to that peer now.
 
-        The answer may arrive on another path, as a ROUTER uses the newest connection of a node.
+        The response may arrive on another path, as a ROUTER uses the newest connection of a node.
         """
         connection = self._data.get(path)
         if connection is None or connection.node_id is not None:
             return
         self._seeds.answered(connection.dial.endpoint, node_id)
-        candidate = self._on(connection)
+        candidate = self._candidate_for(connection)
         if node_id == self._state.node_id or connection.sought not in (None, node_id):
             self.failed(connection, now_s)
             if candidate is not None and candidate.reason in (Reason.DEAD, Reason.LOST):  # its port has been reused
                 self.drop(candidate.reason, candidate.node_id)
             return
         if candidate is not None:
-            self._put_off(candidate, now_s)
+            self._postpone(candidate, now_s)
         connection.sought = None
         self.drop(Reason.FORWARDED, node_id)
         peer = self._state.peer(node_id)
-        self._data.give(connection, peer)
+        self._data.assign(connection, peer)
         connection.dial.meets()
         if connection.dial.up:
             self._greeter.greet_anew(peer, path, now_s)
 
     def failed(self, connection: DataConnection, now_s: float, *, soon: bool = False) -> None:
         """Close an attempt that has not found its node."""
-        candidate = self._on(connection)
+        candidate = self._candidate_for(connection)
         if candidate is not None:
-            self._put_off(candidate, now_s, soon=soon)
+            self._postpone(candidate, now_s, soon=soon)
             if candidate.reason is Reason.LOST and connection.dial.refused:  # its host is back without it
                 self.drop(Reason.LOST, candidate.node_id)
         self._data.close(connection.path)
 
     def drop(self, reason: Reason, node_id: NodeId) -> None:
-        """Stop looking for the node."""
+        """Stop dialling the node."""
         candidate = self._nodes[reason].pop(node_id, None)
         if candidate is not None and candidate.connection is not None:
             self._data.close(candidate.connection.path)
@@ -277,11 +277,11 @@ class Candidates:
 
     def tick(self, now_s: float) -> None:
         """Make the attempts that are due."""
-        for connection in self._data:  # the question or the answer may be lost
+        for connection in self._data:  # the PING or its PONG may be lost
             unknown = connection.node_id is None and connection.dial.up and not connection.refused
-            if unknown and connection.asked_s + ASK_AGAIN_S <= now_s:
-                self._ask(connection, now_s)
-            candidate = self._on(connection) if connection.sought is not None else None
+            if unknown and connection.asked_s + IDENTIFY_RETRY_S <= now_s:
+                self._request_id(connection, now_s)
+            candidate = self._candidate_for(connection) if connection.sought is not None else None
             if candidate is not None and candidate.dial_at_s <= now_s:
                 self.failed(connection, now_s)
         self._seeds.tick(now_s)

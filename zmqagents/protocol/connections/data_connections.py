@@ -22,23 +22,23 @@ class DataConnection:
     path: int
     dial: Dial
     node_id: NodeId | None = None
-    """The peer it belongs to; None until the node there has given its id."""
+    """The peer it belongs to; None until the node there has identified itself."""
     sought: NodeId | None = None
-    """The only node that will do, for a candidate; else None."""
+    """For a candidate, the node that is expected there; otherwise None."""
     refused: bool = False
     """Whether the node there refused us. It is not asked again on this connection."""
     asked_s: float = 0.0
     """When the node there was last asked for its id."""
     again_s: float | None = None
-    """If it has no endpoints, or other nodes answered at all: when to dial again. Its path is closed until then."""
+    """If it has no endpoints, or all lead to other nodes: when to dial again. Its path is closed until then."""
     progress: tuple[int, int, int] | None = None
-    """The progress of the peer's link when ``idle.py`` last looked."""
+    """The progress of the peer's link at the last check in ``idle.py``."""
     idle_at_s: float = math.inf
     """When it counts as idle if the link makes no more progress."""
 
 
 class DataConnections:
-    """The table of one node, by path. ``Peer.dialled`` is the path of a peer's connection."""
+    """The data connections of one node, by path. ``Peer.dialled`` is the path of a peer's connection."""
 
     def __init__(self, state: NodeState) -> None:
         self._state = state
@@ -75,26 +75,26 @@ class DataConnections:
     ) -> DataConnection:
         """Dial the first of the endpoints; for ``peer``, unless it is not known who is there.
 
-        A peer without endpoints has a connection that never comes up: that tells for how long it has been awaited.
+        A peer without endpoints has a connection that never comes up: it measures how long the peer is awaited.
         """
         path = self._state.take_path()
         connection = self._by_path[path] = DataConnection(path, Dial(endpoints, now_s), sought=sought)
         if peer is not None:
-            self.give(connection, peer)
+            self.assign(connection, peer)
         if endpoints:
             self._state.effects.append(OpenPath(path, connection.dial.endpoint))
         else:
             connection.again_s = math.inf
         return connection
 
-    def give(self, connection: DataConnection, peer: Peer) -> None:
+    def assign(self, connection: DataConnection, peer: Peer) -> None:
         """Assign the connection to the peer, and close the peer's previous one."""
         if peer.dialled is not None:  # its ROUTER has given our routing id to the newer connection (ROUTER_HANDOVER)
             self.close(peer.dialled)
         connection.node_id, connection.sought = peer.node_id, None
         peer.dialled, peer.dialled_up, peer.spared = connection.path, connection.dial.up, False
 
-    def take_away(self, connection: DataConnection) -> None:
+    def detach(self, connection: DataConnection) -> None:
         """Detach the connection from its peer; it stays open."""
         peer = self.peer_on(connection.path)
         connection.node_id = None
@@ -108,7 +108,7 @@ class DataConnections:
             return
         if connection.again_s is None:
             self._state.effects.append(ClosePath(path))
-        self.take_away(connection)
+        self.detach(connection)
         del self._by_path[path]
 
     def up(self, connection: DataConnection) -> Peer | None:
@@ -154,7 +154,7 @@ class DataConnections:
             self.reopen(connection)
 
     def leave_silent(self, now_s: float) -> None:
-        """Where an endpoint neither answers nor refuses, dial the peer's next one."""
+        """Where an endpoint neither responds nor refuses, dial the peer's next one."""
         for connection in self:
             if connection.again_s is not None:
                 if connection.again_s <= now_s:
@@ -164,7 +164,7 @@ class DataConnections:
                 self.reopen(connection)
 
     def met(self, path: PathId) -> None:
-        """The peer itself answered HELLO on the path."""
+        """The peer itself responded to HELLO on the path."""
         connection = self._by_path.get(path)
         if connection is not None:
             connection.dial.meets()

@@ -1,6 +1,6 @@
 """Which peers to dial, and the state of all connections with a member (SPEC.md sections 1 and 6.4).
 
-``lost.py`` has what happens when a connection is refused or breaks.
+``lost.py`` handles connections that are refused or break.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Dialling:
         self.attachments = Attachments(state, greeter, self.data, self.gossip)
 
     def sighted(self, endpoints: tuple[str, ...], node_id: NodeId | None, now_s: float) -> None:
-        """Discovery shows a node; ``node_id`` is None for a seed, where any node may be."""
+        """Handle a discovered peer; ``node_id`` is None for a seed, where any node may be listening."""
         if not endpoints or node_id == self._state.node_id:
             return
         if node_id is None:
@@ -80,7 +80,7 @@ class Dialling:
             self.dial(peer, endpoints, now_s)
 
     def dial(self, peer: Peer, endpoints: tuple[str, ...], now_s: float) -> None:
-        """Dial the peer, unless that is under way."""
+        """Dial the peer, unless that is in progress."""
         if peer.dialled is not None:
             return
         if peer.met_by_forwarder:
@@ -88,7 +88,7 @@ class Dialling:
             return
         for connection in self.data:
             sought = connection.sought in (None, peer.node_id)
-            if connection.node_id is None and sought and connection.dial.endpoint in endpoints:  # now we know whose
+            if connection.node_id is None and sought and connection.dial.endpoint in endpoints:  # identified now
                 self.candidates.answered(connection.path, peer.node_id, now_s)
                 return
         own = self._state.membership.own.endpoints  # two hosts may both have an address, on bridges of their own
@@ -163,30 +163,32 @@ class Dialling:
             for node_id, peer in self._state.peers.items()
         )
 
-    # -- what they say: see detector.Dials ---------------------------------------------------------------------
+    # -- evidence for the failure detector ---------------------------------------------------------------------
 
     def dials_to(self, node_id: NodeId) -> list[Dial]:
         """The state of each connection to the node."""
         gossip, data = self.gossip.dial_to(node_id), self.data.dial_to(node_id)
         forwarded = self.attachments.evidence(node_id)
-        if forwarded is not None:  # its endpoints need not hold here: what was never found there tells nothing
+        if (
+            forwarded is not None
+        ):  # its endpoints may be unroutable from here, so dials that never connected don't count
             peer = self._state.peers.get(node_id)
             gossip = gossip if peer is not None and peer.gossip_heard_s > -math.inf else None
             data = data if data is not None and data.complete else None
         return [dial for dial in (gossip, data, forwarded) if dial is not None]
 
-    def excuses(self, node_id: NodeId, now_s: float) -> bool:
+    def is_in_grace_period(self, node_id: NodeId, now_s: float) -> bool:
         """Whether it is too early to suspect the node."""
         if self._state.membership.is_crowded and not any(one.complete or one.refused for one in self.dials_to(node_id)):
             return True  # first handshakes are slow during a mass start, and false deaths would add to the load
-        return self.attachments.excuses(node_id, now_s)
+        return self.attachments.is_in_grace_period(node_id, now_s)
 
     def listens_to(self, node_id: NodeId) -> bool:
         """Whether heartbeats of the node should arrive here."""
         return self.gossip.is_up(node_id) or self.attachments.relays_gossip_of(node_id)
 
     def restart(self, now_s: float) -> None:
-        """Start all timeouts anew: this process was suspended."""
+        """Restart all timeouts: this process was suspended."""
         self.gossip.restart(now_s)
         self.attachments.restart(now_s)
         for connection in self.data:

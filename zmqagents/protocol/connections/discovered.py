@@ -1,8 +1,8 @@
-"""Which of the nodes that discovery shows are dialled, and when (SPEC.md section 6.3).
+"""Which discovered peers are dialled, and when (SPEC.md section 6.3).
 
-Discovery shows everybody to everybody, but one connection is enough to learn of a whole cluster. So beyond a handful
-of nodes, sightings wait in a queue, and leave it when gossip brings the node's record. A newcomer dials a few of those
-that remain at a time, until none is left: it must not overlook a node that hosts agents. Members take turns.
+Every node discovers every other, but one connection is enough to learn of a whole cluster. So beyond a handful of
+nodes, discovered peers wait in a queue, and leave it when gossip brings their record. A newcomer dials the remaining
+ones a few at a time, until none is left: it must not overlook a node that hosts agents. Members take turns.
 
 Anybody on the network can invent nodes, so dials are rate-limited, and a node that never joins is retried with backoff.
 """
@@ -19,61 +19,61 @@ from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import Phase
 
-MAX_SIGHTINGS = 1_024  # that wait, and that were dialled in vain
+MAX_DISCOVERED = 1_024  # each of queued peers, and of those that were dialled without success
 
 CONTACTS = 3  # concurrent dials of a newcomer, and about how many members dial it
-CROWD = 16  # with more nodes joining at once, nobody can tell yet how large the cluster will be
+CROWD = 16  # with more nodes joining at once, the final size of the cluster can't be estimated yet
 CONNECTS_WITHIN_S = 0.2  # on a LAN
-ANSWERS_WITHIN_S = 2.0  # once connected; a busy node must not hold its slot for the whole join timeout
+RESPONDS_WITHIN_S = 2.0  # once connected; a busy node must not hold its slot for the whole join timeout
 
 UNKNOWN_AT_ONCE = FULL_MESH_MAX  # the size of the token bucket
-UNKNOWN_EVERY_S = 5.0  # then one more: each costs some 30 attempts if something there accepts and hangs up
-STRANGER_AFTER_S = 5.0  # in a large cluster; gossip tells everybody of a newcomer long before
-SMALL_STRANGER_AFTER_S = 1.0
-STRANGER_DIALS_PER_S = 20  # by all members together: one that connects tells the others
+UNKNOWN_EVERY_S = 5.0  # then one more: each costs some 30 attempts if something there accepts and disconnects
+DIAL_UNKNOWN_AFTER_S = 5.0  # in a large cluster; gossip announces a newcomer much sooner
+SMALL_DIAL_UNKNOWN_AFTER_S = 1.0
+UNKNOWN_DIALS_PER_S = 20  # by all members together: one that connects gossips the record
 
 FREE_ATTEMPTS = 3  # before the backoff starts: a network that has just come back may lose the first ones
 FIRST_RETRY_S, LAST_RETRY_S = 20.0, 600.0  # most likely it has another key, or an incompatible version
 
 
 def is_pending(dial: Dial, age_s: float) -> bool:
-    """Whether a first contact is likely enough to answer that it counts against the limit on concurrent dials."""
-    return age_s < (ANSWERS_WITHIN_S if dial.up else CONNECTS_WITHIN_S)
+    """Whether a first contact is likely enough to respond that it counts against the limit on concurrent dials."""
+    return age_s < (RESPONDS_WITHIN_S if dial.up else CONNECTS_WITHIN_S)
 
 
 @dataclass(slots=True)
-class _Sighting:
+class _UnknownPeer:
     endpoints: tuple[str, ...]
     at_s: float
-    """When it was sighted, or last dialled."""
+    """When it was discovered, or last dialled."""
     attempts: int = 0
     backoff_s: float = 0.0
 
 
 class DiscoveredNodes:
-    """The sighted nodes that are not members."""
+    """The discovered peers that are not members."""
 
     def __init__(self, state: NodeState, data: DataConnections) -> None:
         self._state = state
         self._data = data
-        self._waiting: dict[NodeId, _Sighting] = {}
-        self._dialled: dict[NodeId, _Sighting] = {}
+        self._waiting: dict[NodeId, _UnknownPeer] = {}
+        self._dialled: dict[NodeId, _UnknownPeer] = {}
         self._turn_at_s = 0.0
         self._joining: set[NodeId] = set()
         self._credit = float(UNKNOWN_AT_ONCE)
         self._credited_s = 0.0
 
     def __len__(self) -> int:
-        """How many wait to be dialled."""
+        """The number of peers queued for dialling."""
         return len(self._waiting)
 
     @property
     def has_untried(self) -> bool:
-        """Whether a node waits that the rate limit allows to dial."""
+        """Whether a peer is queued, and the rate limit permits dialling it."""
         return bool(self._waiting) and self._credit >= 1
 
     def sighted(self, node_id: NodeId, endpoints: tuple[str, ...], now_s: float) -> bool:
-        """Handle a sighting. True if the caller should dial the node now."""
+        """Handle a discovered peer. True if the caller should dial the node now."""
         membership = self._state.membership
         if node_id in membership:
             return self._size() <= CLIQUE_MAX
@@ -83,8 +83,8 @@ class DiscoveredNodes:
         if self._dials_at_once(node_id) and self.take_token(now_s):
             self._dial(node_id, endpoints, now_s)
             return True
-        if len(self._waiting) < MAX_SIGHTINGS:
-            self._waiting.setdefault(node_id, _Sighting(endpoints, now_s)).endpoints = endpoints
+        if len(self._waiting) < MAX_DISCOVERED:
+            self._waiting.setdefault(node_id, _UnknownPeer(endpoints, now_s)).endpoints = endpoints
             self._detect_crowd(now_s)
         return False
 
@@ -93,7 +93,7 @@ class DiscoveredNodes:
         return max(self._state.membership.live_count, len(self._data) + 1) + len(self._waiting)
 
     def _detect_crowd(self, now_s: float) -> None:
-        """Sightings alone don't tell a mass start from a running cluster; members that are still joining do."""
+        """Detect a mass start. Unlike a large running cluster, it has members that are still joining."""
         joining, waiting = len(self._joining), len(self._waiting)
         if (waiting and self._size() > FULL_MESH_MAX) or (joining and joining + waiting > CROWD):
             self._state.membership.expect_crowd(now_s)
@@ -106,7 +106,7 @@ class DiscoveredNodes:
             return True
         if self._waiting or membership.is_large:
             return False
-        # A firewall may have dropped the answers to the newcomer's query, so those before it on the ring dial it.
+        # A firewall may have dropped the responses to the newcomer's query, so its predecessors on the ring dial it.
         return (place(node_id) - place(self._state.node_id)) % 1 * size < CONTACTS
 
     def changed(self, change: MemberChange, now_s: float) -> bool:
@@ -137,13 +137,13 @@ class DiscoveredNodes:
         return due
 
     def _free_slots(self, now_s: float) -> int:
-        """Until a node has answered, each failed dial adds a slot, so unreachable nodes delay a join only a little."""
+        """Until a node has responded, each failed dial adds a slot, so unreachable nodes barely delay a join."""
         if self._size() <= CLIQUE_MAX:
             return len(self._waiting)
         recent = [
-            (self._data.dial_to(node_id), now_s - sighting.at_s)
-            for node_id, sighting in self._dialled.items()
-            if now_s - sighting.at_s < ANSWERS_WITHIN_S
+            (self._data.dial_to(node_id), now_s - entry.at_s)
+            for node_id, entry in self._dialled.items()
+            if now_s - entry.at_s < RESPONDS_WITHIN_S
         ]
         if self._state.membership.is_crowded and self._state.membership.live_count > 1:
             return int(not recent)  # the others are dialling too, and gossip merges what all of them find
@@ -155,8 +155,8 @@ class DiscoveredNodes:
     def _take_turn(self, now_s: float) -> int:
         """1 if it is this member's turn to dial the longest-waiting node, else 0."""
         membership = self._state.membership
-        wait_s = STRANGER_AFTER_S if membership.is_large else SMALL_STRANGER_AFTER_S
-        turn_s = place(self._state.node_id) * membership.live_count / STRANGER_DIALS_PER_S
+        wait_s = DIAL_UNKNOWN_AFTER_S if membership.is_large else SMALL_DIAL_UNKNOWN_AFTER_S
+        turn_s = place(self._state.node_id) * membership.live_count / UNKNOWN_DIALS_PER_S
         if now_s < max(self._turn_at_s, next(iter(self._waiting.values())).at_s + wait_s + turn_s):
             return 0
         self._turn_at_s = now_s + wait_s
@@ -164,19 +164,19 @@ class DiscoveredNodes:
 
     def _dial(self, node_id: NodeId, endpoints: tuple[str, ...], now_s: float) -> None:
         self._waiting.pop(node_id, None)
-        sighting = self._dialled.pop(node_id, None)
-        if sighting is None or sighting.endpoints != endpoints:
-            sighting = _Sighting(endpoints, now_s)
-        sighting.at_s = now_s
-        sighting.attempts += 1
-        if sighting.attempts >= FREE_ATTEMPTS:
-            sighting.backoff_s = min(2 * sighting.backoff_s or FIRST_RETRY_S, LAST_RETRY_S)
-        self._dialled[node_id] = sighting
-        if len(self._dialled) > MAX_SIGHTINGS:
+        entry = self._dialled.pop(node_id, None)
+        if entry is None or entry.endpoints != endpoints:
+            entry = _UnknownPeer(endpoints, now_s)
+        entry.at_s = now_s
+        entry.attempts += 1
+        if entry.attempts >= FREE_ATTEMPTS:
+            entry.backoff_s = min(2 * entry.backoff_s or FIRST_RETRY_S, LAST_RETRY_S)
+        self._dialled[node_id] = entry
+        if len(self._dialled) > MAX_DISCOVERED:
             del self._dialled[next(iter(self._dialled))]
 
     def take_token(self, now_s: float) -> bool:
-        """Whether the rate limit allows one more dial on the word of discovery alone."""
+        """Whether the rate limit allows one more dial of a node that only discovery has reported."""
         earned = max(0.0, now_s - self._credited_s) / UNKNOWN_EVERY_S
         self._credit, self._credited_s = min(self._credit + earned, UNKNOWN_AT_ONCE), now_s
         if self._credit < 1:

@@ -1,4 +1,4 @@
-"""The forwarders that this node is attached to, and the peers reached by them (SPEC.md section 12).
+"""The forwarders that this node is attached to, and the peers reached through them (SPEC.md section 12).
 
 Guarantees: a member that is attached to one of our forwarders has a path; if that forwarder is lost and another one has
 the member, the path changes at once. Unknown nodes at a forwarder are greeted, all of them in a small cluster, a few in
@@ -6,8 +6,8 @@ a large one. If gossip from a member's PUB doesn't arrive, one forwarder is aske
 
 A pair of nodes stays with its forwarder while that works. The choice among several depends only on the two node ids, so
 pairs are spread over the forwarders and both ends agree. Rejected: measuring which forwarder is nearer; a user can name
-that one alone. Rejected: taking a node for attached because a message of it came by the forwarder; it may have died
-since, and the forwarder would not say so.
+that one alone. Rejected: treating a node as attached because the forwarder relayed a message from it; it may have died
+since, and the forwarder would not report that.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import ANYONE, NodeId, PathId
 
 MAX_FORWARDERS = 16  # each gets all our gossip; two or three are what a deployment needs
-MAX_ROSTER = 8_192  # the nodes of a table; at one forwarder
-ASK_AGAIN_S = 2.0  # ATTACH, as long as there is no answer
-ASK_LATER_S = 10.0  # the same after a forwarder has said that it takes us not now: it is full, or going
-PING_AFTER_S = 1.5  # of hearing nothing from itself, as it may while it relays to us; else it speaks once a second
+MAX_ROSTER = 8_192  # nodes at one forwarder: as many as a membership table holds
+ASK_AGAIN_S = 2.0  # while there is no response
+ASK_LATER_S = 10.0  # after a temporary refusal: the forwarder is full, or shutting down
+PING_AFTER_S = 1.5  # without a frame of its own; it sends keep-alives only while it relays nothing to us
 SILENT_AFTER_S = 4.0  # a program that hangs while its sockets live relays nothing
-MEET_SOME = 8  # strangers greeted at a time in a large cluster: three of them tell enough, and some may be silent
-UNTOLD_S = 1.0  # a forwarder tells of a newcomer within 0.1 s (section 12.4), and may be slow, or far
-MEET_AGAIN_S = 5.0  # who is still unknown then is not reached by the gossip of those who are known
+MEET_SOME = 8  # unknown nodes to greet at a time in a large cluster: three tables suffice, and some may be silent
+ROSTER_DELAY_S = 1.0  # a forwarder announces a newcomer within 0.1 s (section 12.4), but may be slow or distant
+GREET_UNKNOWN_EVERY_S = 5.0  # a node that is still unknown by then is out of reach of the members' gossip
 
 
 @dataclass(slots=True, eq=False)
@@ -49,25 +49,25 @@ class Attachment:
     path: int | None = None
     """The number of our DEALER to it; None while another endpoint leads to the same forwarder."""
     forwarder_id: NodeId = b""
-    """The id of the forwarder that answered there last."""
+    """The id of the forwarder that last responded there."""
     attached: bool = False
     """Whether it relays for us, and ``roster`` is valid."""
     refused: bool = False
-    """Whether it refused us for good. It is not asked again on this connection."""
+    """Whether it refused us permanently. It is not asked again on this connection."""
     withdrawn: bool = False
     """Whether its name no longer resolves to the endpoint."""
     roster: set[NodeId] = field(default_factory=set)
     """The other nodes that are attached there."""
     page: set[NodeId] = field(default_factory=set)
-    """The pages of a whole ROSTER that have come so far."""
+    """The pages of a whole ROSTER that have arrived so far."""
     relays: set[NodeId] = field(default_factory=set)
     """The nodes whose gossip it was asked for."""
-    told: bool = False
+    listen_sent: bool = False
     """Whether it has been sent ``relays``."""
     token: int = 0
-    ask_at_s: float = math.inf
+    attach_at_s: float = math.inf
     """When ATTACH is repeated."""
-    spoke_s: float = 0.0
+    heard_s: float = 0.0
     """When the forwarder itself last sent anything."""
     pinged_s: float = -math.inf
 
@@ -84,23 +84,23 @@ class Attachments:
         self._by_path: dict[int, Attachment] = {}
         self._serving: list[Attachment] = []
         """The forwarders that relay for us, in an order that is the same on all nodes."""
-        self._shunned: set[NodeId] = set()
+        self._refusing: set[NodeId] = set()
         """Nodes at a forwarder that refused us."""
         self._newcomers: dict[NodeId, float] = {}
         """When recent members joined."""
-        self._meet_at_s = math.inf
+        self._greet_at_s = math.inf
 
     def __len__(self) -> int:
         return len(self._all)
 
-    # -- what others ask ---------------------------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------------------
 
     def owns(self, path: PathId) -> bool:
         """Whether the path leads to a forwarder."""
         return path in self._by_path
 
     def evidence(self, node_id: NodeId) -> Dial | None:
-        """What the forwarders say about a node, in the form of a connection; None if it was never attached."""
+        """The node's state at the forwarders, expressed as a connection; None if it was never attached."""
         peer = self._state.peers.get(node_id)
         if (peer is not None and peer.forwarded is not None) or self._state.forwarder_of(node_id) is not None:
             return Dial(("",), 0.0, up=True, complete=True)
@@ -108,20 +108,20 @@ class Attachments:
             return None
         return Dial(("",), peer.unforwarded_s, complete=True)
 
-    def excuses(self, node_id: NodeId, now_s: float) -> bool:
+    def is_in_grace_period(self, node_id: NodeId, now_s: float) -> bool:
         """Whether a forwarder may be the reason that the node is not reached: it was lost, which proves nothing.
 
         Or its ROSTER doesn't list the newcomer yet.
         """
-        if now_s - self._newcomers.get(node_id, -math.inf) < UNTOLD_S:
+        if now_s - self._newcomers.get(node_id, -math.inf) < ROSTER_DELAY_S:
             return True
         peer = self._state.peers.get(node_id)
-        if peer is None or peer.unforwarded_s is None or peer.said_gone:
+        if peer is None or peer.unforwarded_s is None or peer.reported_gone:
             return False
         return now_s - peer.unforwarded_s < NEVER_UP_AFTER_S
 
     def joined(self, node_id: NodeId, now_s: float) -> None:
-        """The node has become a member; a ROSTER that lists it may be on its way."""
+        """The node has become a member; a ROSTER that lists it may be in transit."""
         if self._all:
             self._newcomers[node_id] = now_s
 
@@ -160,7 +160,7 @@ class Attachments:
             down = [one for one in self._all.values() if not one.dial.up]
             if not down:
                 return
-            self._hang_up(down[0])
+            self._disconnect(down[0])
             del self._all[down[0].endpoint]
         attachment = self._all[endpoint] = Attachment(endpoint, Dial((endpoint,), now_s))
         self._dial(attachment)
@@ -175,7 +175,7 @@ class Attachments:
         self._by_path[path] = attachment
         self._state.effects.append(OpenPath(path, attachment.endpoint))
 
-    def _hang_up(self, attachment: Attachment) -> None:
+    def _disconnect(self, attachment: Attachment) -> None:
         if attachment.path is not None:
             del self._by_path[attachment.path]
             self._state.effects.append(ClosePath(attachment.path))
@@ -187,7 +187,7 @@ class Attachments:
         attachment = self._by_path.get(path)
         if attachment is not None:
             attachment.dial.succeeded()
-            self._ask(attachment, now_s)
+            self._send_attach(attachment, now_s)
 
     def path_down(self, path: int, now_s: float) -> None:
         """The connection with a forwarder was lost or refused; its socket reconnects."""
@@ -195,26 +195,26 @@ class Attachments:
         if attachment is not None:
             attachment.dial.lost(now_s)
             attachment.refused = False
-            attachment.ask_at_s = math.inf
+            attachment.attach_at_s = math.inf
             self._detach(attachment, "the connection with it was lost", now_s)
 
     def send_failed(self, path: int) -> None:
         """A message to a forwarder was rejected. Links resend by themselves; LISTEN is sent again."""
         attachment = self._by_path.get(path)
         if attachment is not None:
-            attachment.told = False
+            attachment.listen_sent = False
 
     def restart(self, now_s: float) -> None:
-        """Start all timeouts anew: this process was suspended."""
+        """Restart all timeouts: this process was suspended."""
         for attachment in self._serving:
-            attachment.spoke_s = now_s
+            attachment.heard_s = now_s
         for peer in self._state.peers.values():
             if peer.unforwarded_s is not None:
                 peer.unforwarded_s = now_s
 
-    # -- what a forwarder says ---------------------------------------------------------------------------------
+    # -- frames from a forwarder -------------------------------------------------------------------------------
 
-    def takes(self, path: PathId, envelope: f.Envelope, now_s: float) -> bool:
+    def handle_own(self, path: PathId, envelope: f.Envelope, now_s: float) -> bool:
         """Handle an envelope of the forwarder itself; False if it is from another node. Raises RemoteProtocolError."""
         attachment = self._by_path.get(path) if isinstance(path, int) else None
         if attachment is None:
@@ -223,7 +223,7 @@ class Attachments:
             if isinstance(envelope.frames[0], f.Roster):
                 raise RemoteProtocolError(WireCode.ILLEGAL_NOW, "a ROSTER that is not the forwarder's")
             return False
-        attachment.spoke_s = now_s
+        attachment.heard_s = now_s
         for frame in envelope.frames:
             if isinstance(frame, f.Roster):
                 attachment.forwarder_id = envelope.source
@@ -233,15 +233,15 @@ class Attachments:
         return True
 
     def _roster(self, attachment: Attachment, frame: f.Roster, now_s: float) -> None:
-        told = set(frame.attached) - {self._state.node_id}
+        listed = set(frame.attached) - {self._state.node_id}
         if not frame.whole:
             if attachment.attached:
-                room = MAX_ROSTER - len(attachment.roster)
-                gained = set(sorted(told - attachment.roster)[:room])
+                capacity = MAX_ROSTER - len(attachment.roster)
+                gained = set(sorted(listed - attachment.roster)[:capacity])
                 self._changed(attachment, gained, attachment.roster.intersection(frame.gone), now_s)
             return
-        if len(attachment.page) + len(told) <= MAX_ROSTER:
-            attachment.page |= told
+        if len(attachment.page) + len(listed) <= MAX_ROSTER:
+            attachment.page |= listed
         if not frame.last:
             return
         page, attachment.page = attachment.page, set()
@@ -250,17 +250,17 @@ class Attachments:
         attachment.roster -= gone
         if not attachment.attached:
             self._attach(attachment, now_s)
-        self._changed(attachment, gained, gone, now_s, said_gone=bool(page))
+        self._changed(attachment, gained, gone, now_s, reported_gone=bool(page))
 
     def _attach(self, attachment: Attachment, now_s: float) -> None:
-        attachment.attached, attachment.told, attachment.ask_at_s = True, False, math.inf
+        attachment.attached, attachment.listen_sent, attachment.attach_at_s = True, False, math.inf
         attachment.refused = False
         older = [one for one in self._serving if one.forwarder_id == attachment.forwarder_id]
         self._serve([*self._serving, attachment])
         for one in older:  # its ROUTER has given our routing id to the newer connection
             self._drop(one)
-            self._move(one, now_s)
-            self._hang_up(one)
+            self._reroute(one, now_s)
+            self._disconnect(one)
         if not older:
             self._state.effects.append(ForwarderGained(attachment.endpoint))
 
@@ -271,21 +271,21 @@ class Attachments:
         gone: Iterable[NodeId],
         now_s: float,
         *,
-        said_gone: bool = True,
+        reported_gone: bool = True,
     ) -> None:
-        """Nodes were attached or detached; ``said_gone`` if the forwarder itself reported it."""
+        """Nodes were attached or detached; ``reported_gone`` if the forwarder itself reported it."""
         attachment.roster |= gained
         attachment.roster -= (gone := set(gone))
-        self._shunned -= gone
+        self._refusing -= gone
         peers = self._state.peers
         for node_id in [*sorted(gone), *sorted(gained)]:
             peer = peers.get(node_id)
             if peer is not None:
-                self._place(peer, now_s, said_gone=said_gone)
+                self._choose_path(peer, now_s, reported_gone=reported_gone)
         first = len(gained) == len(attachment.roster)
-        if first or len(attachment.roster) < FULL_MESH_MAX:  # in a large cluster others bring a newcomer's news
-            self._meet(attachment, gained, now_s)
-        self._meet_at_s = min(self._meet_at_s, now_s + MEET_AGAIN_S)
+        if first or len(attachment.roster) < FULL_MESH_MAX:  # in a large cluster gossip brings a newcomer's record
+            self._greet_unknown(attachment, gained, now_s)
+        self._greet_at_s = min(self._greet_at_s, now_s + GREET_UNKNOWN_EVERY_S)
 
     def _bye(self, attachment: Attachment, frame: f.Bye, now_s: float) -> None:
         """The forwarder stops relaying for us, or refuses to."""
@@ -293,7 +293,7 @@ class Attachments:
         if frame.code in REFUSALS:
             attachment.refused = True
         forgotten = frame.code == WireCode.ILLEGAL_NOW and attachment.attached
-        attachment.ask_at_s = math.inf if attachment.refused else now_s if forgotten else now_s + ASK_LATER_S
+        attachment.attach_at_s = math.inf if attachment.refused else now_s if forgotten else now_s + ASK_LATER_S
         if attachment.attached:
             self._detach(attachment, text, now_s)
         else:
@@ -304,11 +304,11 @@ class Attachments:
         if not attachment.attached:
             return
         self._drop(attachment)
-        self._move(attachment, now_s)
+        self._reroute(attachment, now_s)
         self._state.effects.append(ForwarderLost(attachment.endpoint, why))
 
     def _drop(self, attachment: Attachment) -> None:
-        attachment.attached = attachment.told = False
+        attachment.attached = attachment.listen_sent = False
         attachment.roster = set()
         attachment.relays.clear()
         self._serve([one for one in self._serving if one is not attachment])
@@ -320,46 +320,46 @@ class Attachments:
 
     # -- the paths of peers ------------------------------------------------------------------------------------
 
-    def _move(self, attachment: Attachment, now_s: float) -> None:
+    def _reroute(self, attachment: Attachment, now_s: float) -> None:
         """Find other paths for the peers that were reached by this forwarder."""
         for peer in list(self._state.peers.values()):
             if peer.forwarded is not None and peer.forwarded == attachment.path:
-                self._place(peer, now_s, said_gone=False)
+                self._choose_path(peer, now_s, reported_gone=False)
 
-    def _place(self, peer: Peer, now_s: float, *, said_gone: bool) -> None:
+    def _choose_path(self, peer: Peer, now_s: float, *, reported_gone: bool) -> None:
         """Choose the forwarder for the peer, and send HELLO if its path is new."""
         old, was = peer.forwarded, peer.path
         peer.forwarded = new = self._state.forwarder_of(peer.node_id, old)
         if new is not None:
             peer.unforwarded_s = None
         elif old is not None:
-            peer.unforwarded_s, peer.said_gone = now_s, said_gone
+            peer.unforwarded_s, peer.reported_gone = now_s, reported_gone
             for dial in (self._gossip.dial_to(peer.node_id), self._data.dial_to(peer.node_id)):
-                if dial is not None:  # what it has shown until now is too old to count
+                if dial is not None:  # its earlier failures are too old to count
                     dial.restart(now_s)
         if new is not None and peer.path == new != was:
             self._greeter.greet_anew(peer, new, now_s)
 
-    def _meet(self, attachment: Attachment, candidates: Iterable[NodeId], now_s: float) -> None:
-        """Send HELLO to nodes of the forwarder that are no members here; they answer with what they know."""
+    def _greet_unknown(self, attachment: Attachment, candidates: Iterable[NodeId], now_s: float) -> None:
+        """Send HELLO to attached nodes that are not members yet, to get their membership tables."""
         state = self._state
-        strangers = [
+        unknown = [
             node_id
             for node_id in candidates
-            if state.membership.get(node_id) is None and node_id not in state.peers and node_id not in self._shunned
+            if state.membership.get(node_id) is None and node_id not in state.peers and node_id not in self._refusing
         ]
-        strangers.sort(key=lambda node_id: int.from_bytes(node_id, "big") ^ int.from_bytes(state.node_id, "big"))
+        unknown.sort(key=lambda node_id: int.from_bytes(node_id, "big") ^ int.from_bytes(state.node_id, "big"))
         count = FULL_MESH_MAX if len(attachment.roster) < FULL_MESH_MAX else MEET_SOME
-        for node_id in strangers[:count]:
+        for node_id in unknown[:count]:
             peer = state.peer(node_id)
             peer.heard_s = now_s
             if peer.forwarded is not None:
                 self._greeter.greet(peer, peer.forwarded, now_s)
 
-    def shun(self, node_id: NodeId) -> None:
+    def avoid(self, node_id: NodeId) -> None:
         """The node refused us: don't greet it again until it has been detached."""
         if self._state.forwarder_of(node_id) is not None:
-            self._shunned.add(node_id)
+            self._refusing.add(node_id)
 
     # -- gossip ------------------------------------------------------------------------------------------------
 
@@ -375,52 +375,54 @@ class Attachments:
         for node_id in self._gossip.wanted:
             if self._gossip.hears(node_id, now_s):
                 continue
-            now = next((one.path for one in self._serving if node_id in one.relays), None)
-            path = self._state.forwarder_of(node_id, now)
+            current = next((one.path for one in self._serving if node_id in one.relays), None)
+            path = self._state.forwarder_of(node_id, current)
             if path is not None:
                 asked[path].add(node_id)
         for one in self._serving:
             if one.path is None:
                 continue
             wanted = asked[one.path]
-            if not one.told:
-                self._state.say(one.path, ANYONE, f.Listen(True, sorted(wanted), []))
+            if not one.listen_sent:
+                self._state.send_on_path(one.path, ANYONE, f.Listen(True, sorted(wanted), []))
             elif wanted != one.relays:
-                self._state.say(
+                self._state.send_on_path(
                     one.path, ANYONE, f.Listen(False, sorted(wanted - one.relays), sorted(one.relays - wanted))
                 )
-            one.relays, one.told = wanted, True
+            one.relays, one.listen_sent = wanted, True
 
     # -- time --------------------------------------------------------------------------------------------------
 
     def tick(self, now_s: float) -> None:
-        """Repeat ATTACH, give up silent forwarders, greet nodes that are still unknown."""
+        """Repeat ATTACH, detach from silent forwarders, greet nodes that are still unknown."""
         if self._newcomers:
-            self._newcomers = {node_id: at_s for node_id, at_s in self._newcomers.items() if now_s - at_s < UNTOLD_S}
+            self._newcomers = {
+                node_id: at_s for node_id, at_s in self._newcomers.items() if now_s - at_s < ROSTER_DELAY_S
+            }
         for one in list(self._all.values()):
             if one.withdrawn and not one.attached:
-                self._hang_up(one)
+                self._disconnect(one)
                 del self._all[one.endpoint]
             elif one.path is None:
                 if not any(other.forwarder_id == one.forwarder_id for other in self._serving):
                     self._dial(one)
-            elif one.attached and now_s - one.spoke_s > SILENT_AFTER_S:
+            elif one.attached and now_s - one.heard_s > SILENT_AFTER_S:
                 self._detach(one, f"it has said nothing for {SILENT_AFTER_S:g} s", now_s)
-                self._ask(one, now_s)
-            elif one.attached and now_s - max(one.spoke_s, one.pinged_s) > PING_AFTER_S:
+                self._send_attach(one, now_s)
+            elif one.attached and now_s - max(one.heard_s, one.pinged_s) > PING_AFTER_S:
                 one.pinged_s = now_s
-                self._state.say(one.path, ANYONE, f.Ping(0, 0))
-            elif one.dial.up and one.ask_at_s <= now_s:
-                self._ask(one, now_s)
-        if self._meet_at_s <= now_s:
-            self._meet_at_s = now_s + MEET_AGAIN_S if self._serving else math.inf
+                self._state.send_on_path(one.path, ANYONE, f.Ping(0, 0))
+            elif one.dial.up and one.attach_at_s <= now_s:
+                self._send_attach(one, now_s)
+        if self._greet_at_s <= now_s:
+            self._greet_at_s = now_s + GREET_UNKNOWN_EVERY_S if self._serving else math.inf
             for one in self._serving:
-                self._meet(one, one.roster, now_s)
+                self._greet_unknown(one, one.roster, now_s)
 
-    def _ask(self, attachment: Attachment, now_s: float) -> None:
+    def _send_attach(self, attachment: Attachment, now_s: float) -> None:
         if attachment.path is None:
             return
         own = self._state.membership.own
         attachment.token += 1
-        attachment.ask_at_s = now_s + ASK_AGAIN_S
-        self._state.say(attachment.path, ANYONE, f.Attach(*own.protocol, own.cluster, attachment.token))
+        attachment.attach_at_s = now_s + ASK_AGAIN_S
+        self._state.send_on_path(attachment.path, ANYONE, f.Attach(*own.protocol, own.cluster, attachment.token))

@@ -1,7 +1,7 @@
 """The SUB connections to the PUB sockets of members, for gossip (SPEC.md section 6.4).
 
 If a process has died and another has taken its port, two records name one endpoint. Both members share the connection,
-so its state proves nothing about either; the one whose gossip stays away is dead.
+so its state proves nothing about either; the one that sends no gossip is dead.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import Record
 
-SILENT_BEATS = 3  # heartbeats that don't come from where a member's PUB should be: another PUB may be there
+SILENT_BEATS = 3  # missed heartbeats on a connection that is up: another node's PUB may be at that endpoint
 UNHEARD_BEATS = 3.5  # heartbeats that a PUB has missed before a forwarder is asked for them: one may be lost or late
 
 
@@ -56,13 +56,13 @@ class GossipConnections:
         """The members that are dialled at the endpoint."""
         return [(node_id, self._dials[node_id]) for node_id in self._users.get(endpoint, ())]
 
-    # -- what is wanted ----------------------------------------------------------------------------------------
+    # -- subscriptions -----------------------------------------------------------------------------------------
 
     def subscribe(self, record: Record, now_s: float) -> None:
         """Subscribe to the member's gossip at the endpoints of its current record."""
         node_id = record.node_id
         self.wanted[node_id] = None
-        own = self._state.membership.own.gossip_endpoints  # a connection with our own PUB tells of nobody
+        own = self._state.membership.own.gossip_endpoints  # a connection with our own PUB is no evidence
         endpoints = tuple(endpoint for endpoint in record.gossip_endpoints if endpoint not in own)
         known = self._dials.get(node_id)
         if known is not None and known.endpoints == endpoints:
@@ -77,7 +77,7 @@ class GossipConnections:
         self.wanted.pop(node_id, None)
         self._drop(node_id)
 
-    # -- how dialling goes -------------------------------------------------------------------------------------
+    # -- dialling ----------------------------------------------------------------------------------------------
 
     def refused(self, node_id: NodeId, now_s: float) -> None:
         """The member's endpoint refused the connection: dial the next one, if any."""
@@ -103,7 +103,7 @@ class GossipConnections:
                 self._use(node_id, now_s)
 
     def restart(self, now_s: float) -> None:
-        """Start all timeouts anew: this process was suspended."""
+        """Restart all timeouts: this process was suspended."""
         for dial in self._dials.values():
             dial.restart(now_s)
         self._shared_since_s = dict.fromkeys(self._shared_since_s, now_s)

@@ -17,10 +17,10 @@ REFUSALS = (WireCode.VERSION_MISMATCH, WireCode.WRONG_CLUSTER)
 """Permanent refusals: HELLO is not repeated until the peer has a new path."""
 
 GREET_AGAIN_S = 0.5  # a HELLO can only be lost with its path, so this is for a peer that is slow to start reading
-GREET_AGAIN_MAX_S = 8.0  # the wait doubles: each HELLO to a busy peer costs a record now, and an answer when it wakes
+GREET_AGAIN_MAX_S = 8.0  # the wait doubles: each HELLO to a busy peer costs a record now, and a WELCOME when it wakes
 
 # A node that can't decode our HELLO may drop it silently, and then looks like a busy one. A PING sent behind the HELLO
-# tells them apart: a busy node answers neither, or both in order.
+# distinguishes them: a busy node responds to neither, or to both in order.
 PROBE_FROM_S = 4 * GREET_AGAIN_S  # the backoff after the third HELLO on one path
 PROBE_TOKEN = 2**32 - 1  # other PINGs to ANYONE carry the number of their path
 
@@ -38,7 +38,7 @@ class Greeter:
         own = state.membership.own
         hello = f.Hello(*own.protocol, own.cluster, known, state.membership.own_encoded)
         peer.link.path_usable()
-        state.say_on_link(path, peer, hello)
+        state.send_on_link(path, peer, hello)
         peer.told_version = own.version
         self.greet_later(peer, now_s)
 
@@ -59,7 +59,7 @@ class Greeter:
         self._state.wake_by(now_s)
 
     def hello(self, peer: Peer, path: PathId, session: int, frame: f.Hello, now_s: float) -> bool:
-        """Handle a HELLO that has passed ``check``, and answer on ``path``. True if that brought the link up."""
+        """Handle a HELLO that has passed ``check``, and respond on ``path``. True if that brought the link up."""
         outcome = peer.link.hello(session, frame.known_session)
         if outcome is Greeting.RESET_FIRST:
             self._state.reset_link(peer)
@@ -72,7 +72,7 @@ class Greeter:
         own = state.membership.own
         version = min(frame.highest, own.protocol[1])
         welcome = f.Welcome(version, own.cluster, peer.link.peer_session, state.membership.own_encoded)
-        state.say_on_link(path, peer, welcome)
+        state.send_on_link(path, peer, welcome)
         peer.told_version = own.version
         peer.greeting.due_s = None
         return True
@@ -98,16 +98,16 @@ class Greeter:
             elif peer.greeting.due_s <= now_s:
                 self.greet(peer, peer.path, now_s)
                 if self.is_unanswered(peer, peer.path):
-                    self._state.say(peer.path, ANYONE, f.Ping(PROBE_TOKEN, 0))
+                    self._state.send_on_path(peer.path, ANYONE, f.Ping(PROBE_TOKEN, 0))
             else:
                 self._state.wake_by(peer.greeting.due_s)
 
     def is_unanswered(self, peer: Peer, path: PathId) -> bool:
-        """Whether a stranger has answered none of several HELLOs on the path that we dialled."""
+        """Whether an unidentified peer has ignored several HELLOs on the path that we dialled."""
         repeated = path == peer.dialled and peer.greeting.wait_s >= PROBE_FROM_S
-        return repeated and not peer.link.up and self.is_stranger(peer.node_id)
+        return repeated and not peer.link.up and self.is_unidentified(peer.node_id)
 
-    def is_stranger(self, node_id: NodeId) -> bool:
+    def is_unidentified(self, node_id: NodeId) -> bool:
         """Whether there is neither a record nor a tombstone of the node."""
         membership = self._state.membership
         return membership.get(node_id) is None and not membership.has_tombstone(node_id)
@@ -115,7 +115,7 @@ class Greeter:
     def refuse_incompatible(self, node_id: NodeId, path: PathId) -> None:
         """Report, here and to that node, that one side can't decode the other's greeting."""
         text = "incompatible versions of zmqagents: one can't read the other's greeting; upgrade the older side"
-        self._state.say(path, node_id, f.Bye(WireCode.VERSION_MISMATCH, text))
+        self._state.send_on_path(path, node_id, f.Bye(WireCode.VERSION_MISMATCH, text))
         self._state.effects.append(PeerRefused(node_id, WireCode.VERSION_MISMATCH, text))
 
     def check(self, peer: Peer, path: PathId, frame: f.Hello) -> None:
@@ -128,12 +128,12 @@ class Greeter:
         if mismatch:
             self._refuse(peer, path, WireCode.VERSION_MISMATCH, mismatch)
 
-    def mate(self, record: Record | None) -> Record | None:
+    def if_compatible(self, record: Record | None) -> Record | None:
         """The record, or None if its node and this one have no common protocol version."""
         own = self._state.membership.own
         return None if record is None or f.mismatch(own.protocol, record.protocol) else record
 
     def _refuse(self, peer: Peer, path: PathId, code: WireCode, text: str) -> None:
-        self._state.say_on_link(path, peer, f.Bye(code, text))
+        self._state.send_on_link(path, peer, f.Bye(code, text))
         self._state.effects.append(PeerRefused(peer.node_id, code, text))
         raise RemoteProtocolError(code, text)

@@ -1,8 +1,8 @@
-"""Closes data connections that nothing uses (SPEC.md section 6.4). The link lives on, and its next frame redials.
+"""Closes data connections that nothing uses (SPEC.md section 6.4). The link persists, and its next frame redials.
 
 Both ends have to agree, because a ROUTER doesn't report a closed connection: the other end would send probes into it,
 and take the lost connection as a sign of death. It agrees only once it has dialled this node itself, so a node behind
-NAT or a firewall keeps the connections that are the only way to reach it.
+NAT or a firewall keeps the connections that are its only paths.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class IdleConnections:
                 connection.idle_at_s = now_s + UNUSED_AFTER_S
                 # A seed is where nodes behind NAT are connected, so it is the one that can pass a SEEK on.
                 if self._is_dispensable(peer) and not self._dialling.seeds.include(connection.dial.endpoints):
-                    self._state.say_on_link(connection.path, peer, f.Ping(CLOSE_TOKEN, 0))
+                    self._state.send_on_link(connection.path, peer, f.Ping(CLOSE_TOKEN, 0))
 
     def proposed(self, peer: Peer, path: PathId, now_s: float) -> None:
         """The peer proposes to close the connection that it has dialled. No response means no."""
@@ -58,7 +58,7 @@ class IdleConnections:
             self._dialling.dial(peer, record.endpoints, now_s)
             return
         peer.accepted = peer.spared = False
-        self._state.say_on_link(path, peer, f.Pong(CLOSE_TOKEN))
+        self._state.send_on_link(path, peer, f.Pong(CLOSE_TOKEN))
 
     def agreed(self, peer: Peer, path: PathId) -> None:
         """The peer has agreed: close the connection, unless it has been used since."""
@@ -69,7 +69,7 @@ class IdleConnections:
             self._dialling.data.close(connection.path)
             peer.accepted = False  # it may have closed its own as redundant; if not, its next envelope shows that
         else:
-            self._state.say_on_link(path, peer, f.Ping(0, 0))  # so that the peer uses it again
+            self._state.send_on_link(path, peer, f.Ping(0, 0))  # so that the peer uses it again
 
     def _is_dispensable(self, peer: Peer) -> bool:
         """Whether nothing is in flight with the peer, and enough others remain connected to help with a probe."""

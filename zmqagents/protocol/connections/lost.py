@@ -1,7 +1,7 @@
-"""What happens when a connection breaks, is refused, or reaches the wrong node (SPEC.md section 6.4).
+"""Handles connections that break, are refused, or reach the wrong node (SPEC.md section 6.4).
 
-The sockets reconnect by themselves. Meanwhile the link goes on over another path, if there is one; the peer's next
-endpoint is dialled; and the failure detector (``liveness/detector.py``) checks whether the peer may be dead.
+The sockets reconnect by themselves. Meanwhile the link continues on another path, if there is one; the peer's next
+endpoint is dialled; and the failure detector (``liveness/failure_detector.py``) checks whether the peer may be dead.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from zmqagents.protocol.wire.ids import NodeId, PathId
 
 
 class LostConnections:
-    """Handles the failures of one node's connections. ``bury`` is called with the id of a member that is dead."""
+    """Handles the failures of one node's connections. ``declare_dead`` is called with the id of a dead member."""
 
     def __init__(
-        self, state: NodeState, greeter: Greeter, dialling: Dialling, bury: Callable[[NodeId, float], None]
+        self, state: NodeState, greeter: Greeter, dialling: Dialling, declare_dead: Callable[[NodeId, float], None]
     ) -> None:
         self._state = state
         self._greeter = greeter
         self._dialling = dialling
         self._data = dialling.data
         self._gossip = dialling.gossip
-        self.bury = bury
-        self.detector = FailureDetector(state, dialling, bury)
+        self.declare_dead = declare_dead
+        self.detector = FailureDetector(state, dialling, declare_dead)
         self.redundant = RedundantConnections(state, greeter, dialling)
         self.idle = IdleConnections(state, dialling)
 
@@ -62,36 +62,36 @@ class LostConnections:
         if connection.sought is not None:
             self._dialling.candidates.failed(connection, now_s)
         elif connection.node_id is not None:
-            self._judge_or_forget(connection.node_id, now_s)
+            self._check_or_forget(connection.node_id, now_s)
 
-    def _judge_or_forget(self, node_id: NodeId, now_s: float) -> None:
+    def _check_or_forget(self, node_id: NodeId, now_s: float) -> None:
         if self._state.membership.get(node_id) is not None:
-            self.detector.judge(node_id, now_s)
+            self.detector.check(node_id, now_s)
         else:
             self.forget(node_id)
 
     def wrong_node(self, path: PathId, source: NodeId, now_s: float) -> None:
-        """Another node, ``source``, answered on the path: if the peer had answered there before, its process is gone.
+        """Another node, ``source``, responded on the path: if the peer had responded there before, it is dead.
 
-        Nothing follows if the path has been that node's since: the answer was to an envelope for the earlier peer.
+        Ignored if the path now belongs to ``source``: the response was to an envelope for the earlier peer.
         """
         connection = self._data.get(path)
         if connection is None or connection.node_id is None or connection.node_id == source:
             return
         node_id = connection.node_id
         peer = self._state.peers.get(node_id)
-        if peer is not None and peer.met_by_forwarder:  # its endpoints need not hold here
+        if peer is not None and peer.met_by_forwarder:  # its endpoints may be unroutable from here
             self._dialling.candidates.leave_direct(peer, now_s)
             return
         own = self._state.membership.own.endpoints
         if not connection.dial.met and not set(connection.dial.endpoints) <= set(own):
             self._data.leave_endpoint(connection, now_s)
             if connection.dial.refused:
-                self._judge_or_forget(node_id, now_s)
+                self._check_or_forget(node_id, now_s)
         elif self._state.membership.get(node_id) is None:
             self.forget(node_id)
-        else:  # or it is said to be where we are: its process had our port before
-            self.bury(node_id, now_s)
+        else:  # it had responded there, or its record lists our own endpoints: we have taken over its port
+            self.declare_dead(node_id, now_s)
 
     def gossip_down(self, endpoint: str, now_s: float) -> None:
         """The connection with a member's PUB was lost."""
@@ -99,14 +99,14 @@ class LostConnections:
             dial.lost(now_s)
             peer = self._state.peers.get(node_id)
             if peer is not None:
-                self.redundant.take_back(peer, now_s)
+                self.redundant.redial(peer, now_s)
 
     def gossip_refused(self, endpoint: str, now_s: float) -> None:
         """A connection with a member's PUB was refused."""
         self.gossip_down(endpoint, now_s)
         for node_id, _ in self._gossip.at(endpoint):
             self._gossip.refused(node_id, now_s)
-            self.detector.judge(node_id, now_s)
+            self.detector.check(node_id, now_s)
 
     # -- connections that others have dialled ------------------------------------------------------------------
 
@@ -118,8 +118,8 @@ class LostConnections:
         peer = self._state.peers.get(path)
         if peer is not None:
             was = peer.accepted
-            self.detector.deserted(peer)
-            self.redundant.take_back(peer, now_s)
+            self.detector.accepted_lost(peer)
+            self.redundant.redial(peer, now_s)
             if was and (peer.dialled_up or peer.forwarded is not None):
                 self._greeter.greet_at_once(peer, now_s)
 
@@ -130,40 +130,40 @@ class LostConnections:
         if not self.detector.tick(now_s):
             return
         self._dialling.leave_silent(now_s)
-        self._judge_all(now_s)
+        self._check_all(now_s)
         self.idle.tick(now_s)
         self._dialling.tick(now_s)
 
-    def _judge_all(self, now_s: float) -> None:
+    def _check_all(self, now_s: float) -> None:
         for node_id in self._gossip.nodes():
             gossip = self._gossip.dial_to(node_id)
             if gossip is not None and not gossip.up:
-                self.detector.judge(node_id, now_s)
+                self.detector.check(node_id, now_s)
                 self.detector.seeking.seek(node_id, gossip, now_s)
         for connection in self._data:
             owner, dial = connection.node_id, connection.dial
             if owner is None or dial.up:
                 continue
             if self._state.membership.get(owner) is not None or is_out_of_reach([dial], 0.0, now_s):
-                self._judge_or_forget(owner, now_s)
+                self._check_or_forget(owner, now_s)
             self.detector.seeking.seek(owner, dial, now_s)
         for peer in list(self._state.peers.values()):
             if peer.unforwarded_s is not None:
-                self.detector.judge(peer.node_id, now_s)
+                self.detector.check(peer.node_id, now_s)
             if self._state.membership.get(peer.node_id) is not None:
-                self.detector.tend(peer, now_s)
+                self.detector.check_link(peer, now_s)
             elif peer.dialled is None and peer.forwarded is None and now_s - peer.heard_s >= NEVER_UP_AFTER_S:
                 self.forget(peer.node_id)
-            self.redundant.tend(peer, now_s)
+            self.redundant.check(peer, now_s)
 
-    # -- ends --------------------------------------------------------------------------------------------------
+    # -- teardown ----------------------------------------------------------------------------------------------
 
     def refused(self, peer: Peer) -> None:
-        """A node that is no member refused us, or we it. It gets no HELLO until it has a new path."""
-        self._dialling.attachments.shun(peer.node_id)
+        """The handshake with a non-member was refused, by either side. It gets no HELLO until it has a new path."""
+        self._dialling.attachments.avoid(peer.node_id)
         connection = self._data.get(peer.dialled) if peer.dialled is not None else None
         if connection is not None and self._dialling.seeds.include((connection.dial.endpoint,)):
-            self._data.take_away(connection)
+            self._data.detach(connection)
             connection.refused = True
         self.forget(peer.node_id)
 

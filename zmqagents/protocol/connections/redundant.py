@@ -1,16 +1,16 @@
 """Closes one of the two data connections that most pairs of nodes have (SPEC.md section 6.4).
 
-Each of two that meet dials the other, since neither can know whether the other is able to. So most pairs have two
-connections, of which each carries PINGs and wakes libzmq's threads on both sides, busy or not: a good part of
-what an idle process costs. Once a pair is calm, the one of the two with the greater id closes what it has dialled.
+Two nodes that meet dial each other, since neither knows whether the other can. Each connection carries PINGs and wakes
+libzmq's threads on both sides, which is much of an idle process's cost. Once a pair is idle, the node with the greater
+id closes the connection that it dialled.
 
-**Promised.** The only path is never closed: it is the other one that answered a PING just before. Nor does a verdict on
-the peer's life come later: a dialled connection stays, that with its PUB. As soon as anything speaks against one of
-these two the peer is dialled anew, at the latest by the first envelope that its connection does not take; and what had
-no answer is sent again, as with every change of paths.
+Guarantees: the only path is never closed, because the remaining connection has just carried a PING and its PONG.
+Failure detection is no slower, because the connection to the peer's PUB stays. If either of these two fails, the peer
+is redialled, at the latest when its connection rejects an envelope. Unacknowledged frames are then retransmitted, as
+after any change of path.
 
-Rejected: to dial one way from the start, which makes every meeting wait for the one, and fails where only the other can
-dial; a frame by which both agree to close, for which the PING and the ids do.
+Rejected: dialling in one direction only, which makes every pair wait for that node, and fails if only the other can
+dial. Rejected: a frame to agree on closing; the PING and the order of the ids suffice.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId, PathId
 
-CALM_S = 2.0  # without a data frame: those who work together in earnest are left alone
-_TOKEN = 0  # of a PING whose PONG is only to be heard
+CALM_S = 2.0  # without a data frame: pairs with traffic keep both connections
+_TOKEN = 0  # of a PING that only tests the connection
 
 
 @dataclass(slots=True)
-class _Calm:
+class _IdlePair:
     """An idle pair with two connections."""
 
     progress: tuple[int, int, int]
@@ -46,37 +46,37 @@ class RedundantConnections:
         self._state = state
         self._greeter = greeter
         self._dialling = dialling
-        self._calm: dict[NodeId, _Calm] = {}
+        self._idle: dict[NodeId, _IdlePair] = {}
 
-    def tend(self, peer: Peer, now_s: float) -> None:
+    def check(self, peer: Peer, now_s: float) -> None:
         """Test whether the peer's own connection suffices; if it no longer does, dial the peer again."""
         if peer.spared:
             if not self._serves_alone(peer):
-                self.take_back(peer, now_s)
+                self.redial(peer, now_s)
             return
-        if not self._is_spare(peer):
-            self._calm.pop(peer.node_id, None)
+        if not self._is_redundant(peer):
+            self._idle.pop(peer.node_id, None)
             return
-        calm = self._calm.get(peer.node_id)
+        idle = self._idle.get(peer.node_id)
         progress = peer.link.progress
-        if calm is None or calm.progress != progress:
-            self._calm[peer.node_id] = _Calm(progress, now_s)
-        elif now_s - calm.since_s >= CALM_S:
-            calm.since_s, calm.asked = now_s, True  # asked again after as long, if the answer does not come
-            self._state.say_on_link(peer.node_id, peer, f.Ping(_TOKEN, 0))
+        if idle is None or idle.progress != progress:
+            self._idle[peer.node_id] = _IdlePair(progress, now_s)
+        elif now_s - idle.since_s >= CALM_S:
+            idle.since_s, idle.asked = now_s, True  # repeated after CALM_S if no PONG arrives
+            self._state.send_on_link(peer.node_id, peer, f.Ping(_TOKEN, 0))
 
     def answered(self, peer: Peer, path: PathId, now_s: float) -> None:
         """A PONG arrived on ``path``: if that is the peer's own connection, close ours."""
-        calm = self._calm.get(peer.node_id)
+        idle = self._idle.get(peer.node_id)
         own = peer.dialled
-        if calm is None or not calm.asked or own is None or not isinstance(path, bytes) or not self._is_spare(peer):
+        if idle is None or not idle.asked or own is None or not isinstance(path, bytes) or not self._is_redundant(peer):
             return
-        del self._calm[peer.node_id]
+        del self._idle[peer.node_id]
         self._dialling.data.close(own)
         peer.spared = True
         self._greeter.greet(peer, path, now_s)
 
-    def take_back(self, peer: Peer, now_s: float) -> None:
+    def redial(self, peer: Peer, now_s: float) -> None:
         """Dial the peer again if our connection was closed as redundant."""
         if not peer.spared:
             return
@@ -87,9 +87,9 @@ class RedundantConnections:
 
     def forget(self, node_id: NodeId) -> None:
         """The node is gone."""
-        self._calm.pop(node_id, None)
+        self._idle.pop(node_id, None)
 
-    def _is_spare(self, peer: Peer) -> bool:
+    def _is_redundant(self, peer: Peer) -> bool:
         """Whether our connection looks redundant, and is ours to close."""
         state = self._state
         return (

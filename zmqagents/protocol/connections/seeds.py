@@ -21,7 +21,7 @@ REDIAL_S = 2.0  # of a seed whose node is gone
 @dataclass(slots=True)
 class _Seed:
     node_id: NodeId | None = None
-    """The node that answered last."""
+    """The node that last responded."""
     checked_s: float = -math.inf
     """When it was last dialled, or found to belong to a member."""
 
@@ -66,7 +66,7 @@ class Seeds:
         return [endpoint for endpoint, seed in self._seeds.items() if seed.node_id is None and endpoint not in taken]
 
     def has_unidentified(self, *, connected: bool = False) -> bool:
-        """Whether a node at a seed may yet give its id; with ``connected``, only if its connection is up."""
+        """Whether a node at a seed may yet identify itself; with ``connected``, only if its connection is up."""
         dials = [one.dial for one in self._unidentified() if not one.refused]
         if connected:
             return any(dial.up for dial in dials)
@@ -76,7 +76,7 @@ class Seeds:
         return bool(untried) and not untried <= self._member_endpoints()
 
     def tick(self, now_s: float) -> None:
-        """Dial seeds that belong to no member. The batch doubles while nobody answers at those already dialled."""
+        """Dial seeds that belong to no member. The batch doubles while nobody responds at those already dialled."""
         due = [(endpoint, seed) for endpoint, seed in self._seeds.items() if seed.checked_s + REDIAL_S <= now_s]
         if not due:
             return

@@ -58,7 +58,7 @@ class News:
             self._state.wake_by(self._due_s)
             return
         deaths: list[DeathEntry] = list(self._deaths.items())
-        for chunk in in_chunks([encoded for told in self._records.values() for encoded in told]):
+        for chunk in in_chunks([encoded for updates in self._records.values() for encoded in updates]):
             self._state.publish(encode_gossip(Delta(self._state.node_id, chunk, deaths)))
             deaths = []
         self._records.clear()

@@ -32,7 +32,7 @@ JOINS_WITHIN = 0.5
 heartbeats synchronise after an interval or two, as fireflies do, and an idle process wakes up once for all of them.
 With less than half, two groups could persist."""
 ENOUGH_TELL = 3
-"""In a large cluster, a newcomer is synchronised once so many members have sent it all they know."""
+"""In a large cluster, a newcomer is synchronised once so many members have sent it their tables."""
 
 
 class Sync:
@@ -45,15 +45,15 @@ class Sync:
     def __init__(
         self,
         state: NodeState,
-        listening: GossipSubscriptions,
+        subscriptions: GossipSubscriptions,
         replaced: Callable[[Record, Record], None],
         changed: Callable[[MemberChange, float], None],
         doubts: Callable[[NodeId, float], bool],
         now_s: float,
     ) -> None:
         self._state = state
-        self._listening = listening
-        self._news = News(state)
+        self._subscriptions = subscriptions
+        self._deltas = News(state)
         self._replaced = replaced
         self._changed = changed
         self._doubts = doubts
@@ -67,12 +67,12 @@ class Sync:
 
     @property
     def has_any(self) -> bool:
-        """Whether a full member has sent all it knows."""
+        """Whether a full member has sent its table."""
         return bool(self._synced_with)
 
     @property
     def has_enough(self) -> bool:
-        """Whether the cluster is large and enough of its members have sent all they know."""
+        """Whether the cluster is large and enough of its members have sent their tables."""
         return len(self._synced_with) >= ENOUGH_TELL and self._state.membership.live_count > FULL_MESH_MAX
 
     # -- our record --------------------------------------------------------------------------------------------
@@ -94,16 +94,16 @@ class Sync:
         for node_id in state.peers:
             state.dirty[node_id] = None
 
-    def tell_news(self, peer: Peer) -> None:
+    def queue_updates(self, peer: Peer) -> None:
         """Queue for the peer, ahead of data: our record if it lacks it, and any report of its own death to refute."""
         if peer.accused_version:
             peer.controls.append(f.SyncPush(0, True, [(peer.node_id, peer.accused_version)], pack_records([])))
             peer.accused_version = 0
         membership = self._state.membership
         if peer.told_version < membership.own.version:
-            news = membership.own_since(peer.told_version)
+            updates = membership.own_since(peer.told_version)
             peer.told_version = membership.own.version
-            peer.controls.insert(0, f.SyncPush(0, True, [], pack_records(news)))
+            peer.controls.insert(0, f.SyncPush(0, True, [], pack_records(updates)))
 
     # -- gossip ------------------------------------------------------------------------------------------------
 
@@ -113,11 +113,11 @@ class Sync:
         if self._heartbeat_at_s <= now_s:
             self._beat(now_s)
             state.membership.expire(now_s)
-            self._listening.watch_quiet(now_s)
+            self._subscriptions.watch_quiet(now_s)
             if not self.has_enough:
-                self._pull_unsynced(now_s)  # an answer may have been lost with its path
+                self._pull_unsynced(now_s)  # a response may have been lost with its path
         state.wake_by(self._heartbeat_at_s)
-        self._settle(now_s)
+        self._flush(now_s)
 
     def _beat(self, now_s: float) -> None:
         state = self._state
@@ -128,15 +128,15 @@ class Sync:
         )
         state.publish(encode_gossip(beat))
 
-    def _settle(self, now_s: float) -> None:
+    def _flush(self, now_s: float) -> None:
         """Bring the gossip connections up to date and publish pending updates."""
-        self._listening.settle(now_s)
-        self._news.flush(now_s)
+        self._subscriptions.settle(now_s)
+        self._deltas.flush(now_s)
 
     def heartbeat(self, beat: Heartbeat, now_s: float) -> Peer | None:
         """Handle a HEARTBEAT; returns the peer to pull from, if a pull is due because the tables differ.
 
-        One pull at a time: if this table differs from everybody's, a single answer repairs it.
+        One pull at a time: if this table differs from everybody's, a single response repairs it.
         """
         state = self._state
         if beat.source == state.node_id or state.membership.get(beat.source) is None:
@@ -148,7 +148,7 @@ class Sync:
             self._beat(now_s)
         if beat.digest == state.membership.digest and beat.live_count == state.membership.live_count:
             self._mismatches.pop(beat.source, None)
-            self._has_told(peer)
+            self._mark_synced(peer)
             return None
         seen = self._mismatches.get(beat.source, 0) + 1
         self._mismatches[beat.source] = seen
@@ -163,7 +163,7 @@ class Sync:
     def _pull_every_s(self) -> float:
         return max(PULL_EVERY_S, self._state.membership.live_count * ENTRY_BYTES / PULL_BYTES_PER_S)
 
-    def _has_told(self, peer: Peer) -> None:
+    def _mark_synced(self, peer: Peer) -> None:
         peer.sync.is_done = True
         if self._state.membership.is_quiet(peer.node_id):
             return
@@ -172,38 +172,38 @@ class Sync:
 
     def delta(self, delta: Delta, now_s: float) -> None:
         """Handle a DELTA."""
-        self._learn(delta.records, delta.dead, delta.source, now_s, relay=True)
+        self._merge_all(delta.records, delta.dead, delta.source, now_s, relay=True)
 
-    def _learn(
+    def _merge_all(
         self, records: Iterable[bytes], deaths: Iterable[f.DeathEntry], source: NodeId, now_s: float, *, relay: bool
     ) -> None:
-        """Merge what ``source`` passes on. An illegal item is reported as Strayed; the others still count."""
+        """Merge what ``source`` relays. An invalid item is reported as Strayed; the others still count."""
         membership = self._state.membership
         was_large = membership.is_large
         learned: list[tuple[MemberChange, bytes]] = []
-        buried: list[tuple[NodeId, int]] = []
+        dead: list[tuple[NodeId, int]] = []
         for encoded in membership.unheld(records):
             try:
                 change = self.merge(encoded, now_s)
             except RemoteProtocolError as error:
-                self._strayed(source, error)
+                self._reject(source, error)
             else:
                 if change is not None:
                     learned.append((change, encoded))
         for node_id, version in deaths:
             try:
                 if self._reported_dead(node_id, version, now_s):
-                    buried.append((node_id, version))
+                    dead.append((node_id, version))
             except RemoteProtocolError as error:
-                self._strayed(source, error)
+                self._reject(source, error)
         relay = relay and (was_large or membership.is_large)
         for change, encoded in learned:
             if relay or (change.record.node_id == source and self._may_be_missed(change)):
-                self._news.record(change.record.node_id, encoded)
+                self._deltas.record(change.record.node_id, encoded)
         if relay:
-            for node_id, version in buried:
-                self._news.death(node_id, version)
-        self._settle(now_s)
+            for node_id, version in dead:
+                self._deltas.death(node_id, version)
+        self._flush(now_s)
 
     def _may_be_missed(self, change: MemberChange) -> bool:
         """Whether others may not hear this change from its author's PUB, even in a full mesh.
@@ -221,7 +221,7 @@ class Sync:
         moved = old.gossip_endpoints != new.gossip_endpoints
         return moved or (activated and self._state.membership.live_count > CLIQUE_MAX)
 
-    def _strayed(self, source: NodeId, error: RemoteProtocolError) -> None:
+    def _reject(self, source: NodeId, error: RemoteProtocolError) -> None:
         self._state.counters.strays += 1
         self._state.effects.append(Strayed(source, error.code, f"passed on: {error}"))
 
@@ -251,14 +251,14 @@ class Sync:
         change = self.merge(encoded, now_s)
         joined = new and membership.get(node_id) is not None
         if change is not None and (membership.is_large or joined or self._may_be_missed(change)):
-            self._news.record(node_id, encoded)
-        self._settle(now_s)
+            self._deltas.record(node_id, encoded)
+        self._flush(now_s)
 
-    def bury(self, node_id: NodeId, version: int, now_s: float) -> None:
+    def declare_dead(self, node_id: NodeId, version: int, now_s: float) -> None:
         """This node's own connections show that the node is dead at ``version``: publish that."""
         if self._mark_dead(node_id, version, now_s):
-            self._news.death(node_id, version)
-        self._settle(now_s)
+            self._deltas.death(node_id, version)
+        self._flush(now_s)
 
     def _mark_dead(self, node_id: NodeId, version: int, now_s: float) -> bool:
         """Mark a node dead, or refute it if that is this node; returns whether it was a member until now."""
@@ -290,20 +290,20 @@ class Sync:
                 self.pull(peer, now_s)
 
     def link_up(self, peer: Peer, now_s: float) -> None:
-        """The link is up: tell the peer if this node has a tombstone for it, and pull if necessary."""
-        buried = self._state.membership.tombstone_version(peer.node_id)
-        if buried is not None:
-            self._state.control(peer, f.SyncPush(0, True, [(peer.node_id, buried)], pack_records([])))
+        """The link is up: notify the peer if this node has a tombstone for it, and pull if necessary."""
+        dead_version = self._state.membership.tombstone_version(peer.node_id)
+        if dead_version is not None:
+            self._state.control(peer, f.SyncPush(0, True, [(peer.node_id, dead_version)], pack_records([])))
         if peer.node_id == self._asked:
             self._asked = None
         elif peer.sync.is_done or self.has_enough:
             return
         elif not self._synced_with and now_s - self._first_pull_at_s < PULL_EVERY_S:
-            return  # wait for the first answer: it is the whole table, and makes the next ones short
+            return  # wait for the first response: it is the whole table, and makes the next ones short
         self.pull(peer, now_s)
 
     def pulled(self, peer: Peer, frame: f.SyncPull, now_s: float) -> None:
-        """Answer a SYNC_PULL."""
+        """Respond to a SYNC_PULL."""
         chunks, deaths, wanted = self._state.membership.newer_than(frame.entries)
         for index, chunk in enumerate(chunks):
             last = index == len(chunks) - 1
@@ -319,10 +319,10 @@ class Sync:
     def pushed(self, peer: Peer, frame: f.SyncPush, now_s: float) -> None:
         """Handle a SYNC_PUSH. Raises RemoteProtocolError if its payload is not an array of records."""
         relay = frame.token == 0 or len(self._synced_with) > 0
-        self._learn(unpack_records(frame.payload), frame.dead, peer.node_id, now_s, relay=relay)
+        self._merge_all(unpack_records(frame.payload), frame.dead, peer.node_id, now_s, relay=relay)
         if frame.token and frame.last:
             first = not self._synced_with
-            self._has_told(peer)
+            self._mark_synced(peer)
             if first:
                 self._pull_unsynced(now_s)
 

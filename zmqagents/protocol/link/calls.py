@@ -1,11 +1,11 @@
-"""Outgoing calls that wait for an answer, and incoming calls being served (SPEC.md section 8.2).
+"""Outgoing calls that wait for a response, and incoming calls being served (SPEC.md section 8.2).
 
-A pending call ends exactly once: the first of answer, deadline, cancellation or loss of the peer removes it from the
-table, and anything later finds nothing. It occupies its peer's window (section 5) until it is answered, even if its
+A pending call ends exactly once: the first of response, deadline, cancellation or loss of the peer removes it from the
+table, and anything later finds nothing. It occupies its peer's window (section 5) until the response, even if its
 caller has abandoned it, because its handler may still run. So neither the calls that a peer serves for us, nor the
 frames queued for it here (CANCELs included), ever exceed the windows. A peer that far exceeds them here is at fault.
 
-A handler may run for minutes, and a caller that waits for room waits for handlers. Separate windows limit that: a small
+A handler may run for minutes, and a caller that waits for capacity waits for handlers. With separate windows, a small
 call never waits for the handler of a large one, and a nested call never waits for handlers that may be waiting for it.
 (Nested calls could still fill their own window with calls that wait for each other. It is so large that only a faulty
 program gets there; the calls then fail as others do.) Rejected: one window per nesting depth, which can't deadlock, but
@@ -27,7 +27,7 @@ from zmqagents.protocol.wire.ids import AgentKey, CallId, ChainId, NodeId
 
 
 class Adoption(NamedTuple):
-    """The token of an ADOPT call, which the core itself makes to move an agent."""
+    """The token of an ADOPT call, which the core itself makes to migrate an agent."""
 
     key: AgentKey
     to: NodeId
@@ -83,7 +83,7 @@ class CallLimits:
 
 @dataclass(slots=True)
 class PartsIn:
-    """The parts of an answer at its caller: what they weigh, all together."""
+    """The cumulative weights of a streamed response, at its caller."""
 
     granted_bytes: int
     """The last credit."""
@@ -93,7 +93,7 @@ class PartsIn:
 
 @dataclass(slots=True)
 class PartsOut:
-    """The parts of an answer at the agent's node: what they weigh, all together."""
+    """The cumulative weights of a streamed response, at the agent's host."""
 
     credit_bytes: int
     sent_bytes: int = 0
@@ -108,7 +108,7 @@ class Pending(Struct, Generic[TokenT]):
     weight_bytes: int
     load: Load
     parts: PartsIn | None = None
-    """Set if the caller wants the answer in parts."""
+    """Set if the caller wants a streamed response."""
 
 
 def _loads() -> tuple[Load, ...]:
@@ -117,11 +117,11 @@ def _loads() -> tuple[Load, ...]:
 
 @dataclass(slots=True)
 class _Unanswered:
-    """The calls that one peer has yet to answer."""
+    """The calls that one peer has yet to respond to."""
 
     loads: tuple[Load, ...] = field(default_factory=_loads)
     """By window."""
-    given_up: dict[CallId, tuple[Load, int]] = field(default_factory=dict)
+    abandoned: dict[CallId, tuple[Load, int]] = field(default_factory=dict)
     """The abandoned ones among them: the load that counts each, and its weight."""
 
 
@@ -146,12 +146,12 @@ class PendingCalls(Generic[TokenT]):
         return self._last_id
 
     def has_room(self, peer: NodeId, window: Window = SMALL) -> bool:
-        """Whether that window of the peer has room for one more call."""
+        """Whether that window of the peer has capacity for one more call."""
         unanswered = self._unanswered.get(peer)
         return unanswered is None or unanswered.loads[window].fits(*self._limits[window])
 
     def unanswered(self, peer: NodeId) -> int:
-        """Number of calls that the peer has yet to answer, including abandoned ones."""
+        """Number of calls that the peer has yet to respond to, including abandoned ones."""
         unanswered = self._unanswered.get(peer)
         return 0 if unanswered is None else sum([load.count for load in unanswered.loads])
 
@@ -181,14 +181,14 @@ class PendingCalls(Generic[TokenT]):
         heapq.heapify(self._deadlines)
 
     def end(self, call_id: CallId, peer: NodeId) -> Pending[TokenT] | None:
-        """Handle an answer from ``peer``; None (and counted as late) if the call has ended or was not for that peer."""
+        """Handle a response from ``peer``; None (counted as late) if the call has ended or was not for that peer."""
         pending = self.calls.get(call_id)
         unanswered = self._unanswered.get(peer)
         if unanswered is None or pending is None or pending.peer != peer:
             self.late_answers += 1
-            given_up = None if unanswered is None else unanswered.given_up.pop(call_id, None)
-            if given_up is not None:
-                load, weight_bytes = given_up
+            abandoned = None if unanswered is None else unanswered.abandoned.pop(call_id, None)
+            if abandoned is not None:
+                load, weight_bytes = abandoned
                 load.remove(weight_bytes)
             return None
         del self.calls[call_id]
@@ -199,7 +199,7 @@ class PendingCalls(Generic[TokenT]):
         """The caller no longer waits for the call; None if it has ended already."""
         pending = self.calls.pop(call_id, None)
         if pending is not None:
-            self._unanswered[pending.peer].given_up[call_id] = pending.load, pending.weight_bytes
+            self._unanswered[pending.peer].abandoned[call_id] = pending.load, pending.weight_bytes
         return pending
 
     def lose_peer(self, peer: NodeId) -> list[tuple[CallId, TokenT]]:
@@ -240,7 +240,7 @@ class Serving(Struct, Generic[TokenT]):
     load: Load
     token: TokenT | None = None
     parts: PartsOut | None = None
-    """Set if the caller wants the answer in parts."""
+    """Set if the caller wants a streamed response."""
 
 
 class ServedCalls(Generic[TokenT]):
@@ -249,7 +249,7 @@ class ServedCalls(Generic[TokenT]):
     def __init__(self, limits: CallLimits | None = None) -> None:
         self._limits = (limits or CallLimits()).by_window()
         self.calls: dict[tuple[NodeId, CallId], Serving[TokenT]] = {}
-        """Those that still need an answer."""
+        """Those that still need a response."""
         self._loads: dict[NodeId, tuple[Load, ...]] = {}
 
     def __len__(self) -> int:
@@ -271,14 +271,14 @@ class ServedCalls(Generic[TokenT]):
         self.calls[key] = Serving(weight_bytes, load)
 
     def attach(self, peer: NodeId, call_id: CallId, token: TokenT) -> Serving[TokenT] | None:
-        """Set the token that ``get`` returns for the call; None if it no longer needs an answer."""
+        """Set the token that ``get`` returns for the call; None if it no longer needs a response."""
         serving = self.calls.get((peer, call_id))
         if serving is not None:
             serving.token = token
         return serving
 
     def end(self, peer: NodeId, call_id: CallId) -> bool:
-        """The handler has ended; False if the call no longer needs an answer."""
+        """The handler has ended; False if the call no longer needs a response."""
         serving = self.calls.pop((peer, call_id), None)
         if serving is None:
             return False

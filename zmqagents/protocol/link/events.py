@@ -1,8 +1,8 @@
 """Events on both sides of one link that are not yet finished (SPEC.md sections 5 and 8.5).
 
-The sender keeps them until EVENT_DONE, so that they can go to their agents' next home if the peer is lost, and counts
-them, so that a peer that handles them slowly slows the publisher rather than fill somebody's memory. The receiver
-counts too, for a sender that doesn't.
+The sender retains them until EVENT_DONE, so that they can go to their agents' next home if the peer is lost. It also
+counts them, so that a slow peer slows the publisher instead of filling memory. The receiver counts too, to detect a
+sender that ignores the window.
 
 One large event can fill the window for as long as its handler runs. So the bytes of large events don't count against
 small ones, if the receiver has the feature SMALL_EVENTS.
@@ -34,12 +34,12 @@ class EventLimits:
 
 
 class Receipt(Struct, eq=False, gc=False):
-    """An event that came, from a peer or from this node, for agents here."""
+    """Tracks an event for local agents, received from a peer or from this node."""
 
     unfinished: int
     """The recipients that have not finished it."""
     inbox: EventInbox | None = None
-    """That of the peer's link in the life in which it came; None for an event of this node."""
+    """The inbox of the session in which it arrived; None for an event of this node."""
     number: int = 0
     """Its sequence number there."""
     weight_bytes: int = 0
@@ -48,24 +48,24 @@ class Receipt(Struct, eq=False, gc=False):
     """The recipients that have finished it, if there are others that have not."""
 
     def finish(self, recipients: int = 1) -> bool:
-        """So many of its recipients have finished it. Returns whether its sender is to be told that all have."""
+        """Count recipients that have finished it. Returns whether to notify its sender that all have."""
         self.unfinished -= recipients
         inbox = self.inbox
         if self.unfinished or inbox is None:
             return False
-        load = inbox.load  # as its ``remove``, whose call would take longer than what it does
+        load = inbox.load  # ``Load.remove``, inlined to save a call per event
         load.count -= 1
         load.weight_bytes -= self.weight_bytes
         if self.weight_bytes > SMALL_BYTES:
             inbox.large_bytes -= self.weight_bytes
         if self.hops:
-            inbox.onward.remove(self.hops)
+            inbox.forwarded.remove(self.hops)
         inbox.done.append(self.number)
         return True
 
 
 class Origin(NamedTuple):
-    """Where an event is from that this node forwards: the peer, the receipt to finish, and the hops when it came."""
+    """The source of an event that this node forwards: the peer, the receipt to finish, and its hops on arrival."""
 
     peer: NodeId
     receipt: Receipt
@@ -73,7 +73,7 @@ class Origin(NamedTuple):
 
 
 class Sent(Struct, eq=False, gc=False):
-    """An event on its way to one node."""
+    """An event in transit to one node."""
 
     event: Event
     weight_bytes: int
@@ -84,8 +84,8 @@ class Sent(Struct, eq=False, gc=False):
     """Whether the loss of the link counts as one of its crashes."""
 
 
-class _Onward:
-    """How many events that have made hops are unfinished on a link."""
+class _HopCounts:
+    """The number of forwarded events that are unfinished on a link, by hop count."""
 
     __slots__ = ("_counts",)
 
@@ -110,23 +110,23 @@ class _Onward:
 class EventOutbox:
     """The unfinished events of one link, by sequence number.
 
-    A publisher asks ``has_room`` first, and waits. Events that this node only sends on, and those that had another
-    home, can't: those beyond the window are kept here until it has room. They are bounded where they came from.
+    A publisher checks ``has_room`` first, and waits. Forwarded and redelivered events can't wait at their source,
+    so those beyond the window are deferred here. The windows of their sources bound them.
 
     Events may go in circles while nodes disagree. Then two nodes could fill each other's windows with events that each
-    has to send back, and wait for ever. So one event of each count of hops always has room, if none that has come
-    farther is unfinished: those that have come farthest go on, and at the latest end where no further hop is allowed
+    has to send back, and deadlock. So one event per hop count may exceed the window, if none with more hops is
+    unfinished: the events with the most hops always progress, and end at the hop limit at the latest
     (after P. M. Merlin and P. J. Schweitzer: Deadlock Avoidance in Store-and-Forward Networks, 1980).
     """
 
-    __slots__ = ("_events", "_large_bytes", "_later", "_limits", "_load", "_onward")
+    __slots__ = ("_events", "_forwarded", "_large_bytes", "_later", "_limits", "_load")
 
     def __init__(self, limits: EventLimits | None = None) -> None:
         self._limits = limits or EventLimits()
         self._events: dict[int, Sent] = {}
         self._later: dict[int, deque[Sent]] = {}
-        """Those that are kept, by hops."""
-        self._onward = _Onward()
+        """The deferred events, by hop count."""
+        self._forwarded = _HopCounts()
         self._load = Load()
         self._large_bytes = 0
 
@@ -139,7 +139,7 @@ class EventOutbox:
             yield from waiting
 
     def has_room(self, hops: int = 0, *, small: bool = False) -> bool:
-        """Whether one more event that has made so many hops may be sent; always, if there is none.
+        """Whether one more event with that hop count may be sent; always, if none is unfinished.
 
         ``small`` says that the event is small, and that the peer has the feature SMALL_EVENTS.
         """
@@ -149,15 +149,15 @@ class EventOutbox:
         weight_bytes = load.weight_bytes - self._large_bytes if small else load.weight_bytes
         if load.count < limits.window_events and weight_bytes < limits.window_bytes:
             return True
-        return not load.count or (hops > 0 and not self._onward.has_any_from(hops))
+        return not load.count or (hops > 0 and not self._forwarded.has_any_from(hops))
 
     def keep(self, sent: Sent) -> None:
-        """The event is to be sent when there is room, in its turn."""
+        """Queue the event until the window has capacity."""
         self._later.setdefault(sent.event.hops, deque()).append(sent)
 
     def take(self, *, small_events: bool = False) -> Sent | None:
-        """The next event that was kept and that there is room for now; ``small_events`` is the peer's feature."""
-        hops = max(self._later, default=None)  # if it has no room, none has
+        """The next deferred event that fits into the window; ``small_events`` is the peer's feature."""
+        hops = max(self._later, default=None)  # if this one doesn't fit, none does
         if hops is None:
             return None
         waiting = self._later.pop(hops)
@@ -169,14 +169,14 @@ class EventOutbox:
 
     def take_kept(self) -> list[Sent]:
         """Remove and return all that wait for the window."""
-        later, self._later = self._later, {}
-        return [sent for hops in sorted(later, reverse=True) for sent in later[hops]]
+        deferred, self._later = self._later, {}
+        return [sent for hops in sorted(deferred, reverse=True) for sent in deferred[hops]]
 
     def sent(self, number: int, sent: Sent) -> None:
-        """The event left with this sequence number."""
+        """The event was sent with this sequence number."""
         self._events[number] = sent
         if sent.event.hops:
-            self._onward.add(sent.event.hops)
+            self._forwarded.add(sent.event.hops)
         load = self._load
         load.count += 1
         load.weight_bytes += sent.weight_bytes
@@ -184,7 +184,7 @@ class EventOutbox:
             self._large_bytes += sent.weight_bytes
 
     def done(self, numbers: Iterable[int]) -> list[Sent]:
-        """EVENT_DONE came; returns those of the numbers that were unfinished."""
+        """Handle an EVENT_DONE; returns the events among ``numbers`` that were unfinished."""
         finished: list[Sent] = []
         take = self._events.pop
         for number in numbers:
@@ -192,7 +192,7 @@ class EventOutbox:
             if sent is not None:
                 finished.append(sent)
                 if sent.event.hops:
-                    self._onward.remove(sent.event.hops)
+                    self._forwarded.remove(sent.event.hops)
         self._load.count -= len(finished)
         self._load.weight_bytes -= sum([sent.weight_bytes for sent in finished])
         if self._large_bytes:
@@ -208,7 +208,7 @@ class EventOutbox:
         return sent.event
 
     def drain(self, *, crashed: bool = False) -> list[Sent]:
-        """The link was reset: everything unfinished, and what was kept, in order.
+        """The link was reset: remove and return the unfinished and the deferred events, in order.
 
         Only the starts of suspects are reported, so any other event may have been running when the peer ``crashed``.
         """
@@ -217,39 +217,39 @@ class EventOutbox:
             sent.blamed = crashed and (sent.blamed or not sent.event.crashes)
         events += self.take_kept()
         self._events.clear()
-        self._onward = _Onward()
+        self._forwarded = _HopCounts()
         self._load = Load()
         self._large_bytes = 0
         return events
 
 
 class EventInbox:
-    """The events of one life of a link that are being handled here."""
+    """The events of one session of a link that are being handled here."""
 
-    __slots__ = ("_limits", "done", "large_bytes", "load", "onward")
+    __slots__ = ("_limits", "done", "forwarded", "large_bytes", "load")
 
     def __init__(self, limits: EventLimits | None = None) -> None:
         self._limits = limits or EventLimits()
-        self.onward = _Onward()
+        self.forwarded = _HopCounts()
         self.load = Load()
         self.large_bytes = 0
         """The share of large events in ``load``."""
         self.done: list[int] = []
-        """The sequence numbers of those that are finished, until the peer is told."""
+        """The sequence numbers of finished events, until the peer is notified."""
 
     def __len__(self) -> int:
         return self.load.count
 
     def came(self, number: int, weight: int, recipients: int = 1, hops: int = 0) -> Receipt:
-        """An event of that weight, for so many agents, came with this sequence number.
+        """Register a received event by its sequence number, weight and number of recipients.
 
-        RemoteProtocolError if the peer, sending it, ignores its window.
+        Raises RemoteProtocolError if the peer ignores its window.
         """
         load, limits = self.load, self._limits
         if hops:
             hops = min(hops, MAX_EVENT_HOPS)
-            self._came_on(weight, hops)
-        elif load.count < limits.window_events and load.weight_bytes < limits.window_bytes:  # as it is most of the time
+            self._admit_forwarded(weight, hops)
+        elif load.count < limits.window_events and load.weight_bytes < limits.window_bytes:  # the usual case
             load.count += 1
             load.weight_bytes += weight
         else:
@@ -262,10 +262,10 @@ class EventInbox:
         window_bytes = self._limits.window_bytes + (self.large_bytes if weight <= SMALL_BYTES else 0)
         self.load.admit(weight, "events", self._limits.window_events, window_bytes)
 
-    def _came_on(self, weight: int, hops: int) -> None:
-        """It was sent on, and may have had room for that reason alone."""
-        if self.onward.has_any_from(hops):
+    def _admit_forwarded(self, weight: int, hops: int) -> None:
+        """Admit a forwarded event, which may exceed the window."""
+        if self.forwarded.has_any_from(hops):
             self._admit(weight)
         else:
             self.load.add(weight)
-        self.onward.add(hops)
+        self.forwarded.add(hops)

@@ -5,7 +5,7 @@ paths below lose, duplicate or reorder. A reset reports which frames certainly n
 
 How: as TCP (sequence numbers, cumulative acknowledgements, a window), but on whole frames. Rejected: retransmission by
 timer, as in TCP, because a peer whose program is busy for a minute acknowledges nothing and would be flooded. Instead,
-a PING follows the data on the same path, and only its answer proves a loss. Rejected: numbering envelopes instead of
+a PING follows the data on the same path, and only its PONG proves a loss. Rejected: numbering envelopes instead of
 frames, because retransmitted frames are batched differently.
 """
 
@@ -37,14 +37,14 @@ class Greeting(Enum):
     """How to react to a HELLO or WELCOME."""
 
     IGNORE = auto()  # it belongs to an earlier session
-    GREET = auto()  # the peer refers to an earlier session of ours: answer with our own HELLO
+    GREET = auto()  # the peer refers to an earlier session of ours: respond with our own HELLO
     ADOPTED = auto()  # the link is up; unacknowledged frames will be sent again
-    RESET_FIRST = auto()  # the peer has lost the link: call ``reset`` before going on
+    RESET_FIRST = auto()  # the peer has lost the link: call ``reset`` before continuing
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkLimits:
-    """Bounds and times of SPEC.md section 5."""
+    """The limits and intervals of SPEC.md section 5."""
 
     window_frames: int = 1_024
     window_bytes: int = 32 << 20
@@ -89,15 +89,15 @@ class Link:
     __slots__ = (
         "_ack_at_s",
         "_delivered",
+        "_gap_reported_at",
         "_gap_seen",
-        "_gap_told_at",
-        "_greeting_out",
+        "_hello_pending",
         "_highest_sent",
         "_inflight_bytes",
         "_large",
         "_limits",
         "_next_number",
-        "_outlived",
+        "_previous_peer_session",
         "_probe",
         "_probe_at_s",
         "_probe_token",
@@ -122,7 +122,7 @@ class Link:
         self._limits = limits or LinkLimits()
         self._whole_bytes = self._limits.pieces.whole_bytes
         self.counters = LinkCounters()
-        self._outlived = 0
+        self._previous_peer_session = 0
         """The newest session of the peer that was adopted before the last reset."""
         self._start(session)
 
@@ -141,9 +141,9 @@ class Link:
         self._waiting_bytes = 0  # queued or unacknowledged
         self._delivered = 0
         self._gap_seen = False
-        self._gap_told_at = -1
+        self._gap_reported_at = -1
         """The last number delivered before the last gap that was reported; each gap is reported once."""
-        self._greeting_out = False
+        self._hello_pending = False
         """Whether a HELLO of ours is unanswered."""
         self._unacked_in = 0
         self._ack_at_s: float | None = None
@@ -166,24 +166,24 @@ class Link:
         return number
 
     def cancel(self, call_id: CallId) -> None:
-        """Send CANCEL, and stop sending the call's payload if it travels in pieces."""
+        """Send CANCEL, and stop sending the call's payload if it is fragmented."""
         if self._large:
             self._large.give_up(call_id)
         self.send(f.Cancel(call_id))
 
-    def _cut(self, now_s: float) -> None:
-        """Queue the pieces that may leave now, behind other frames."""
-        while self._large.has_piece:
-            piece = self._large.next_piece(self._next_number, now_s)
-            self.send(piece, len(piece.payload))
+    def _queue_fragments(self, now_s: float) -> None:
+        """Queue the fragments that may be sent now, behind other frames."""
+        while self._large.has_fragment:
+            fragment = self._large.next_piece(self._next_number, now_s)
+            self.send(fragment, len(fragment.payload))
 
     def has_room(self) -> bool:
-        """Whether a small new frame would leave with the next ``transmit``, rather than wait for acknowledgements."""
+        """Whether a small new frame would be sent with the next ``transmit``, rather than wait for acknowledgements."""
         waiting = len(self._queued) + len(self._unacked)
         return not waiting or (waiting < self._limits.window_frames and self._waiting_bytes < self._limits.window_bytes)
 
     def is_half_empty(self) -> bool:
-        """Whether the parts of answers may leave now: the other half of the window is for calls and events."""
+        """Whether parts of responses may be sent now: the other half of the window is for calls and events."""
         waiting = len(self._queued) + len(self._unacked)
         limits = self._limits
         return not waiting or (waiting < limits.window_frames // 2 and self._waiting_bytes < limits.window_bytes // 2)
@@ -208,7 +208,7 @@ class Link:
         return self._next_number > 1 or self._delivered > 0
 
     def _admits(self, size_bytes: int) -> bool:
-        """Whether the window has room for a frame of ``size_bytes``; an empty window accepts any."""
+        """Whether the window has capacity for a frame of ``size_bytes``; an empty window accepts any."""
         limits = self._limits
         return not self._unacked or (
             len(self._unacked) < limits.window_frames and self._inflight_bytes + size_bytes <= limits.window_bytes
@@ -221,7 +221,7 @@ class Link:
         """Whether ``transmit`` would return anything now."""
         if not self.up:
             return False
-        if self._can_take() or self._large.has_piece:
+        if self._can_take() or self._large.has_fragment:
             return True
         due = self.deadline_s()
         return due is not None and due <= now_s
@@ -232,7 +232,7 @@ class Link:
             return []
         messages: list[list[f.Part]] = []
         if self._large.frames:
-            self._cut(now_s)
+            self._queue_fragments(now_s)
         while self._queued:
             first = self._queued[0].number
             frames = self._take_batch()
@@ -268,17 +268,17 @@ class Link:
     def _fitting(self) -> list[Queued]:
         """The first of the queue, as many as the window and one envelope admit; an empty window admits any frame."""
         queued, limits = self._queued, self._limits
-        most = min(limits.batch_frames, limits.window_frames - len(self._unacked))
-        most_bytes = self._large.envelope_bytes if self._large.flying else limits.batch_bytes
-        if len(queued) <= most and self._waiting_bytes <= min(most_bytes, limits.window_bytes):
-            return queued.copy()  # as it is most of the time
-        room_bytes = limits.window_bytes - self._inflight_bytes
+        max_frames = min(limits.batch_frames, limits.window_frames - len(self._unacked))
+        max_bytes = self._large.envelope_bytes if self._large.in_flight else limits.batch_bytes
+        if len(queued) <= max_frames and self._waiting_bytes <= min(max_bytes, limits.window_bytes):
+            return queued.copy()  # the usual case
+        free_bytes = limits.window_bytes - self._inflight_bytes
         size_bytes = 0
-        for count, entry in enumerate(queued[:most]):
+        for count, entry in enumerate(queued[:max_frames]):
             size_bytes += entry.size_bytes
-            if (size_bytes > most_bytes and count) or (size_bytes > room_bytes and (count or self._unacked)):
+            if (size_bytes > max_bytes and count) or (size_bytes > free_bytes and (count or self._unacked)):
                 return queued[:count]
-        return queued[:most]
+        return queued[:max_frames]
 
     def _encode_batch(self, first: int, frames: list[f.Frame], messages: list[list[f.Part]]) -> None:
         """Encode frames, numbered from ``first``, as one envelope, or as several if the header would be too large."""
@@ -323,7 +323,7 @@ class Link:
 
     def path_usable(self) -> None:
         """A path is usable, and the caller sends HELLO on it (SPEC.md section 4)."""
-        self._greeting_out = True
+        self._hello_pending = True
         if self.status is Status.IDLE:
             self.status = Status.GREETING
 
@@ -334,7 +334,7 @@ class Link:
         if session < self.peer_session or session == 0:
             self.counters.stale_envelopes += 1
             return Greeting.IGNORE
-        if known_session == 0 and session <= self._outlived and session != self.peer_session:
+        if known_session == 0 and session <= self._previous_peer_session and session != self.peer_session:
             return Greeting.GREET  # frames of that session were delivered before the last reset
         if self.status is Status.UP and session > self.peer_session:
             return Greeting.RESET_FIRST
@@ -348,7 +348,7 @@ class Link:
             return Greeting.IGNORE
         if self.status is Status.UP and session > self.peer_session:
             return Greeting.RESET_FIRST
-        if self.status is Status.UP and not self._greeting_out:
+        if self.status is Status.UP and not self._hello_pending:
             return Greeting.IGNORE  # a duplicate: nothing has been lost since the first
         self._adopt(session)
         return Greeting.ADOPTED
@@ -357,12 +357,12 @@ class Link:
         self.peer_session = session
         self.status = Status.UP
         self.up = True
-        self._greeting_out = False
+        self._hello_pending = False
         self._probe_wait_s = self._limits.probe_after_s
         self.resend()
 
     def reset(self, session: int) -> Abandoned:
-        """End both directions and start anew with ``session``, which must be greater; returns the unfinished frames."""
+        """End both directions and restart with ``session``, which must be greater; returns the unfinished frames."""
         if session <= self.session:
             raise LocalProtocolError(f"session {session} does not follow {self.session}")
         left: list[tuple[float, Queued]] = [(entry.number, entry) for entry in (*self._unacked, *self._queued)]
@@ -374,7 +374,7 @@ class Link:
         abandoned = Abandoned(
             [entry for last, entry in left if last <= sent], [entry for last, entry in left if last > sent]
         )
-        self._outlived = max(self._outlived, self.peer_session)
+        self._previous_peer_session = max(self._previous_peer_session, self.peer_session)
         self._start(session)
         return abandoned
 
@@ -406,7 +406,7 @@ class Link:
 
     def _acknowledged(self, ack: int, now_s: float) -> None:
         unacked = self._unacked
-        if self._large.flying:
+        if self._large.in_flight:
             self._large.acknowledged(ack, now_s)
         if self._queued and self._queued[0].number <= ack:  # queued for retransmission, but it had arrived
             self._waiting_bytes -= _take_until(self._queued, ack)
@@ -422,9 +422,9 @@ class Link:
 
     def _deliver(self, first: int, frames: list[f.DataFrame], now_s: float) -> list[tuple[int, f.DataFrame]]:
         expected = self._delivered + 1
-        if first > expected:  # these come again, with what is missing
-            if self._gap_told_at != self._delivered:
-                self._gap_told_at = self._delivered
+        if first > expected:  # these will be retransmitted after the missing ones
+            if self._gap_reported_at != self._delivered:
+                self._gap_reported_at = self._delivered
                 self._gap_seen = True
                 self._ack_at_s = now_s
                 self.counters.gaps += 1
@@ -452,7 +452,7 @@ class Link:
             self.resend()
 
     def pong(self, frame: f.Pong, ack: int) -> None:
-        """Handle a PONG. If it answers our last PING and ``ack``, from its header, lacks frames, these are lost."""
+        """Handle a PONG. If it is for our last PING, the frames that its header's ``ack`` omits are lost."""
         if self._probe is not None and frame.token == self._probe[0]:
             last = self._probe[1]
             self._probe = None

@@ -1,16 +1,16 @@
 """Fragmentation of large payloads, interleaved with other frames (SPEC.md section 5.1).
 
 Guarantee: a small frame waits only for the bytes that are in flight already, never for the rest of a large payload;
-several large payloads share the line evenly; the events of one publisher stay in order; the memory that a peer can make
-this node use is bounded.
+several large payloads share the bandwidth evenly; the events of one publisher stay in order; the memory that a peer can
+make this node use is bounded.
 
 How: a frame with a large payload is sent at once as LARGE, without the payload. That gives it its place in the order,
 announces the size before any memory is allocated, and gives EVENT_DONE a number to name. The payload follows in PIECEs,
 which get their sequence numbers just before they leave. They are data frames of the link, which handles losses.
 
-The number of pieces in flight decides how long a small frame waits behind them, and whether the line is ever idle. No
-fixed window suits both a LAN and a slow line, so ``Pace`` controls it by delay, as TCP Vegas and LEDBAT (RFC 6817) do:
-whatever exceeds the shortest round trip seen was spent in queues.
+The bytes in flight decide how long a small frame waits behind them, and whether the path is ever idle. No
+fixed window suits both a LAN and a slow network, so ``Pace`` controls it by delay, as TCP Vegas and LEDBAT
+(RFC 6817) do: whatever exceeds the shortest round trip seen was spent in queues.
 
 Rejected: a separate connection for large messages, which doubles the sockets and heartbeats of each pair, and needs an
 order between the two. Rejected: cutting up the encoded frame, header included, because the payload would have to be
@@ -34,21 +34,21 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, CallId
 
 Dividable: TypeAlias = f.Request | f.Reply | f.AnswerPart | f.Event | f.Agent
-"""Frames whose payload may travel in pieces."""
+"""Frames whose payload may travel in fragments."""
 
 
 class Gathering(Protocol):
-    """A buffer for the pieces of one payload."""
+    """A buffer for the fragments of one payload."""
 
-    def write(self, piece: f.Part, /) -> object:
-        """Append the next piece."""
+    def write(self, fragment: f.Part, /) -> object:
+        """Append the next fragment."""
 
     def getvalue(self) -> f.MessagePayload:
-        """The whole payload, after the last piece."""
+        """The whole payload, after the last fragment."""
 
 
 Gather: TypeAlias = Callable[[Dividable, int], Gathering]
-"""Makes the buffer for a frame's payload of that many bytes."""
+"""Creates the buffer for a frame's payload of that many bytes."""
 
 
 def in_memory(_frame: Dividable, size_bytes: int) -> Gathering:
@@ -57,9 +57,9 @@ def in_memory(_frame: Dividable, size_bytes: int) -> Gathering:
 
 
 MAX_ANNOUNCED = 32_768
-"""Incomplete LARGEs to accept: more than the windows of calls, answers and events allow."""
+"""Incomplete LARGEs to accept: more than the windows of calls, responses and events allow."""
 QUEUE_S = 0.02
-"""Target for the queueing delay that pieces cause: far above the jitter of a LAN."""
+"""Target for the queueing delay that fragments cause: far above the jitter of a LAN."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,46 +69,54 @@ class PieceLimits:
     whole_bytes: int = 5 << 18
     """The largest payload to send in one frame: fragmentation costs CPU time."""
     least_piece_bytes: int = 1 << 16
-    """The smallest piece, except for the last: leaves room for other frames on a slow line."""
+    """The smallest fragment, except for the last: lets other frames through on a slow network."""
     most_piece_bytes: int = 1 << 18
-    """The largest piece, for fast lines: a single ZeroMQ part, which needs no joining."""
+    """The largest fragment, for fast networks: a single ZeroMQ part, which needs no joining."""
     shared_bytes: int = 256 << 20
     """Total size of the payloads in flight at the same time: two of the largest. A receiver accepts no more."""
     most_bytes: int = 8 << 20
-    """The most bytes of unacknowledged pieces: keeps 1 GB/s busy while either program is busy for 8 ms."""
+    """The most bytes of unacknowledged fragments: keeps 1 GB/s busy while either program is busy for 8 ms."""
 
 
 class Pace:
-    """Congestion window for pieces: what the line carries in its shortest round trip plus ``QUEUE_S``.
+    """Congestion window for fragments: what the path carries in its shortest round trip plus ``QUEUE_S``.
 
-    It is updated once per round, that is, for the pieces that were in flight together. Only the shortest round trip of
-    a round counts, so that jitter isn't taken for a queue. That needs at least ``ROUND_PIECES`` pieces in flight.
+    It is updated once per round, that is, for the fragments that were in flight together. Only a round's shortest round
+    trip counts, so that jitter isn't mistaken for a queue. That needs at least ``ROUND_PIECES`` in flight.
     """
 
     ROUND_PIECES = 4
 
-    __slots__ = ("_least_s", "_limits", "_round_bytes", "_round_ends", "_shortest_s", "piece_bytes", "window_bytes")
+    __slots__ = (
+        "_limits",
+        "_round_bytes",
+        "_round_ends",
+        "_round_min_s",
+        "_shortest_s",
+        "piece_bytes",
+        "window_bytes",
+    )
 
     def __init__(self, limits: PieceLimits) -> None:
         self._limits = limits
         self._set_window(self.ROUND_PIECES * limits.least_piece_bytes)
         self._shortest_s = math.inf
         self._round_ends = 0
-        """The sequence number of this round's last piece."""
+        """The sequence number of this round's last fragment."""
         self._round_bytes = 0
-        self._least_s = math.inf
+        self._round_min_s = math.inf
 
-    def acknowledged(self, number: int, took_s: float, flying_bytes: int, last_sent: int) -> None:
-        """A piece was acknowledged ``took_s`` after it was sent; until now ``flying_bytes`` were in flight."""
-        self._round_bytes = max(self._round_bytes, flying_bytes)
-        self._least_s = min(self._least_s, took_s)
+    def acknowledged(self, number: int, took_s: float, in_flight_bytes: int, last_sent: int) -> None:
+        """A fragment was acknowledged ``took_s`` after it was sent; until now ``in_flight_bytes`` were in flight."""
+        self._round_bytes = max(self._round_bytes, in_flight_bytes)
+        self._round_min_s = min(self._round_min_s, took_s)
         if number < self._round_ends:
             return
-        self._shortest_s = min(self._shortest_s, self._least_s)
-        is_free = self._least_s - self._shortest_s < QUEUE_S / 2
-        growth = 2.0 if is_free else (self._shortest_s + QUEUE_S) / self._least_s
+        self._shortest_s = min(self._shortest_s, self._round_min_s)
+        is_free = self._round_min_s - self._shortest_s < QUEUE_S / 2
+        growth = 2.0 if is_free else (self._shortest_s + QUEUE_S) / self._round_min_s
         self._set_window(int(self._round_bytes * growth))
-        self._round_ends, self._round_bytes, self._least_s = last_sent, 0, math.inf
+        self._round_ends, self._round_bytes, self._round_min_s = last_sent, 0, math.inf
 
     def _set_window(self, window_bytes: int) -> None:
         limits = self._limits
@@ -127,11 +135,11 @@ class _Outgoing(Struct, eq=False):
     weight_bytes: int
     sent_bytes: int = 0
     last: int = 0
-    """The sequence number of its last piece; 0 until that is sent."""
+    """The sequence number of its last fragment; 0 until that is sent."""
 
 
-class _Flying(Struct, eq=False):
-    """A piece in flight: sent and not acknowledged."""
+class _InFlight(Struct, eq=False):
+    """A fragment in flight: sent and not acknowledged."""
 
     number: int
     size_bytes: int
@@ -140,9 +148,9 @@ class _Flying(Struct, eq=False):
 
 
 class Fragmenter:
-    """Fragments the large frames of one link, and keeps them until the peer has acknowledged all pieces."""
+    """Fragments the large frames of one link, and keeps them until the peer has acknowledged all fragments."""
 
-    __slots__ = ("_flying_bytes", "_limits", "_pace", "_shared_bytes", "_sharing", "_waiting", "flying", "frames")
+    __slots__ = ("_in_flight_bytes", "_limits", "_pace", "_shared_bytes", "_sharing", "_waiting", "frames", "in_flight")
 
     def __init__(self, limits: PieceLimits) -> None:
         self._limits = limits
@@ -150,14 +158,14 @@ class Fragmenter:
         self._waiting: deque[_Outgoing] = deque()
         """Frames whose payload has not been started."""
         self._sharing: deque[_Outgoing] = deque()
-        """Frames that take turns in sending pieces."""
+        """Frames that take turns in sending fragments."""
         self._shared_bytes = 0
-        self.flying: deque[_Flying] = deque()
-        self._flying_bytes = 0
+        self.in_flight: deque[_InFlight] = deque()
+        self._in_flight_bytes = 0
         self._pace = Pace(self._limits)
 
     def __bool__(self) -> bool:
-        return bool(self.frames or self.flying)
+        return bool(self.frames or self.in_flight)
 
     def begin(self, number: int, frame: Dividable, weight_bytes: int) -> f.Large:
         """The LARGE to send instead of the frame; ``next_piece`` returns its payload."""
@@ -168,19 +176,19 @@ class Fragmenter:
 
     @property
     def envelope_bytes(self) -> int:
-        """The largest envelope to send now: it is delivered only as a whole, so it should hold few pieces."""
+        """The largest envelope to send now: it is delivered only as a whole, so it should hold few fragments."""
         return min(2 * self._pace.piece_bytes, self._pace.window_bytes // Pace.ROUND_PIECES)
 
     @property
-    def has_piece(self) -> bool:
-        """Whether a piece may leave now."""
+    def has_fragment(self) -> bool:
+        """Whether a fragment may be sent now."""
         if not (self._sharing or self._waiting):
             return False
-        flying_bytes = self._flying_bytes
-        return not flying_bytes or flying_bytes + self._pace.piece_bytes <= self._pace.window_bytes
+        in_flight_bytes = self._in_flight_bytes
+        return not in_flight_bytes or in_flight_bytes + self._pace.piece_bytes <= self._pace.window_bytes
 
     def next_piece(self, number: int, now_s: float) -> f.Piece:
-        """The next piece, to be sent with that sequence number. Requires ``has_piece``."""
+        """The next fragment, to be sent with that sequence number. Requires ``has_fragment``."""
         self._admit()
         outgoing = self._sharing[0]
         start = outgoing.sent_bytes
@@ -192,12 +200,12 @@ class Fragmenter:
             self._shared_bytes -= len(outgoing.payload)
         else:
             self._sharing.rotate(-1)
-        self.flying.append(_Flying(number, len(part), now_s, outgoing))
-        self._flying_bytes += len(part)
+        self.in_flight.append(_InFlight(number, len(part), now_s, outgoing))
+        self._in_flight_bytes += len(part)
         return f.Piece(outgoing.number, part)
 
     def _admit(self) -> None:
-        """Start waiting payloads, in order, while ``shared_bytes`` has room."""
+        """Start waiting payloads, in order, while ``shared_bytes`` has capacity."""
         while self._waiting:
             size_bytes = len(self._waiting[0].payload)
             if self._sharing and self._shared_bytes + size_bytes > self._limits.shared_bytes:
@@ -207,14 +215,14 @@ class Fragmenter:
 
     def acknowledged(self, ack: int, now_s: float) -> None:
         """The peer has received all frames up to number ``ack``."""
-        flying = self.flying
-        last_sent = flying[-1].number if flying else 0
-        while flying and flying[0].number <= ack:
-            piece = flying.popleft()
-            self._pace.acknowledged(piece.number, now_s - piece.sent_s, self._flying_bytes, last_sent)
-            self._flying_bytes -= piece.size_bytes
-            if piece.of.last == piece.number:
-                self.frames.pop(piece.of.number, None)
+        in_flight = self.in_flight
+        last_sent = in_flight[-1].number if in_flight else 0
+        while in_flight and in_flight[0].number <= ack:
+            fragment = in_flight.popleft()
+            self._pace.acknowledged(fragment.number, now_s - fragment.sent_s, self._in_flight_bytes, last_sent)
+            self._in_flight_bytes -= fragment.size_bytes
+            if fragment.of.last == fragment.number:
+                self.frames.pop(fragment.of.number, None)
 
     def path_changed(self) -> None:
         """Forget what was measured on the old path."""
@@ -237,13 +245,13 @@ class Fragmenter:
             self._shared_bytes -= len(outgoing.payload)
 
     def unfinished(self) -> Iterator[tuple[float, int, Dividable, int]]:
-        """For each frame: number of its last piece (infinite if never sent), own number, frame, and weight."""
+        """For each frame: number of its last fragment (infinite if never sent), own number, frame, and weight."""
         for outgoing in self.frames.values():
             yield outgoing.last or math.inf, outgoing.number, outgoing.frame, outgoing.weight_bytes
 
 
 Ordered: TypeAlias = f.Event | f.AnswerPart | f.Reply | f.Error
-"""Frames that wait for large ones ahead of them: those of the same publisher, or of the same answer."""
+"""Frames that wait for large ones ahead of them: those of the same publisher, or of the same response."""
 
 
 def _order_of(frame: Ordered) -> AgentKey | CallId | None:
@@ -251,7 +259,7 @@ def _order_of(frame: Ordered) -> AgentKey | CallId | None:
     return frame.sender if isinstance(frame, f.Event) else frame.call_id
 
 
-class Incoming(Struct, eq=False):
+class PartialFrame(Struct, eq=False):
     """A large frame that is incomplete; ``receipt`` is for events."""
 
     number: int
@@ -261,7 +269,7 @@ class Incoming(Struct, eq=False):
     began_s: float
     missing_bytes: int
     payload: Gathering | None = None
-    """None until the first piece arrives."""
+    """None until the first fragment arrives."""
 
 
 class Reassembler:
@@ -272,10 +280,10 @@ class Reassembler:
     def __init__(self, limits: PieceLimits, gather: Gather = in_memory) -> None:
         self._limits = limits
         self._gather = gather
-        self._incoming: dict[int, Incoming] = {}
+        self._incoming: dict[int, PartialFrame] = {}
         self._begun_bytes = 0
-        """Total size of the payloads that have begun to arrive."""
-        self.held: dict[AgentKey | CallId | None, deque[tuple[Any, Ordered, Incoming | None]]] = {}
+        """Total size of the payloads that have started to arrive."""
+        self.held: dict[AgentKey | CallId | None, deque[tuple[Any, Ordered, PartialFrame | None]]] = {}
         """Held frames, events with their receipts, by what they have in common; the first one is incomplete."""
 
     def __bool__(self) -> bool:
@@ -288,43 +296,44 @@ class Reassembler:
             raise RemoteProtocolError(WireCode.TOO_LARGE, f"a payload of {size_bytes:,} bytes, over {largest_bytes:,}")
         if len(self._incoming) >= MAX_ANNOUNCED:
             raise RemoteProtocolError(WireCode.TOO_LARGE, f"over {MAX_ANNOUNCED:,} payloads that have yet to come")
-        incoming = self._incoming[number] = Incoming(number, receipt, frame, size_bytes, now_s, size_bytes)
+        incoming = self._incoming[number] = PartialFrame(number, receipt, frame, size_bytes, now_s, size_bytes)
         if isinstance(frame, f.Event | f.AnswerPart) or (isinstance(frame, f.Reply) and frame.call_id in self.held):
             self.held.setdefault(_order_of(frame), deque()).append((receipt, frame, incoming))
 
-    def take(self, piece: f.Piece) -> Incoming | None:
-        """Handle a PIECE; returns the frame if it is complete now. RemoteProtocolError if the piece doesn't fit."""
-        incoming = self._incoming.get(piece.number)
+    def take(self, fragment: f.Piece) -> PartialFrame | None:
+        """Handle a PIECE; returns the frame if it is complete now. RemoteProtocolError if the fragment doesn't fit."""
+        incoming = self._incoming.get(fragment.number)
         if incoming is None:
-            raise RemoteProtocolError(WireCode.BAD_FIELD, f"a PIECE of {piece.number}, of which none is missing")
+            raise RemoteProtocolError(WireCode.BAD_FIELD, f"a PIECE of {fragment.number}, of which none is missing")
         if (
             not min(self._limits.least_piece_bytes, incoming.missing_bytes)
-            <= len(piece.payload)
+            <= len(fragment.payload)
             <= incoming.missing_bytes
         ):
             raise RemoteProtocolError(
                 WireCode.BAD_FIELD,
-                f"a PIECE of {len(piece.payload):,} bytes where {incoming.missing_bytes:,} are missing",
+                f"a PIECE of {len(fragment.payload):,} bytes where {incoming.missing_bytes:,} are missing",
             )
-        payload = incoming.payload if incoming.payload is not None else self._begin(incoming)
-        payload.write(piece.payload)
-        incoming.missing_bytes -= len(piece.payload)
+        payload = incoming.payload if incoming.payload is not None else self._start_buffer(incoming)
+        payload.write(fragment.payload)
+        incoming.missing_bytes -= len(fragment.payload)
         if incoming.missing_bytes:
             return None
         self._forget(incoming)
         force_setattr(incoming.frame, "payload", payload.getvalue())
         return incoming
 
-    def _begin(self, incoming: Incoming) -> Gathering:
+    def _start_buffer(self, incoming: PartialFrame) -> Gathering:
         if self._begun_bytes and self._begun_bytes + incoming.size_bytes > self._limits.shared_bytes:
             raise RemoteProtocolError(
-                WireCode.TOO_LARGE, f"payloads of over {self._limits.shared_bytes:,} bytes at the same time, in pieces"
+                WireCode.TOO_LARGE,
+                f"payloads of over {self._limits.shared_bytes:,} bytes at the same time, in fragments",
             )
         self._begun_bytes += incoming.size_bytes
         payload = incoming.payload = self._gather(incoming.frame, incoming.size_bytes)
         return payload
 
-    def _forget(self, incoming: Incoming) -> None:
+    def _forget(self, incoming: PartialFrame) -> None:
         del self._incoming[incoming.number]
         if incoming.missing_bytes < incoming.size_bytes:
             self._begun_bytes -= incoming.size_bytes
@@ -352,7 +361,7 @@ class Reassembler:
         return released
 
     def drop_call(self, call_id: CallId) -> bool:
-        """Handle a CANCEL: drop the call if it is incomplete; returns whether it was. No more pieces of it follow."""
+        """Handle a CANCEL: drop the call if it is incomplete; returns whether it was. No more fragments follow."""
         for incoming in self._incoming.values():
             if isinstance(incoming.frame, f.Request | f.Agent) and incoming.frame.call_id == call_id:
                 self._forget(incoming)

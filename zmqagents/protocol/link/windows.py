@@ -37,7 +37,7 @@ class Load:
         self.weight_bytes -= weight_bytes
 
     def fits(self, window_count: int, window_bytes: int) -> bool:
-        """Whether the window has room for one more message; always if it is empty."""
+        """Whether the window has capacity for one more message; always if it is empty."""
         return not self.count or (self.count < window_count and self.weight_bytes < window_bytes)
 
     def admit(self, weight_bytes: int, what: str, window_count: int, window_bytes: int) -> None:

@@ -1,1 +1,1 @@
-"""Who is taken for dead, who has left, and who comes back (SPEC.md section 6.4)."""
+"""Failure detection, departures and restarts (SPEC.md section 6.4)."""

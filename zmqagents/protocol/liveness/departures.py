@@ -1,7 +1,7 @@
 """Keeps the link of a peer that has left until its last messages have arrived (SPEC.md section 6.4).
 
-Gossip may overtake the peer's last messages: answers, and the BYE that acknowledges which calls it has received. So
-the peer is no member any more and is sent nothing new, but its link stays until the BYE is read or the connection is
+Gossip may overtake the peer's last messages: responses, and the BYE that acknowledges which calls it has received. So
+the peer is no longer a member and is sent nothing new, but its link stays until the BYE is read or the connection is
 refused, for FAREWELL_S at most.
 """
 
@@ -13,7 +13,7 @@ from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId
 
-FAREWELL_S = 2.0  # what is on its way comes within milliseconds; longer than a busy program takes as a rule
+FAREWELL_S = 2.0  # messages in transit take milliseconds; the rest allows for a busy program
 
 
 class Departures:
@@ -25,7 +25,7 @@ class Departures:
         self._until_s: dict[NodeId, float] = {}
 
     def left(self, node_id: NodeId, now_s: float) -> None:
-        """Gossip says that the node has left: drop it now, or once its BYE has come."""
+        """Gossip says that the node has left: drop it now, or once its BYE has arrived."""
         peer = self._state.peers.get(node_id)
         if peer is None or not peer.link.up or not self._awaits(peer):
             self._forget(node_id)
@@ -38,7 +38,7 @@ class Departures:
         return bool(self._state.pending.unanswered(peer.node_id) or peer.outbox or not peer.link.is_quiet())
 
     def tick(self, now_s: float) -> None:
-        """Drop the peers whose BYE has not come in time."""
+        """Drop the peers whose BYE has not arrived in time."""
         for node_id, until_s in list(self._until_s.items()):
             if node_id not in self._state.peers or self._state.membership.get(node_id) is not None:
                 del self._until_s[node_id]

@@ -1,14 +1,13 @@
 """The state of one outgoing connection whose target may have several endpoints.
 
-A target (a peer's data or gossip endpoints, or a seed) has one or more endpoints; one is dialled at a time. A refused
-one gives way to the next; when all have been refused since the last success, the target itself counts as refused. So
-it does when an endpoint that had been connected is refused: whoever listened there is gone, and need not be sought at
-addresses that may not be reachable from here. Once the target counts as refused, an endpoint is left after several
-refusals only, so that the waits of the socket below, which grow from one attempt to the next, keep their effect.
+A target (a peer's data or gossip endpoints, or a seed) has one or more endpoints; one is dialled at a time, and a
+refusal advances to the next. The target counts as refused when all have been refused since the last success, or when
+one that had been connected is: its listener is gone, and the other addresses may be unroutable from here. From then on,
+the endpoint changes only after several refusals, so that the socket's own reconnect backoff stays effective.
 
-An endpoint that neither answers nor refuses gives way too, since of the addresses of a host with several interfaces
-some may lead nowhere from here; and so does one where another node is: two hosts may have the same address on a network
-that only they are on. Neither tells anything of the target. After each round of all endpoints they get twice the time.
+A silent endpoint is skipped too, since some addresses of a multi-homed host may be unroutable. So is one that leads to
+another node: two hosts may have the same address on private networks. Neither is evidence about the target. The timeout
+doubles after each round of all endpoints.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 
-TRY_S = 1.0  # for one endpoint in the first round: a SYN, one repetition, and a CURVE handshake over a slow line
-MOST_DOUBLINGS = 2  # of the time for each: who is back after a cut is to be found again soon
+TRY_S = 1.0  # per endpoint in the first round: a SYN, its retransmission, and a CURVE handshake on a slow network
+MOST_DOUBLINGS = 2  # of that timeout: few, so that a peer is found soon after a partition heals
 REFUSALS_EACH = 8  # some 5 s on one endpoint, with waits of 50 ms doubling to 1 s
 
 
@@ -37,7 +36,7 @@ class Dial:
     met: bool = False
     """Whether the target itself has been heard at the endpoint being dialled."""
     tried_s: float = field(init=False)
-    """Since when that endpoint is dialled, or since its connection was lost."""
+    """When dialling that endpoint started, or its connection was lost."""
     mistakes: int = 0
     """Endpoints at which other nodes were found since the target was last heard."""
     moves: int = 0
@@ -106,7 +105,7 @@ class Dial:
         return True
 
     def restart(self, now_s: float) -> None:
-        """Start all timeouts anew: a connection that is down counts as lost now."""
+        """Restart all timeouts: a connection that is down counts as lost now."""
         if not self.up:
             self.since_s = self.tried_s = now_s
         self.refusals = self.mistakes = 0

@@ -1,7 +1,7 @@
 """The failure detector: checks members whose connections are down, and suspects some (SPEC.md section 6.4).
 
 Two guarantees. No call waits for a path for longer than STUCK_AFTER_S, plus one check. And a node whose process was
-suspended suspects nobody for that: the silence may have been its own, so it starts all timeouts anew, and only counts
+suspended suspects nobody for that: the silence may have been its own, so it restarts all timeouts, and only counts
 refusals that are newer (Lifeguard: Dadgar, Phillips, Currey 2018).
 """
 
@@ -15,9 +15,9 @@ from typing import Protocol
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.dial import Dial
 from zmqagents.protocol.liveness.evidence import (
-    AFTERTASTE_S,
     DESERTED_AFTER_S,
     HEARD_WITHIN_S,
+    LATE_READ_S,
     is_out_of_reach,
     lost_since_s,
 )
@@ -35,7 +35,7 @@ BUSY_AFTER_BEATS = 3  # missed heartbeats; a single one may be lost
 STUCK_AFTER_S = 4.0  # longer than it takes to find a peer dead; with the check under 5 s
 UNREACHABLE_STUCK_AFTER_S = 1.0  # for a member known to be unreachable from here: time for one attempt
 VERIFY_EVERY_S = 2.0  # a call on a link that only the peer has reset ends sooner than one to a dead peer
-_NO_PING = 0  # token of a PING that only tests a connection; those of a link begin at 1
+_NO_PING = 0  # token of a PING that only tests a connection; those of a link start at 1
 
 
 class Standing(Enum):
@@ -54,7 +54,7 @@ class Dials(Protocol):
     def dials_to(self, node_id: NodeId) -> list[Dial]:
         """The state of each connection to the node."""
 
-    def excuses(self, node_id: NodeId, now_s: float) -> bool:
+    def is_in_grace_period(self, node_id: NodeId, now_s: float) -> bool:
         """Whether it is too early to suspect the node."""
 
     def listens_to(self, node_id: NodeId) -> bool:
@@ -64,16 +64,16 @@ class Dials(Protocol):
         """Dial the peer if it has no path."""
 
     def restart(self, now_s: float) -> None:
-        """Start all timeouts anew: this process was suspended."""
+        """Restart all timeouts: this process was suspended."""
 
 
 class FailureDetector:
-    """The detector of one node. ``bury`` is called with the id of a member that is dead."""
+    """The detector of one node. ``declare_dead`` is called with the id of a member that is dead."""
 
-    def __init__(self, state: NodeState, dials: Dials, bury: Callable[[NodeId, float], None]) -> None:
+    def __init__(self, state: NodeState, dials: Dials, declare_dead: Callable[[NodeId, float], None]) -> None:
         self._state = state
         self._dials = dials
-        self.suspicions = Suspicions(state, self, dials.reach, bury)
+        self.suspicions = Suspicions(state, self, dials.reach, declare_dead)
         self.seeking = Seeking(state, self.suspicions.helpers, dials.reach)
         self._check_at_s: float | None = None
         self._checked_s = 0.0
@@ -81,15 +81,15 @@ class FailureDetector:
         """After a suspension: when the messages that waited meanwhile have been read; else None."""
         self._woke_s = -math.inf
         """When this process last resumed after a suspension."""
-        self._bury = bury
+        self._bury = declare_dead
         self._pinged: dict[NodeId, bool] = {}
         """Members to check again in a moment, when a PING has shown whether their own connection is up. True if others
         report the member dead."""
-        self._look_at_s = 0.0
+        self._recheck_at_s = 0.0
 
     # -- evidence ----------------------------------------------------------------------------------------------
 
-    def judge(self, node_id: NodeId, now_s: float) -> None:
+    def check(self, node_id: NodeId, now_s: float) -> None:
         """Suspect the member if it is out of reach."""
         if self.has_stalled(now_s) or self._state.membership.get(node_id) is None:
             return
@@ -98,11 +98,11 @@ class FailureDetector:
 
     def is_out_of_reach(self, node_id: NodeId, now_s: float) -> bool:
         """Whether no connection leads to the member: neither ours, nor its own with us, nor a forwarder's."""
-        if self._dials.excuses(node_id, now_s):
+        if self._dials.is_in_grace_period(node_id, now_s):
             return False
         dials = self._dials.dials_to(node_id)
         peer = self._state.peers.get(node_id)
-        if peer is not None and _has_deserted(peer, dials, now_s):
+        if peer is not None and _has_disconnected(peer, dials, now_s):
             return True
         if not is_out_of_reach(dials, peer.heard_s if peer is not None else 0.0, now_s):
             return False
@@ -136,33 +136,33 @@ class FailureDetector:
         """Whether the peer's own connection to our ROUTER is up; None while a PING tests it.
 
         libzmq rejects messages for a connection that is gone. So a PING that it accepts proves the connection, even if
-        the peer's program is too busy to answer.
+        the peer's program is too busy to respond.
         """
         has_refused_us = not peer.link.up and peer.greeting.due_s is None
         if not peer.accepted or has_refused_us:
             return False
         if any(dial.complete for dial in dials):  # these connections notice that a process is frozen; its own may not
-            return now_s - peer.heard_s < HEARD_WITHIN_S and peer.heard_s > lost_since_s(dials) + AFTERTASTE_S
+            return now_s - peer.heard_s < HEARD_WITHIN_S and peer.heard_s > lost_since_s(dials) + LATE_READ_S
         lost_s = lost_since_s(dials) if dials else peer.liveness.pinged_s
         if peer.liveness.pinged_s < lost_s or now_s - peer.liveness.pinged_s >= PING_EVERY_S:
-            self._state.say_on_link(peer.node_id, peer, f.Ping(_NO_PING, 0))
+            self._state.send_on_link(peer.node_id, peer, f.Ping(_NO_PING, 0))
             peer.liveness.pinged_s = now_s
         if now_s - peer.liveness.pinged_s >= POLL_S:
             return True
         self._pinged.setdefault(peer.node_id, False)
-        self._look_at_s = now_s + POLL_S
-        self._state.wake_by(self._look_at_s)
+        self._recheck_at_s = now_s + POLL_S
+        self._state.wake_by(self._recheck_at_s)
         return None
 
-    def deserted(self, peer: Peer) -> None:
+    def accepted_lost(self, peer: Peer) -> None:
         """The peer's own connection to our ROUTER is gone: it was lost after the last check."""
         if peer.accepted:
-            peer.liveness.deserted_s = self._checked_s
+            peer.liveness.accepted_lost_s = self._checked_s
         peer.accepted = False
         peer.liveness.pinged_s = -math.inf
 
     def standing(self, node_id: NodeId, now_s: float) -> Standing:
-        """The member's state, for people."""
+        """The member's state, for display."""
         peer = self._state.peers.get(node_id)
         if peer is not None and peer.unreachable:
             return Standing.UNREACHABLE
@@ -190,40 +190,40 @@ class FailureDetector:
         if self._check_at_s is not None and now_s - self._check_at_s > ASLEEP_S:
             self._woke_s = now_s
             self._awake_at_s = now_s + CHECK_S
-            self._forgive(now_s)
+            self._restart_timeouts(now_s)
         elif self._awake_at_s is not None and self._awake_at_s <= now_s:
             self._awake_at_s = None
-            self._forgive(now_s)  # messages read since then are old, too
-        if self._pinged and self._look_at_s <= now_s:
+            self._restart_timeouts(now_s)  # messages read since then are old, too
+        if self._pinged and self._recheck_at_s <= now_s:
             pinged, self._pinged = self._pinged, {}
-            for node_id, said_dead in pinged.items():
-                if said_dead and not self.doubts_death(node_id, now_s):
+            for node_id, reported_dead in pinged.items():
+                if reported_dead and not self.doubts_death(node_id, now_s):
                     self._bury(node_id, now_s)
                 else:
-                    self.judge(node_id, now_s)
+                    self.check(node_id, now_s)
         due = self._check_at_s is None or self._check_at_s <= now_s
         if due:
             self._check_at_s, self._checked_s = now_s + CHECK_S, now_s
         self.suspicions.tick(now_s)  # drops suspicions without evidence
         self._state.wake_by(self._check_at_s or now_s)
         if self._pinged:
-            self._state.wake_by(self._look_at_s)
+            self._state.wake_by(self._recheck_at_s)
         return due
 
-    def _forgive(self, now_s: float) -> None:
+    def _restart_timeouts(self, now_s: float) -> None:
         self._dials.restart(now_s)
         self._pinged.clear()
         for peer in self._state.peers.values():
             peer.liveness.stuck_since_s = None
-            if peer.liveness.deserted_s is not None:
-                peer.liveness.deserted_s = now_s
+            if peer.liveness.accepted_lost_s is not None:
+                peer.liveness.accepted_lost_s = now_s
 
-    def tend(self, peer: Peer, now_s: float) -> None:
+    def check_link(self, peer: Peer, now_s: float) -> None:
         """Dial a member that messages wait for; reset its link if they have waited too long."""
         record = self._state.membership.get(peer.node_id)
         if record is None:
             return
-        self._tend_accepted(peer, record, now_s)
+        self._check_accepted(peer, record, now_s)
         self._verify_link(peer, now_s)
         waits = not peer.link.is_quiet() or self._state.pending.unanswered(peer.node_id) > 0
         if peer.path is not None or not waits:
@@ -251,18 +251,18 @@ class FailureDetector:
             liveness.verify_at_s = now_s + VERIFY_EVERY_S
             self._state.control(peer, f.Ping(_NO_PING, 0))
 
-    def _tend_accepted(self, peer: Peer, record: Record, now_s: float) -> None:
-        """Test the own connection of a peer that can't be dialled, as nothing else shows whether it lives."""
-        if peer.dialled_up or peer.spared:  # the connection with the PUB of a spared one is up
-            peer.liveness.deserted_s = None
+    def _check_accepted(self, peer: Peer, record: Record, now_s: float) -> None:
+        """Test the own connection of a peer that can't be dialled, as nothing else shows whether it is alive."""
+        if peer.dialled_up or peer.spared:  # a redundant connection is closed only while that to the PUB is up
+            peer.liveness.accepted_lost_s = None
             return
-        if not peer.accepted and peer.liveness.deserted_s is None:
+        if not peer.accepted and peer.liveness.accepted_lost_s is None:
             return
         dials = self._dials.dials_to(peer.node_id)
         if any(dial.up for dial in dials):
-            peer.liveness.deserted_s = None
+            peer.liveness.accepted_lost_s = None
         elif peer.accepted:
-            peer.liveness.deserted_s = None
+            peer.liveness.accepted_lost_s = None
             silent = now_s - lost_since_s(dials) >= PING_EVERY_S if dials else not record.gossip_endpoints
             if silent:
                 self._try_accepted(peer, dials, now_s)
@@ -270,9 +270,9 @@ class FailureDetector:
             self._dials.reach(peer, record.endpoints, now_s)
 
 
-def _has_deserted(peer: Peer, dials: list[Dial], now_s: float) -> bool:
+def _has_disconnected(peer: Peer, dials: list[Dial], now_s: float) -> bool:
     """Whether a peer that can't be dialled has lost its own connection, and has not reconnected."""
-    deserted_s = peer.liveness.deserted_s
-    if peer.accepted or deserted_s is None or not dials or any(dial.complete for dial in dials):
+    accepted_lost_s = peer.liveness.accepted_lost_s
+    if peer.accepted or accepted_lost_s is None or not dials or any(dial.complete for dial in dials):
         return False
-    return now_s - deserted_s >= DESERTED_AFTER_S and peer.heard_s <= deserted_s + AFTERTASTE_S
+    return now_s - accepted_lost_s >= DESERTED_AFTER_S and peer.heard_s <= accepted_lost_s + LATE_READ_S

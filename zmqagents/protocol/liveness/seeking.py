@@ -1,12 +1,11 @@
 """Asks members that can't be dialled, for example behind NAT, to dial this node (SPEC.md section 6.4).
 
-Of a node behind NAT the others know only addresses that lead nowhere; it can dial them, and what is sent back over its
-connection reaches it. It doesn't know who needs that. So whoever finds that a member's endpoints never answer asks
-others, who may have a connection with it, to pass on that it is sought; it dials the seeker, whose record it has by
-gossip.
+The endpoints of a node behind NAT are unroutable. It can dial others, who then use that connection, but it doesn't know
+who needs one. So a node that gets no response at a member's endpoints sends SEEK through other members, which may be
+connected to it. The member then dials the seeker, whose record it has from gossip.
 
-Rejected: that each node dials every member at once, which costs a cluster of 60 that never needs it 1,770 connections;
-a list of seekers in the heartbeats, which reaches those only who listen to the seeker in a large cluster.
+Rejected: dialling every member eagerly, which costs a cluster of 60 that never needs them 1,770 connections. Rejected:
+listing sought members in heartbeats, which in a large cluster reach only the seeker's subscribers.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId
 
-SEEK_AFTER_S = 0.5  # of dialling: above a handshake on a LAN, well below the verdict on a dial that never answers
+SEEK_AFTER_S = 0.5  # of dialling: above a handshake on a LAN, well below the failure detector's timeout
 AGAIN_S = 1.0  # then the wait doubles
 LAST_S = 16.0
 
@@ -34,13 +33,13 @@ class Seeking:
         helpers: Callable[[NodeId, float], list[Peer]],
         reach: Callable[[Peer, tuple[str, ...], float], None],
     ) -> None:
-        """``helpers`` gives a few members that may be connected with another; ``reach`` is called to dial a peer."""
+        """``helpers`` returns a few members that may be connected with another; ``reach`` is called to dial a peer."""
         self._state = state
         self._helpers = helpers
         self._reach = reach
 
     def seek(self, node_id: NodeId, dial: Dial, now_s: float) -> None:
-        """If a member was never reached by ``dial`` and has no other path, ask others to pass SEEK on."""
+        """If a member was never reached by ``dial`` and has no other path, ask others to relay a SEEK."""
         if (
             dial.complete
             or (dial.endpoints and now_s - dial.since_s < SEEK_AFTER_S)
@@ -61,14 +60,14 @@ class Seeking:
             self._state.control(helper, f.Seek(node_id, self._state.node_id))
 
     def asked(self, peer: Peer, frame: f.Seek, now_s: float) -> None:
-        """Handle a SEEK: dial the seeker, or show it the connection that there is, or pass it on, once at most."""
+        """Handle a SEEK: dial the seeker, or ping it on an existing connection, or relay the frame for one hop."""
         state = self._state
         if frame.node == state.node_id:
             record = state.membership.get(frame.seeker)
             if record is not None:
                 seeker = state.peer(frame.seeker)
                 self._reach(seeker, record.endpoints, now_s)
-                state.control(seeker, f.Ping(0, 0))  # it may have forgotten whose that is
+                state.control(seeker, f.Ping(0, 0))  # it may have forgotten whose connection that is
                 if not state.membership.shares_host(record):  # else the host is only overloaded
                     self._dial_members(now_s)
         elif frame.seeker == peer.node_id:

@@ -4,10 +4,10 @@ This is SWIM's indirect probe (Das, Gupta, Motivala 2002). If no helper is conne
 dead, which it can refute. If one is, the fault lies between the two of us: the suspect stays a member that is
 unreachable from here, and its link is reset, so that no call waits for a connection that may never come.
 
-Promised: a suspicion ends, within PROBE_WAIT_S of the last question, in support or burial; each suspicion resets a
-link once. Rejected: SWIM's wait between suspicion and death, for here a lost connection is the cause, not a datagram
-that got no answer, and a dead mark can be refuted anyway. Rejected: to answer for others from what the gossip says;
-only who has a connection with a member at that moment vouches for it.
+Guarantees: within PROBE_WAIT_S of a round of probes, the suspect is vouched for or marked dead; each suspicion resets a
+link once. Rejected: SWIM's wait between suspicion and death, because the evidence here is a lost connection, not a lost
+datagram, and a death can be refuted anyway. Rejected: responding to probes from gossip; only a node that is currently
+connected to a member vouches for it.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId
 
-HELPERS = 3  # SWIM's k: that three nodes all fail to reach a living one is rare, and probes stay few
-PROBE_WAIT_S = 0.4  # for an answer: the helper takes up to ANSWER_WITHIN_S, the rest is two ways on a LAN
+HELPERS = 3  # SWIM's k: that three nodes all fail to reach a live one is rare, and probes stay few
+PROBE_WAIT_S = 0.4  # for a response: the helper takes up to ANSWER_WITHIN_S, the rest is a round trip on a LAN
 ANSWER_WITHIN_S = 0.3
-POLL_S = 0.05  # how often open questions are looked at
-QUICK_ROUNDS = 3  # a helper that has not noticed a death yet supports the dead: it is asked again soon
+POLL_S = 0.05  # how often pending probes are checked
+QUICK_ROUNDS = 3  # a helper that has not noticed a death yet vouches for the dead member, so ask again soon
 QUICK_S = 0.2
 SLOW_S = 1.0  # then the wait doubles
 SLOWEST_S = 8.0
-MAX_QUESTIONS = 256  # that wait for their answers here; any more is answered at once, with what is known
-HELPER_HEARD_S = 3.0  # three heartbeats: who was heard within them will answer
+MAX_QUESTIONS = 256  # further probes get an immediate response, from the evidence at hand
+HELPER_HEARD_S = 3.0  # three heartbeats: a helper that was heard so recently is likely to respond
 _NO_TIME_S = float("inf")
 
 
@@ -56,17 +56,17 @@ class _Suspicion:
     unasked: set[NodeId] = field(default_factory=set)
     """Helpers of this round whose link is not up yet."""
     unanswered: set[NodeId] = field(default_factory=set)
-    """Helpers of this round that have not answered."""
+    """Helpers of this round that have not responded."""
     ends_s: float = _NO_TIME_S
     """When the round times out."""
     again_s: float = _NO_TIME_S
-    """When the next round begins, if none is under way."""
-    supported: bool = False
+    """When the next round starts, if none is in progress."""
+    is_vouched_for: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class _Question:
-    """A probe of another node that can't be answered yet."""
+class _PendingProbe:
+    """A received probe whose response waits for a connection test."""
 
     asker: NodeId
     token: int
@@ -75,22 +75,22 @@ class _Question:
 
 
 class Suspicions:
-    """The suspicions of one node, and its answers to the probes of others."""
+    """The suspicions of one node, and its responses to the probes of others."""
 
     def __init__(
         self,
         state: NodeState,
         evidence: Evidence,
         reach: Callable[[Peer, tuple[str, ...], float], None],
-        bury: Callable[[NodeId, float], None],
+        declare_dead: Callable[[NodeId, float], None],
     ) -> None:
-        """``reach`` is called to dial a peer, ``bury`` for a member that is dead."""
+        """``reach`` is called to dial a peer, ``declare_dead`` for a member that is dead."""
         self._state = state
         self._evidence = evidence
         self._reach = reach
-        self._bury = bury
+        self._bury = declare_dead
         self._suspects: dict[NodeId, _Suspicion] = {}
-        self._questions: list[_Question] = []
+        self._questions: list[_PendingProbe] = []
         self._token = int.from_bytes(state.node_id[-2:], "big")  # so that not every node asks the same three
 
     def __contains__(self, node_id: object) -> bool:
@@ -102,7 +102,7 @@ class Suspicions:
         """Suspect the member, and ask others."""
         if node_id not in self._suspects:
             suspicion = self._suspects[node_id] = _Suspicion()
-            self._ask(node_id, suspicion, now_s)
+            self._start_round(node_id, suspicion, now_s)
 
     def forget(self, node_id: NodeId) -> None:
         """End the suspicion: the node is gone, or within reach again."""
@@ -119,30 +119,30 @@ class Suspicions:
         if self._evidence.has_stalled(now_s):
             return
         if frame.connected:
-            self._supported(frame.node, suspicion, now_s)
+            self._vouched_for(frame.node, suspicion, now_s)
             return
         suspicion.unanswered.discard(peer.node_id)
         if not suspicion.unanswered:
             self._bury(frame.node, now_s)
 
     def tick(self, now_s: float) -> None:
-        """Send the probes and answers that are due, and end rounds that have timed out."""
+        """Send the probes and responses that are due, and end rounds that have timed out."""
         for node_id, suspicion in list(self._suspects.items()):
             if self._state.membership.get(node_id) is None or not self._evidence.is_out_of_reach(node_id, now_s):
                 self.forget(node_id)
             elif suspicion.ends_s <= now_s:
                 self._bury(node_id, now_s)
             elif suspicion.again_s <= now_s:
-                self._ask(node_id, suspicion, now_s)
+                self._start_round(node_id, suspicion, now_s)
             else:
                 self._send(node_id, suspicion)
         for suspicion in self._suspects.values():
             due_s = min(suspicion.ends_s, suspicion.again_s)
             self._state.wake_by(min(due_s, now_s + POLL_S) if suspicion.unasked else due_s)
-        self._answer_questions(now_s)
+        self._respond_to_pending(now_s)
 
-    def _ask(self, node_id: NodeId, suspicion: _Suspicion, now_s: float) -> None:
-        """Begin a round of probes."""
+    def _start_round(self, node_id: NodeId, suspicion: _Suspicion, now_s: float) -> None:
+        """Start a round of probes."""
         self._token += 1
         suspicion.token = self._token
         suspicion.rounds += 1
@@ -170,7 +170,7 @@ class Suspicions:
     def helpers(self, suspect: NodeId, now_s: float) -> list[Peer]:
         """The members to ask: connected and recently heard ones first, others in each round."""
         state = self._state
-        able = [
+        eligible = [
             peer
             for node_id, peer in sorted(state.peers.items())
             if node_id != suspect
@@ -179,62 +179,62 @@ class Suspicions:
             and not state.membership.is_quiet(node_id)
             and (peer.path is not None or self._evidence.reaches(node_id, now_s))
         ]
-        if not able:
+        if not eligible:
             return []
-        turn = self._token * HELPERS % len(able)
-        turned = able[turn:] + able[:turn]
-        turned.sort(key=lambda peer: (not peer.link.up or peer.path is None, now_s - peer.heard_s >= HELPER_HEARD_S))
-        return turned[:HELPERS]
+        turn = self._token * HELPERS % len(eligible)
+        rotated = eligible[turn:] + eligible[:turn]
+        rotated.sort(key=lambda peer: (not peer.link.up or peer.path is None, now_s - peer.heard_s >= HELPER_HEARD_S))
+        return rotated[:HELPERS]
 
-    def _supported(self, node_id: NodeId, suspicion: _Suspicion, now_s: float) -> None:
-        """A helper is connected with the member: it lives, or the helper has not noticed yet."""
+    def _vouched_for(self, node_id: NodeId, suspicion: _Suspicion, now_s: float) -> None:
+        """A helper is connected with the member: it is alive, or the helper has not noticed yet."""
         suspicion.unanswered.clear()
         suspicion.unasked.clear()
         quick = suspicion.rounds <= QUICK_ROUNDS
         wait_s = QUICK_S if quick else min(SLOW_S * 2.0 ** (suspicion.rounds - QUICK_ROUNDS - 1), SLOWEST_S)
         suspicion.ends_s, suspicion.again_s = _NO_TIME_S, now_s + wait_s
         self._state.wake_by(suspicion.again_s)
-        if suspicion.supported:
+        if suspicion.is_vouched_for:
             return
-        suspicion.supported = True
+        suspicion.is_vouched_for = True
         peer = self._state.peers.get(node_id)
         if peer is not None:
             peer.unreachable = True
             self._state.reset_link(peer)
 
-    # -- answering ---------------------------------------------------------------------------------------------
+    # -- responding --------------------------------------------------------------------------------------------
 
     def asked(self, peer: Peer, frame: f.Probe, now_s: float) -> None:
-        """Answer a PROBE, at once or, if the connection has to be tested, within ANSWER_WITHIN_S."""
-        known = self._known(frame.node, now_s)
-        if known is None and len(self._questions) < MAX_QUESTIONS:
-            self._questions.append(_Question(peer.node_id, frame.token, frame.node, now_s + ANSWER_WITHIN_S))
+        """Respond to a PROBE, at once or, if the connection has to be tested, within ANSWER_WITHIN_S."""
+        connected = self._is_connected(frame.node, now_s)
+        if connected is None and len(self._questions) < MAX_QUESTIONS:
+            self._questions.append(_PendingProbe(peer.node_id, frame.token, frame.node, now_s + ANSWER_WITHIN_S))
             self._state.wake_by(now_s + POLL_S)
         else:
-            self._state.control(peer, f.Probed(frame.token, frame.node, bool(known)))
+            self._state.control(peer, f.Probed(frame.token, frame.node, bool(connected)))
 
-    def _known(self, node_id: NodeId, now_s: float) -> bool | None:
+    def _is_connected(self, node_id: NodeId, now_s: float) -> bool | None:
         state = self._state
         if node_id == state.node_id:
             return True
         record = state.membership.get(node_id)
         if record is None:
             return False
-        known = self._evidence.reaches(node_id, now_s)
-        if known is None:
+        connected = self._evidence.reaches(node_id, now_s)
+        if connected is None:
             self._reach(state.peer(node_id), record.endpoints, now_s)
-        return known
+        return connected
 
-    def _answer_questions(self, now_s: float) -> None:
-        waiting: list[_Question] = []
-        for question in self._questions:
-            known = self._known(question.node_id, now_s)
-            if known is None and question.until_s > now_s:
-                waiting.append(question)
+    def _respond_to_pending(self, now_s: float) -> None:
+        waiting: list[_PendingProbe] = []
+        for probe in self._questions:
+            connected = self._is_connected(probe.node_id, now_s)
+            if connected is None and probe.until_s > now_s:
+                waiting.append(probe)
                 continue
-            peer = self._state.peers.get(question.asker)
+            peer = self._state.peers.get(probe.asker)
             if peer is not None:
-                self._state.control(peer, f.Probed(question.token, question.node_id, bool(known)))
+                self._state.control(peer, f.Probed(probe.token, probe.node_id, bool(connected)))
         self._questions = waiting
         if waiting:
             self._state.wake_by(now_s + POLL_S)

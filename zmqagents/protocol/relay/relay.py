@@ -1,16 +1,16 @@
 """A forwarder's core: which nodes are attached, and where each message goes (SPEC.md section 12).
 
 **Guarantee.** A message from one attached node to another is relayed once, unchanged and in order; nothing else is
-relayed. Messages that can't be relayed are counted, and their sender is told. Every node learns who is attached. All
-state is bounded (``state.RelayLimits``).
+relayed. Messages that can't be relayed are counted, and their sender is notified. Every node learns who is attached.
+All state is bounded (``state.RelayLimits``).
 
 **How.** The ids of sender and receiver are at fixed offsets in a header, so neither header nor payloads are decoded.
 Parts after the first (for gossip: the second) are never read; the shell may pass any objects that have a length. Only
 messages to the forwarder itself are decoded, by the codec, which tolerates hostile input.
 
 **Liveness.** Only the shell can find out whether a node is still connected, by sending to it. So each node is sent
-something at least every ``rosters.KEEP_S``, and all nodes are when any connection has ended. A node whose program is
-busy stays attached, even if its libzmq has to replace a lost connection (``returns``).
+a periodic keep-alive, and all nodes are probed when any connection has ended. A node whose program is busy stays
+attached, even if its libzmq has to replace a lost connection (``reconnections.py``).
 
 **Rejected.** Forwarders that know of each other: instead, a node attaches to several. Then losing one costs nothing,
 no message can loop, and there is no second membership to maintain. Timeouts for silent nodes: a node that holds the GIL
@@ -26,18 +26,18 @@ from typing import Any
 
 from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol.relay.reconnections import Reconnections
-from zmqagents.protocol.relay.rosters import Node, RosterPublisher
+from zmqagents.protocol.relay.rosters import AttachedNode, RosterPublisher
 from zmqagents.protocol.relay.state import Attached, Detached, News, Refused, RelayCounters, RelayLimits, Stray
 from zmqagents.protocol.relay.subscribers import Listeners
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, MAX_HEADER_BYTES, decode_envelope
 from zmqagents.protocol.wire.ids import ANYONE, NodeId
 
-TELL_AGAIN_S = 1.0
+ERROR_INTERVAL_S = 1.0
 """The shortest interval between two errors to a sender that is not attached."""
 
-_MAX_TOLD = 1_024
-_MAX_NEWS = 1_024
+_MAX_NOTIFIED = 1_024
+_MAX_EVENTS = 1_024
 _GOSSIP_PARTS = 3
 
 # The header of every envelope: an array of 8 to 15, layout 1, bin 16 (source), bin 16 (destination).
@@ -45,7 +45,7 @@ _ARRAYS = range(0x98, 0xA0)
 _LAYOUT = b"\x01\xc4\x10"
 _BIN_16 = b"\xc4\x10"
 _ROUTED_BYTES = 38
-_SPOKEN_BYTES = 20
+_GOSSIP_HEADER_BYTES = 20
 
 # The body of gossip: an array of at most 15, its kind in one byte, bin 16 (source).
 _BODIES = range(0x90, 0xA0)
@@ -72,13 +72,13 @@ class Relay:
         self.draining = False
         self.wake_s = math.inf
         self._now_s = now_s
-        self._nodes: dict[NodeId, Node] = {}
-        self._herald = RosterPublisher(forwarder_id, self._nodes)
-        self._sends = self._herald.sends
+        self._nodes: dict[NodeId, AttachedNode] = {}
+        self._rosters = RosterPublisher(forwarder_id, self._nodes)
+        self._sends = self._rosters.sends
         self._returns = Reconnections()
-        self._listeners = Listeners(most_each=self.limits.max_listened, most=self.limits.max_listened_in_all)
-        self._news: deque[News] = deque(maxlen=_MAX_NEWS)
-        self._told: dict[NodeId, float] = {}  # when each sender was last told that it is not attached
+        self._listeners = Listeners(max_each=self.limits.max_listened, max_total=self.limits.max_listened_in_all)
+        self._events: deque[News] = deque(maxlen=_MAX_EVENTS)
+        self._notified: dict[NodeId, float] = {}  # when each sender was last notified that it is not attached
         self._on_control: dict[type[Any], Callable[[NodeId, Any], None]] = {
             f.Attach: self._attach,
             f.Listen: self._listen,
@@ -93,7 +93,7 @@ class Relay:
 
     @property
     def listened(self) -> int:
-        """Number of gossip subscriptions: pairs of listener and speaker."""
+        """Number of gossip subscriptions: pairs of listener and publisher."""
         return len(self._listeners)
 
     # -- inputs ------------------------------------------------------------------------------------------------
@@ -113,9 +113,9 @@ class Relay:
             or head[20:22] != _BIN_16
             or len(head) > MAX_HEADER_BYTES
         ):
-            self._stray(sender, "a message that is neither an envelope nor gossip")
+            self._reject(sender, "a message that is neither an envelope nor gossip")
         elif head[4:20] != sender:
-            self._stray(sender, "an envelope that names another source")
+            self._reject(sender, "an envelope that names another source")
         else:
             self._route(sender, head[22:38], parts)
 
@@ -143,20 +143,20 @@ class Relay:
     def disconnected(self, now_s: float) -> None:
         """A connection has ended: probe all nodes to find out whose."""
         self._now_s = now_s
-        self._herald.probe(now_s)
+        self._rosters.probe(now_s)
         self._wake()
 
     def drain(self, now_s: float) -> None:
-        """Admit no more nodes, and tell the attached ones to use other paths; keep relaying. Idempotent."""
+        """Admit no more nodes, and make the attached ones use other paths; keep relaying. Idempotent."""
         self._now_s = now_s
         if self.draining:
             return
-        self.draining = self._herald.silent = True
-        last_words: list[f.Frame] = [
+        self.draining = self._rosters.silent = True
+        final_frames: list[f.Frame] = [
             f.Roster(0, True, True, [], []),
             f.Bye(_BYE_LEAVES, "this forwarder is shutting down"),
         ]
-        self._herald.say_to_all(last_words, now_s)
+        self._rosters.broadcast(final_frames, now_s)
 
     def tick(self, now_s: float) -> None:
         """Run the timers that are due. Safe to call early or twice."""
@@ -165,9 +165,9 @@ class Relay:
         for node_id in back:
             if len(self._nodes) < self.limits.max_nodes and not self.draining:
                 self._admit(node_id)
-                self._herald.list_to(node_id, 0, now_s)  # ahead of relayed messages
-        self._herald.send_probes(away)
-        self._herald.tick(now_s)
+                self._rosters.send_roster(node_id, 0, now_s)  # ahead of relayed messages
+        self._rosters.send_probes(away)
+        self._rosters.tick(now_s)
         self._wake()
 
     # -- outputs -----------------------------------------------------------------------------------------------
@@ -175,14 +175,14 @@ class Relay:
     def take(self) -> list[tuple[NodeId, list[Any]]]:
         """Remove and return the messages to send, in order, each with its receiver."""
         sends = self._sends
-        self._sends = self._herald.sends = []
+        self._sends = self._rosters.sends = []
         return sends
 
     def take_news(self) -> list[News]:
         """Events since the last call; only the latest 1,024 if there were more."""
-        news = list(self._news)
-        self._news.clear()
-        return news
+        events = list(self._events)
+        self._events.clear()
+        return events
 
     # -- relaying ----------------------------------------------------------------------------------------------
 
@@ -191,29 +191,29 @@ class Relay:
         if destination in (self.forwarder_id, ANYONE):
             self._to_us(sender, parts)
         elif destination == sender:
-            self._stray(sender, "an envelope to its own sender")
+            self._reject(sender, "an envelope to its own sender")
         elif target is None:
             self._miss(sender, destination)
-        elif self._send_on(destination, target, parts):
+        elif self._forward(destination, target, parts):
             self.counters.envelopes += 1
 
     def _gossip(self, sender: NodeId, parts: list[Any]) -> None:
         body = parts[1] if 1 < len(parts) <= _GOSSIP_PARTS else b""
         if (
-            not _SPOKEN_BYTES <= len(body) <= MAX_HEADER_BYTES
+            not _GOSSIP_HEADER_BYTES <= len(body) <= MAX_HEADER_BYTES
             or body[0] not in _BODIES
             or body[1] not in _KINDS
             or body[2:4] != _BIN_16
             or body[4:20] != sender
         ):
-            self._stray(sender, "gossip that is not its own")
+            self._reject(sender, "gossip that is not its own")
             return
         for listener in self._listeners.of(sender):
             target = self._nodes.get(listener)
-            if target is not None and self._send_on(listener, target, parts):
+            if target is not None and self._forward(listener, target, parts):
                 self.counters.gossip += 1
 
-    def _send_on(self, destination: NodeId, target: Node, parts: list[Any]) -> bool:
+    def _forward(self, destination: NodeId, target: AttachedNode, parts: list[Any]) -> bool:
         if len(self._sends) >= self.limits.max_sends:
             self.counters.dropped["overloaded"] += 1
             return False
@@ -224,7 +224,7 @@ class Relay:
 
     def _miss(self, sender: NodeId, destination: NodeId) -> None:
         self.counters.dropped["not attached"] += 1
-        self._herald.missed(sender, destination, self._now_s)
+        self._rosters.missed(sender, destination, self._now_s)
         self._wake()
 
     # -- messages to the forwarder itself ----------------------------------------------------------------------
@@ -237,39 +237,39 @@ class Relay:
             envelope = None
         if envelope is not None and isinstance(envelope.frames[0], f.Attach):
             if envelope.source == sender and envelope.destination in (ANYONE, self.forwarder_id):
-                self._hear(sender, envelope.frames)
+                self._handle_controls(sender, envelope.frames)
                 return
         elif envelope is not None and isinstance(envelope.frames[0], f.Bye):
             self._returns.forget(sender)
             return
-        self._stray(sender, "a message of a node that has not attached")
-        if self._told.get(sender, -math.inf) <= self._now_s - TELL_AGAIN_S:
-            self._told.pop(sender, None)  # keeps the oldest first
-            if len(self._told) >= _MAX_TOLD:
-                del self._told[next(iter(self._told))]
-            self._told[sender] = self._now_s
-            self._say(sender, [f.Bye(WireCode.ILLEGAL_NOW, "attach first: this is a forwarder")])
+        self._reject(sender, "a message of a node that has not attached")
+        if self._notified.get(sender, -math.inf) <= self._now_s - ERROR_INTERVAL_S:
+            self._notified.pop(sender, None)  # keeps the oldest first
+            if len(self._notified) >= _MAX_NOTIFIED:
+                del self._notified[next(iter(self._notified))]
+            self._notified[sender] = self._now_s
+            self._send_control(sender, [f.Bye(WireCode.ILLEGAL_NOW, "attach first: this is a forwarder")])
 
     def _to_us(self, sender: NodeId, parts: list[Any]) -> None:
         try:
             frames = decode_envelope(parts[:1], max_payload_bytes=0).frames
         except RemoteProtocolError as error:
-            self._stray(sender, str(error))
+            self._reject(sender, str(error))
         else:
-            self._hear(sender, frames)
+            self._handle_controls(sender, frames)
 
-    def _hear(self, sender: NodeId, frames: list[f.Frame]) -> None:
+    def _handle_controls(self, sender: NodeId, frames: list[f.Frame]) -> None:
         for frame in frames:
             if type(frame) in self._on_control:
                 self._on_control[type(frame)](sender, frame)
             else:
-                self._stray(sender, f"{type(frame).__name__} to a forwarder")
+                self._reject(sender, f"{type(frame).__name__} to a forwarder")
             if sender not in self._nodes:  # refused, or it has left
                 return
 
     def _attach(self, sender: NodeId, frame: f.Attach) -> None:
         if self.draining:
-            self._say(sender, [f.Bye(_BYE_LEAVES, "this forwarder is shutting down")])
+            self._send_control(sender, [f.Bye(_BYE_LEAVES, "this forwarder is shutting down")])
         elif frame.cluster != self.cluster:
             text = f"this forwarder is one of cluster {self.cluster!r}, not of {frame.cluster!r:.80}"
             self._refuse(sender, WireCode.WRONG_CLUSTER, text)
@@ -280,57 +280,57 @@ class Relay:
             self._refuse(sender, WireCode.FULL, text)
         else:
             self._admit(sender)
-            self._herald.list_to(sender, frame.token, self._now_s)
+            self._rosters.send_roster(sender, frame.token, self._now_s)
 
     def _admit(self, sender: NodeId) -> None:
         if sender in self._nodes:
             return
         self._returns.forget(sender)
-        self._nodes[sender] = Node(self._now_s)
-        self._herald.came(sender, self._now_s)
+        self._nodes[sender] = AttachedNode(self._now_s)
+        self._rosters.node_attached(sender, self._now_s)
         self._wake()
-        self._told.pop(sender, None)
+        self._notified.pop(sender, None)
         self.counters.attached += 1
-        self._news.append(Attached(sender))
+        self._events.append(Attached(sender))
 
     def _refuse(self, sender: NodeId, code: WireCode, text: str) -> None:
         self.counters.refused[code.name] += 1
-        self._news.append(Refused(sender, code, text))
+        self._events.append(Refused(sender, code, text))
         self._returns.forget(sender)
         self._detach(sender, text)
-        self._say(sender, [f.Bye(code, text)])
+        self._send_control(sender, [f.Bye(code, text)])
 
     def _detach(self, node_id: NodeId, reason: str) -> None:
         if self._nodes.pop(node_id, None) is None:
             return
-        self._herald.went(node_id, self._now_s)
+        self._rosters.node_detached(node_id, self._now_s)
         self._wake()
         self._listeners.forget(node_id)
-        self._news.append(Detached(node_id, reason))
+        self._events.append(Detached(node_id, reason))
 
     def _listen(self, sender: NodeId, frame: f.Listen) -> None:
         if frame.whole:
-            beyond = self._listeners.replace(sender, frame.nodes)
+            excess = self._listeners.replace(sender, frame.nodes)
         else:
             self._listeners.drop(sender, frame.dropped)
-            beyond = self._listeners.add(sender, frame.nodes)
-        if beyond:
-            self.counters.dropped["listens"] += beyond
-            self._news.append(Stray(sender, f"it wants the gossip of {beyond:,} nodes beyond the capacity"))
+            excess = self._listeners.add(sender, frame.nodes)
+        if excess:
+            self.counters.dropped["listens"] += excess
+            self._events.append(Stray(sender, f"it wants the gossip of {excess:,} nodes beyond the capacity"))
 
     def _ping(self, sender: NodeId, frame: f.Ping) -> None:
-        self._say(sender, [f.Pong(frame.token)])
+        self._send_control(sender, [f.Pong(frame.token)])
 
     def _bye(self, sender: NodeId, frame: f.Bye) -> None:
         self._detach(sender, f"it said BYE {frame.code}: {frame.text:.200}" if frame.code else "it left")
 
-    def _stray(self, sender: NodeId, text: str) -> None:
+    def _reject(self, sender: NodeId, text: str) -> None:
         self.counters.strays += 1
-        self._news.append(Stray(sender, text))
+        self._events.append(Stray(sender, text))
 
-    def _say(self, node_id: NodeId, frames: list[f.Frame]) -> None:
+    def _send_control(self, node_id: NodeId, frames: list[f.Frame]) -> None:
         if len(self._sends) < self.limits.max_sends or node_id in self._nodes:
-            self._herald.say(node_id, frames, self._now_s)
+            self._rosters.send_to(node_id, frames, self._now_s)
 
     def _wake(self) -> None:
-        self.wake_s = min(self._herald.wake_s, self._returns.wake_s)
+        self.wake_s = min(self._rosters.wake_s, self._returns.wake_s)

@@ -23,7 +23,7 @@ PROBE_AGAIN_S = 0.1
 """The delay of a second probe: the end of a connection is reported before the socket itself has noticed it."""
 
 SWEEP_S = KEEP_S / 4
-"""How often it is looked who is due for a keep-alive."""
+"""How often to scan for nodes that are due for a keep-alive."""
 
 _DESTINATION = slice(22, 38)  # in a header
 
@@ -31,7 +31,7 @@ _NO_CHANGE = f.Roster(0, False, True, [], [])
 
 
 @dataclass(slots=True)
-class Node:
+class AttachedNode:
     """An attached node."""
 
     sent_s: float
@@ -39,13 +39,13 @@ class Node:
     stale: bool = False
     """Whether it may have missed a roster update."""
     missing: dict[NodeId, None] = field(default_factory=dict)
-    """Destinations of its messages that were not attached, which it has yet to be told."""
+    """Destinations of its messages that were not attached, which it has yet to be notified of."""
 
 
 class RosterPublisher:
     """Sends rosters and keep-alives to the attached ``nodes``, by appending to ``sends``."""
 
-    def __init__(self, forwarder_id: NodeId, nodes: dict[NodeId, Node]) -> None:
+    def __init__(self, forwarder_id: NodeId, nodes: dict[NodeId, AttachedNode]) -> None:
         self._forwarder_id = forwarder_id
         self._nodes = nodes
         self.sends: list[tuple[NodeId, list[Any]]] = []
@@ -54,18 +54,18 @@ class RosterPublisher:
         self._probes_s: list[float] = []  # when to probe all nodes
         self._sweep_s = math.inf
         self._misses: dict[NodeId, None] = {}  # nodes with something missing
-        self._tell_missing_s = math.inf
+        self._report_missing_s = math.inf
         self.silent = False
         """Set while the forwarder shuts down: no more updates or keep-alives."""
 
     # -- inputs ------------------------------------------------------------------------------------------------
 
-    def came(self, node_id: NodeId, now_s: float) -> None:
+    def node_attached(self, node_id: NodeId, now_s: float) -> None:
         """The node has been attached."""
         self._sweep_s = min(self._sweep_s, now_s + SWEEP_S)
         self._change(node_id, now_s, attached=True)
 
-    def went(self, node_id: NodeId, now_s: float) -> None:
+    def node_detached(self, node_id: NodeId, now_s: float) -> None:
         """The node has been detached."""
         self._misses.pop(node_id, None)
         self._change(node_id, now_s, attached=False)
@@ -76,7 +76,7 @@ class RosterPublisher:
         if len(missing) < MAX_NODES:
             missing[destination] = None
             self._misses[node_id] = None
-            self._tell_missing_s = min(now_s, self._tell_missing_s)
+            self._report_missing_s = min(now_s, self._report_missing_s)
 
     def probe(self, now_s: float) -> None:
         """A connection has ended: probe all nodes now and again a little later, at most ten times a second."""
@@ -87,20 +87,20 @@ class RosterPublisher:
 
     def tick(self, now_s: float) -> None:
         """Send what is due."""
-        self._tell_missing(now_s)
+        self._report_missing(now_s)
         if self._flush_s <= now_s:
-            self._tell_changes(now_s)
+            self._publish_changes(now_s)
         if self._probes_s and self._probes_s[0] <= now_s:
             self._probes_s = [at_s for at_s in self._probes_s if at_s > now_s]
-            self._keep(now_s, now_s)
+            self._keep_alive(now_s, now_s)
         elif self._sweep_s <= now_s:
-            self._keep(now_s - KEEP_S + SWEEP_S, now_s)
+            self._keep_alive(now_s - KEEP_S + SWEEP_S, now_s)
 
     @property
     def wake_s(self) -> float:
         """When ``tick`` is due."""
         return min(
-            self._tell_missing_s,
+            self._report_missing_s,
             self._flush_s,
             self._probes_s[0] if self._probes_s else math.inf,
             self._sweep_s,
@@ -108,14 +108,14 @@ class RosterPublisher:
 
     # -- sending -----------------------------------------------------------------------------------------------
 
-    def say(self, node_id: NodeId, frames: list[f.Frame], now_s: float) -> None:
+    def send_to(self, node_id: NodeId, frames: list[f.Frame], now_s: float) -> None:
         """Send control frames to one node, attached or not."""
         node = self._nodes.get(node_id)
         if node is not None:
             node.sent_s = now_s
         self.sends.append((node_id, encode_envelope(self._envelope(node_id, frames))))
 
-    def say_to_all(self, frames: list[f.Frame], now_s: float) -> None:
+    def broadcast(self, frames: list[f.Frame], now_s: float) -> None:
         """Send control frames to every attached node."""
         for node in self._nodes.values():
             node.sent_s = now_s
@@ -127,14 +127,14 @@ class RosterPublisher:
         before, after = header[: _DESTINATION.start], header[_DESTINATION.stop :]
         self.sends += [(node_id, [before + node_id + after]) for node_id in node_ids]
 
-    def list_to(self, node_id: NodeId, token: int, now_s: float) -> None:
+    def send_roster(self, node_id: NodeId, token: int, now_s: float) -> None:
         """Send the whole roster to one node, in pages."""
         ids: Iterable[NodeId] = iter(self._nodes)
         left = len(self._nodes)
         while left:
             page = list(islice(ids, MAX_NODES))
             left -= len(page)
-            self.say(node_id, [f.Roster(token, True, not left, page, [])], now_s)
+            self.send_to(node_id, [f.Roster(token, True, not left, page, [])], now_s)
 
     def _change(self, node_id: NodeId, now_s: float, *, attached: bool) -> None:
         if self.silent:
@@ -143,7 +143,7 @@ class RosterPublisher:
         if self._flush_s == math.inf:
             self._flush_s = now_s + COALESCE_S
 
-    def _tell_changes(self, now_s: float) -> None:
+    def _publish_changes(self, now_s: float) -> None:
         self._flush_s = math.inf
         attached = [node_id for node_id, is_attached in self._changes.items() if is_attached]
         gone = [node_id for node_id, is_attached in self._changes.items() if not is_attached]
@@ -152,26 +152,26 @@ class RosterPublisher:
             return
         for start in range(0, max(len(attached), len(gone)), MAX_NODES):
             page = slice(start, start + MAX_NODES)
-            self.say_to_all([f.Roster(0, False, True, attached[page], gone[page])], now_s)
+            self.broadcast([f.Roster(0, False, True, attached[page], gone[page])], now_s)
 
-    def _tell_missing(self, now_s: float) -> None:
+    def _report_missing(self, now_s: float) -> None:
         misses, self._misses = self._misses, {}
-        self._tell_missing_s = math.inf
+        self._report_missing_s = math.inf
         for node_id in misses:
             node = self._nodes[node_id]
             gone = [missing for missing in node.missing if missing not in self._nodes]
             node.missing.clear()
             if gone:
-                self.say(node_id, [f.Roster(0, False, True, [], gone)], now_s)
+                self.send_to(node_id, [f.Roster(0, False, True, [], gone)], now_s)
 
-    def _keep(self, since_s: float, now_s: float) -> None:
+    def _keep_alive(self, since_s: float, now_s: float) -> None:
         """Probe nodes that were sent nothing since then, and send the roster to those that may have missed changes."""
         self._sweep_s = now_s + SWEEP_S if self._nodes and not self.silent else math.inf
         due = []
         for node_id, node in self._nodes.items():
             if node.stale and not self.silent:
                 node.stale = False
-                self.list_to(node_id, 0, now_s)
+                self.send_roster(node_id, 0, now_s)
             elif node.sent_s <= since_s:
                 node.sent_s = now_s
                 due.append(node_id)

@@ -11,65 +11,65 @@ _NOBODY: Mapping[NodeId, None] = MappingProxyType({})
 
 
 class Listeners:
-    """Pairs of listener and speaker, ``most_each`` per listener and ``most`` in all. Speakers may be unknown."""
+    """Pairs of listener and (possibly unknown) publisher: ``max_each`` per listener, ``max_total`` in all."""
 
-    def __init__(self, *, most_each: int, most: int) -> None:
-        self._most_each = most_each
-        self._most = most
+    def __init__(self, *, max_each: int, max_total: int) -> None:
+        self._max_each = max_each
+        self._max_total = max_total
         # Dictionaries, not sets, so that the order in which gossip is relayed is deterministic.
-        self._speakers: dict[NodeId, dict[NodeId, None]] = {}  # by listener
-        self._listeners: dict[NodeId, dict[NodeId, None]] = {}  # by speaker
+        self._publishers: dict[NodeId, dict[NodeId, None]] = {}  # by listener
+        self._listeners: dict[NodeId, dict[NodeId, None]] = {}  # by publisher
         self._count = 0
 
     def __len__(self) -> int:
         return self._count
 
-    def of(self, speaker: NodeId) -> Collection[NodeId]:
-        """The listeners of ``speaker``, in the order in which they subscribed."""
-        return self._listeners.get(speaker, _NOBODY)
+    def of(self, publisher: NodeId) -> Collection[NodeId]:
+        """The listeners of ``publisher``, in the order in which they subscribed."""
+        return self._listeners.get(publisher, _NOBODY)
 
-    def replace(self, listener: NodeId, speakers: Iterable[NodeId]) -> int:
+    def replace(self, listener: NodeId, publishers: Iterable[NodeId]) -> int:
         """Replace the listener's subscriptions; returns how many of the new ones exceeded a bound."""
         self.forget(listener)
-        return self.add(listener, speakers)
+        return self.add(listener, publishers)
 
-    def add(self, listener: NodeId, speakers: Iterable[NodeId]) -> int:
+    def add(self, listener: NodeId, publishers: Iterable[NodeId]) -> int:
         """Add subscriptions; returns how many of them exceeded a bound."""
-        wanted = self._speakers.setdefault(listener, {})
-        beyond = 0
-        for speaker in speakers:
-            if speaker in wanted:
+        wanted = self._publishers.setdefault(listener, {})
+        excess = 0
+        for publisher in publishers:
+            if publisher in wanted:
                 continue
-            if len(wanted) >= self._most_each or self._count >= self._most:
-                beyond += 1
+            if len(wanted) >= self._max_each or self._count >= self._max_total:
+                excess += 1
                 continue
-            wanted[speaker] = None
-            self._listeners.setdefault(speaker, {})[listener] = None
+            wanted[publisher] = None
+            self._listeners.setdefault(publisher, {})[listener] = None
             self._count += 1
         if not wanted:
-            del self._speakers[listener]
-        return beyond
+            del self._publishers[listener]
+        return excess
 
-    def drop(self, listener: NodeId, speakers: Iterable[NodeId]) -> None:
+    def drop(self, listener: NodeId, publishers: Iterable[NodeId]) -> None:
         """Remove some of the listener's subscriptions."""
-        wanted = self._speakers.get(listener)
+        wanted = self._publishers.get(listener)
         if wanted is None:
             return
-        for speaker in speakers:
-            if speaker in wanted:
-                del wanted[speaker]
-                self._unlink(listener, speaker)
+        for publisher in publishers:
+            if publisher in wanted:
+                del wanted[publisher]
+                self._unlink(listener, publisher)
         if not wanted:
-            del self._speakers[listener]
+            del self._publishers[listener]
 
     def forget(self, listener: NodeId) -> None:
         """Remove all subscriptions of the listener."""
-        for speaker in self._speakers.pop(listener, ()):
-            self._unlink(listener, speaker)
+        for publisher in self._publishers.pop(listener, ()):
+            self._unlink(listener, publisher)
 
-    def _unlink(self, listener: NodeId, speaker: NodeId) -> None:
-        listeners = self._listeners[speaker]
+    def _unlink(self, listener: NodeId, publisher: NodeId) -> None:
+        listeners = self._listeners[publisher]
         del listeners[listener]
         if not listeners:
-            del self._listeners[speaker]
+            del self._listeners[publisher]
         self._count -= 1
