@@ -1,1 +1,1 @@
-"""What ./tools/bench runs: a conductor that measures runtimes beside each other, each side a process of its own."""
+"""The program behind ./tools/bench: a conductor that compares runtimes, with each side in its own process."""

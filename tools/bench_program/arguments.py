@@ -1,4 +1,4 @@
-"""What the command lines of the bench have in common."""
+"""Arguments shared by the bench's commands."""
 
 from __future__ import annotations
 
@@ -36,6 +36,6 @@ def positive(kind: type[int | float]) -> Callable[[str], int | float]:
 
 
 def add_outputs(parser: argparse.ArgumentParser) -> None:
-    """The files that can be written."""
+    """Add the options for output files."""
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to this file")
     parser.add_argument("--chart", type=Path, metavar="FILE", help="write a chart: .svg or .png")

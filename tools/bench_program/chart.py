@@ -15,18 +15,18 @@ FORMATS = (".png", ".svg")
 _OWN, _OTHER, _GOAL = "#1f77b4", "#b8b8b8", "#d62728"
 _COLUMNS = 2
 _HEADING_WIDTH = 150
-_LEAST_BARS = 3  # of room in a panel, so that one bar doesn't fill it
+_LEAST_BARS = 3  # minimum slots in a panel, so that one bar doesn't fill it
 
 
 def check_chart(path: Path) -> None:
-    """Raises BenchError, saying what to write or to install, if no chart can be drawn there."""
+    """Raises BenchError, naming the fix or the missing package, if no chart can be written to that path."""
     if path.suffix not in FORMATS:
         raise BenchError(f"--chart {path}: write a name that ends in {' or '.join(FORMATS)}")
     _figure()
 
 
 def draw(rows: Sequence[RowResult], heading: str, path: Path) -> None:
-    """One panel for each row, one bar for each contender that was measured; dotted is what must be reached."""
+    """One panel for each row, one bar for each measured contender; the dotted line is the required goal."""
     measured = [row for row in rows if any(result.values for result in row.results)]
     height = (len(measured) + _COLUMNS - 1) // _COLUMNS
     figure = _figure()(figsize=(14, 0.8 + 2.3 * height), layout="constrained")

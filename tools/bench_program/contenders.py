@@ -1,4 +1,4 @@
-"""Who is measured: a peer's module with options, and what has to be there for it to run."""
+"""The contenders: a peer's module with options, and its prerequisites."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from zmqagents import RuntimeConfig
 from .peers.base import Adapter
 
 INSTALL_EXTRA = "not installed: pip install 'zmqagents[bench]'"
-MODEL_LIMIT = 8  # requests that a provider takes at once
+MODEL_LIMIT = 8  # concurrent requests that a provider accepts
 NO_CLUSTER_KEYS = "needs cluster keys, not in this version"
 
 
 @dataclass(frozen=True)
 class Contender:
-    """One peer in one way of running it."""
+    """One peer in one configuration."""
 
     name: str
     title: str
     module: str
-    """Of ``tools.bench_program.peers``."""
+    """A module of ``tools.bench_program.peers``."""
     options: Mapping[str, Any] = field(default_factory=dict)
     roles: tuple[str, ...] = ("server", "caller")
-    """Its processes, in the order in which they begin."""
+    """Its processes, in start order."""
     finds_by_itself: bool = False
-    """Whether all may begin at once, because nobody needs an address of another."""
+    """Whether all may start at once, because none needs another's address."""
     imports: tuple[str, ...] = ()
     """Modules beyond those that zmqagents itself needs."""
     program: str = ""

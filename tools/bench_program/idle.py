@@ -1,4 +1,4 @@
-"""Processes that idle in one cluster: what each of them uses, beside a process that has imported autogen_core."""
+"""Resource use of idle cluster members, compared with a process that has only imported autogen_core."""
 
 from __future__ import annotations
 
@@ -19,26 +19,27 @@ NODE = "tools.bench_program.idle_node"
 BARE = 'import sys, autogen_core; print(\'{"value": "ready"}\', flush=True); sys.stdin.read()'
 MIB = 1 << 20
 
-# After the last one has joined: pulls and late greetings end, and then, after 2 s, each pair closes one of its two data
-# connections. An idle process repeats none of that. What recurs, and what mDNS asks in its first 14 s, is measured.
+# After the last process has joined, pulls and late greetings end; 2 s later, each pair closes one of its two data
+# connections. An idle process repeats none of that. Recurring work, and the mDNS queries of the first 14 s, are
+# measured.
 CALM_S = 5.0
 
 
 @dataclass(frozen=True)
 class Idleness:
-    """What one process used, mean over all of them, while nothing happened."""
+    """Mean resource use of one idle process."""
 
     cpu_percent: float
     """Of one core."""
     uss_mib: float
-    """Memory that is this process's alone, above that of the bare process."""
+    """Private memory, above that of the bare process."""
     rss_mib: float
-    """Memory with what it shares with others, above that of the bare process."""
+    """Private and shared memory, above that of the bare process."""
 
 
 @asynccontextmanager
 async def cluster(workers: Workers, size: int, shown: Callable[[str], None]) -> AsyncIterator[list[Worker]]:
-    """Processes that have imported what they need and have not joined yet; they have ended when the block is left."""
+    """Processes that have finished their imports but not joined yet; they end with the block."""
     name = f"bench-{secrets.token_hex(4)}"
     nodes: list[Worker] = []
     try:
@@ -54,7 +55,7 @@ async def cluster(workers: Workers, size: int, shown: Callable[[str], None]) -> 
 
 
 async def join(nodes: list[Worker]) -> list[float]:
-    """Start all of them at once; when each had met all, by the monotonic clock."""
+    """Start all of them at once; return when each had seen all others, by the monotonic clock."""
     await asyncio.gather(*(node.ask("start") for node in nodes))
     met: list[float] = await asyncio.gather(*(node.ask("meet", count=len(nodes)) for node in nodes))
     return met
@@ -71,7 +72,7 @@ async def cpu_percent(nodes: list[Worker], seconds: float) -> list[float]:
 
 
 def _used_s(process: psutil.Process) -> float:
-    """The scheduler's own count, in nanoseconds, where there is one: ticks of 10 ms are coarse for what idles."""
+    """The scheduler's count in nanoseconds, where available: ticks of 10 ms are too coarse for an idle process."""
     try:
         threads = Path(f"/proc/{process.pid}/task").glob("*/schedstat")
         return sum(int(thread.read_text(encoding="ascii").split()[0]) for thread in threads) / 1e9
@@ -81,8 +82,8 @@ def _used_s(process: psutil.Process) -> float:
 
 
 async def measure_idle(workers: Workers, size: int, seconds: float, shown: Callable[[str], None]) -> Idleness:
-    """Start a cluster of that size, let it come to rest, and look at it for that long."""
-    for package in ("zmqagents", "tools/bench_program"):  # as in an installation: what compiles keeps a MiB and more
+    """Start a cluster of that size, let it settle, and measure it for that long."""
+    for package in ("zmqagents", "tools/bench_program"):  # as in an installation: compiling retains a MiB or more
         compileall.compile_dir(ROOT / package, quiet=2)
     bare = await workers.start("bare process", ["-c", BARE])
     try:

@@ -1,7 +1,7 @@
-"""A process with a runtime, an agent, and nothing to do: ``python -m tools.bench_program.idle_node CLUSTER INDEX``.
+"""An idle process with a runtime and an agent: ``python -m tools.bench_program.idle_node CLUSTER INDEX``.
 
-Imports no more than a user's program would, because its memory is measured. Counts what it gossips and what it reads,
-at the border of the transport: parts, without what ZMTP and TCP add.
+Imports no more than a user's program would, because its memory is measured. Counts traffic at the transport's
+interface: message parts, without ZMTP and TCP overhead.
 """
 
 from __future__ import annotations
@@ -24,25 +24,25 @@ MEET_TIMEOUT_S = 120.0
 
 
 class Idle(RoutedAgent):
-    """An agent that is there."""
+    """An agent that does nothing."""
 
     def __init__(self) -> None:
         super().__init__("Idles")
 
     @message_handler
     async def on_text(self, message: str, ctx: MessageContext) -> None:
-        """Take a text that nobody sends."""
+        """Handle a text; none is ever sent."""
 
 
 class Heard:
-    """Bytes that came in, by gossip and on links."""
+    """Bytes received by gossip and on links."""
 
     gossip_bytes = 0
     link_bytes = 0
 
 
 def count_what_is_heard(heard: Heard) -> None:
-    """Count what every driver of this process is told from now on."""
+    """Count the input of every driver in this process from now on."""
     on_gossip, on_message = Driver.on_gossip, Driver.on_message
 
     def gossip(driver: Driver, parts: list[Part]) -> None:
@@ -62,7 +62,7 @@ def _size(parts: Sequence[Part]) -> int:
 
 
 class Node:
-    """The process's part in the cluster."""
+    """The process's cluster member."""
 
     def __init__(self, cluster: str, index: int) -> None:
         self._heard = Heard()
@@ -70,7 +70,7 @@ class Node:
         self._runtime = ZmqAgentRuntime(cluster=cluster, instance_id=f"node-{index}")
 
     def commands(self) -> dict[str, Command]:
-        """What the conductor can ask for."""
+        """The commands that the conductor can send."""
         return {
             "start": self.start,
             "meet": self.meet,
@@ -85,23 +85,23 @@ class Node:
         await self._runtime.start()
 
     async def meet(self, count: int) -> float:
-        """Return, with the monotonic time, once that many processes are known, this one counted."""
+        """Return the monotonic time once that many processes are known, including this one."""
         await self._runtime.wait_for_agents("idle", count, MEET_TIMEOUT_S)
         return time.monotonic()
 
     async def change(self) -> float:
-        """Host an agent type that nobody hosts yet; the monotonic time before."""
+        """Host a new agent type; return the monotonic time just before."""
         begun_s = time.monotonic()
         await Idle.register(self._runtime, "new", Idle)
         return begun_s
 
     async def hear_of_change(self) -> float:
-        """The monotonic time at which this process knows of it."""
+        """The monotonic time at which this process learns of the type."""
         await self._runtime.wait_for_agents("new", 1, MEET_TIMEOUT_S)
         return time.monotonic()
 
     async def heard(self) -> dict[str, float]:
-        """Bytes that came in so far, and when."""
+        """Bytes received so far, and the current time."""
         return {
             "gossip_bytes": self._heard.gossip_bytes,
             "link_bytes": self._heard.link_bytes,
@@ -114,7 +114,7 @@ class Node:
 
 
 def start() -> None:
-    """Be the node that the arguments name."""
+    """Run the node that the arguments name."""
     node = Node(sys.argv[1], int(sys.argv[2]))
     asyncio.run(serve(node.commands(), node.stop, ANSWERS))
 

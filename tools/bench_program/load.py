@@ -1,4 +1,4 @@
-"""The work that every contender does, and how it is timed: the same loops for all, in the process that calls."""
+"""The workloads and their timing: every contender runs the same loops, in the calling process."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .wire import BenchError, Json
 
 Call = Callable[[Any], Awaitable[Any]]
 
-# A call that takes this long hangs: the slowest contender needs a millisecond, a 1 MiB echo some 30.
+# A call that takes this long is hung: the slowest contender needs a millisecond, and a 1 MiB echo about 30.
 CALL_TIMEOUT_S = 30.0
 
 
@@ -21,7 +21,7 @@ def payload(size: int) -> str:
 
 
 async def concurrent(call: Call, prepared: Any, in_flight: int, seconds: float) -> Json:
-    """Make calls, ``in_flight`` at a time, for so many seconds, and one at least; each that began is counted."""
+    """Keep ``in_flight`` calls in flight for that many seconds, making at least one; every started call is counted."""
     clock = time.perf_counter
     begun_s = clock()
     until_s = begun_s + seconds
@@ -41,7 +41,7 @@ async def concurrent(call: Call, prepared: Any, in_flight: int, seconds: float) 
 
 
 async def at_once(call: Call, prepared: Any, count: int, at_a_time: int) -> Json:
-    """Make ``count`` calls, each in a task of its own: so many at once, and when all are answered the next."""
+    """Make ``count`` calls, each in its own task, in batches; a batch starts when the previous one has completed."""
     clock = time.perf_counter
     begun_s = clock()
     for made in range(0, count, at_a_time):
@@ -51,7 +51,7 @@ async def at_once(call: Call, prepared: Any, count: int, at_a_time: int) -> Json
 
 
 async def sequential(call: Call, prepared: Any, seconds: float) -> Json:
-    """Make one call after the other; the times of all of them, as quantiles in microseconds."""
+    """Make sequential calls; return their latency quantiles in microseconds."""
     clock = time.perf_counter_ns
     until_ns = clock() + int(seconds * 1e9)
     took_ns: list[int] = []
@@ -71,7 +71,7 @@ async def sequential(call: Call, prepared: Any, seconds: float) -> Json:
 
 
 def quantile(ordered: list[int], share: float) -> int:
-    """The smallest of the values that at least this share of them doesn't exceed (nearest rank)."""
+    """The smallest value that at least this fraction of the values doesn't exceed (nearest rank)."""
     return ordered[max(0, -(-int(share * 10_000) * len(ordered) // 10_000) - 1)]
 
 
@@ -83,15 +83,15 @@ class Inbox:
         self._last_s = 0.0
 
     def add(self, message_id: str) -> None:
-        """An event has been received."""
+        """Record a received event."""
         self._ids.append(message_id)
         self._last_s = time.monotonic()
 
     async def received(self, first: int, count: int, within_s: float) -> Json:
-        """Wait for the events ``first`` to ``first + count - 1``: what is missing or came twice, when the last came.
+        """Wait for the events ``first`` to ``first + count - 1``; report losses, duplicates and the last arrival time.
 
-        The clock is the monotonic one, which all processes of a Linux machine share. It looks now and then, because
-        being woken for each message would be measured, too.
+        The clock is the monotonic one, which all processes of a Linux machine share. It polls, because a wake-up for
+        each message would be measured too.
         """
         until_s = time.monotonic() + within_s
         while len(self._ids) < count and time.monotonic() < until_s:  # noqa: ASYNC110 - see above
@@ -109,7 +109,7 @@ class Inbox:
 
 
 async def publish(send: Callable[[str], Awaitable[None]], first: int, count: int, in_flight: int) -> Json:
-    """Publish the events ``first`` to ``first + count - 1`` by so many tasks; when it began, by the monotonic clock."""
+    """Publish the events ``first`` to ``first + count - 1`` from several tasks; return the monotonic start time."""
     numbers = iter(range(first, first + count))
     begun_s = time.monotonic()
 

@@ -1,4 +1,4 @@
-"""On what was measured: the machine and the versions, for whoever compares two runs."""
+"""Describes the machine and the versions, so that runs can be compared."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _DISTRIBUTIONS = ("zmqagents", "autogen-core", "autogen-ext", "pyzmq", "grpcio",
 
 
 def cpu_model() -> str:
-    """As Linux names it; else as Python does."""
+    """The name that Linux reports, or else Python's."""
     try:
         lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
     except OSError:
@@ -41,7 +41,7 @@ def describe(command: str) -> Json:
 
 
 def one_line(machine: Json) -> str:
-    """For the head of the table."""
+    """For the table's header."""
     return (
         f"{machine['date'][:10]} · {machine['cpus']} CPUs ({machine['cpu']}), {machine['memory_gib']:g} GiB, "
         f"Python {machine['python']}, load average {machine['load_average']:.1f} before · {machine['command']}"

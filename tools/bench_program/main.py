@@ -42,12 +42,12 @@ exit status: 0 if everything was measured, reached or not; 1 if something could 
 
 Work: TypeAlias = Callable[[Workers], Awaitable[None]]
 
-# Wide enough for the table where the output is no terminal.
+# Wide enough for the table when the output is not a terminal.
 _WIDTH = 200
 
 
 def make_parser() -> argparse.ArgumentParser:
-    """The command line, but for ``scale`` and ``profile``."""
+    """The command line, except for ``scale`` and ``profile``."""
     parser = argparse.ArgumentParser(
         prog="tools/bench",
         description="Measures zmqagents beside its peers: the same work, each side a process of its own, rounds\n"
@@ -74,7 +74,7 @@ def make_parser() -> argparse.ArgumentParser:
 
 
 def settings_of(options: argparse.Namespace) -> Settings:
-    """The default or the quick ones, with what was asked for."""
+    """The default or quick settings, with the arguments applied."""
     given = {
         name: value
         for name in ("rounds", "seconds", "nodes", "agents")
@@ -84,7 +84,7 @@ def settings_of(options: argparse.Namespace) -> Settings:
 
 
 def check_present(rows: Sequence[str], peers: Sequence[str]) -> None:
-    """Raises BenchError, naming who is missing and what to install."""
+    """Raises BenchError, naming the missing peers and what to install."""
     wanted = [name for name in CONTENDERS if name in peers and any(name in ROWS[row].contenders for row in rows)]
     missing = [f"{name}: {why}" for name in wanted if (why := CONTENDERS[name].absent()).startswith("not installed")]
     if missing:
@@ -107,7 +107,7 @@ async def compare(options: argparse.Namespace, console: Console, command: str, w
 
 
 def write(options: argparse.Namespace, about: dict[str, object], results: Sequence[RowResult]) -> None:
-    """The files that were asked for."""
+    """Write the requested files."""
     if options.json is not None:
         text = json.dumps({"machine": about, "rows": [row.to_json() for row in results]}, indent=2, ensure_ascii=False)
         options.json.write_text(text + "\n", encoding="utf-8")
@@ -116,13 +116,13 @@ def write(options: argparse.Namespace, about: dict[str, object], results: Sequen
 
 
 class _Interrupt:
-    """The first signal ends the work in order, a second one at once."""
+    """The first signal stops the work gracefully, a second one at once."""
 
     def __init__(self) -> None:
         self.number = 0
 
     def watch(self, workers: Workers) -> None:
-        """Cancel the current task when a signal comes."""
+        """Cancel the current task on a signal."""
         task = asyncio.current_task()
         loop = asyncio.get_running_loop()
 
@@ -146,7 +146,7 @@ async def _with_workers(work: Work, interrupt: _Interrupt) -> None:
 
 
 def _work_of(arguments: Sequence[str], console: Console) -> Work:
-    """What the arguments ask for. SystemExit, as argparse does, if they are wrong."""
+    """The requested command. Raises SystemExit, as argparse does, for invalid arguments."""
     command = shlex.join(["tools/bench", *arguments])
     others = {"scale": scale, "profile": profile}
     name = arguments[0] if arguments else ""

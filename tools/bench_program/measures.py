@@ -23,7 +23,7 @@ ECHO_IN_FLIGHT = 4
 AT_ONCE = 16_000
 TURNS_AT_ONCE = 16
 
-# Events that are published to learn how many fill the time of one round, and what their delivery may take at most.
+# The number of events published to calibrate a round, and the time limit for their delivery.
 FEW_EVENTS = 400
 EVENTS_TIMEOUT_S = 60.0
 
@@ -34,20 +34,20 @@ class Settings:
 
     rounds: int = 3
     seconds: float = 3.0
-    """Of each measurement."""
+    """Duration of each measurement."""
     warm_seconds: float = 1.0
-    """Of the same work before a contender's first round; 0 for none."""
+    """Duration of the same work before a contender's first round; 0 for none."""
     nodes: int = 20
-    """Processes of the cluster that idles."""
+    """Processes in the idle cluster."""
     agents: int = 100_000
-    """Agents that live in one process."""
+    """Live agents in one process."""
 
 
 QUICK = Settings(rounds=1, seconds=0.1, warm_seconds=0.0, nodes=3, agents=2_000)
 
 
 class Sample(NamedTuple):
-    """What one contender did in one round."""
+    """One contender's result in one round."""
 
     value: float
     details: Mapping[str, float]
@@ -60,27 +60,27 @@ class Bench(NamedTuple):
     settings: Settings
     shown: Callable[[str], None]
     idle: list[Idleness]
-    """What was measured of processes that idle, once it was."""
+    """The cached measurement of idle processes."""
 
 
 Prepare: TypeAlias = Callable[[Stage], Awaitable[None]]
-"""Before the first round, on all stages of a row at once."""
+"""Runs before the first round, on all stages of a row at once."""
 
 Measure: TypeAlias = Callable[[Stage, float], Awaitable[Sample]]
-"""On a stage that is ready, for about that many seconds."""
+"""Measures on a ready stage, for about that many seconds."""
 
 MeasureAlone: TypeAlias = Callable[[Bench, Contender], Awaitable[Sample]]
-"""With processes of its own, which have ended afterwards."""
+"""Measures with its own processes, which have ended when it returns."""
 
 
 async def calls(stage: Stage, seconds: float) -> Sample:
-    """Calls a second with IN_FLIGHT of them on their way."""
+    """Calls per second with IN_FLIGHT calls in flight."""
     got = await stage.caller.ask("concurrent", size=TEXT_SIZE, in_flight=IN_FLIGHT, seconds=seconds)
     return Sample(got["calls"] / got["seconds"], {})
 
 
 async def at_once(stage: Stage, seconds: float) -> Sample:
-    """Time of each of AT_ONCE calls, as many at a time as the contender's options say."""
+    """Time per call for AT_ONCE calls, in batches of the size in the contender's options."""
     at_a_time = stage.contender.options["at_a_time"]
     us: list[float] = []
     begun_s = time.monotonic()
@@ -91,13 +91,13 @@ async def at_once(stage: Stage, seconds: float) -> Sample:
 
 
 async def one_by_one(stage: Stage, seconds: float) -> Sample:
-    """Median time of a call when the next is made after its answer."""
+    """Median latency of sequential calls."""
     got = await stage.caller.ask("sequential", size=TEXT_SIZE, seconds=seconds)
     return Sample(got["p50_us"], {"p99": got["p99_us"]})
 
 
 async def parts(stage: Stage, seconds: float) -> Sample:
-    """Parts a second of one answer; of a contender that doesn't stream, calls one after the other."""
+    """Parts per second of one stream; sequential calls per second for a contender that doesn't stream."""
     if not stage.contender.options.get("in_parts"):
         return Sample(1e6 / (await one_by_one(stage, seconds)).value, {})
     got = await stage.caller.ask("read_parts", size=TEXT_SIZE, seconds=seconds)
@@ -105,14 +105,14 @@ async def parts(stage: Stage, seconds: float) -> Sample:
 
 
 async def delay_of_parts(stage: Stage, seconds: float) -> Sample:
-    """Median time that a part is on its way; of a contender that doesn't stream, half of a call's."""
+    """Median latency of a part; half a call's latency for a contender that doesn't stream."""
     if not stage.contender.options.get("in_parts"):
         return Sample((await one_by_one(stage, seconds)).value / 2, {})
     return Sample((await stage.caller.ask("delay_of_parts", seconds=seconds))["p50_us"], {})
 
 
 async def cpu_of_turns(stage: Stage, seconds: float) -> Sample:
-    """CPU time of a turn in microseconds, in the agent's process and its caller's together; with many, and alone."""
+    """CPU microseconds per turn, in the agent's process and its caller's together; concurrent and sequential."""
     many = await _cpu_us(stage, "concurrent", in_flight=TURNS_AT_ONCE, seconds=seconds / 2)
     return Sample(many, {"alone": await _cpu_us(stage, "sequential", seconds=seconds / 2)})
 
@@ -126,7 +126,7 @@ async def _cpu_us(stage: Stage, load: str, **settings: float) -> float:
 
 
 async def echo(stage: Stage, seconds: float) -> Sample:
-    """Megabytes a second there, which is as many back."""
+    """Megabytes per second in each direction."""
     got = await stage.caller.ask("concurrent", size=ECHO_SIZE, in_flight=ECHO_IN_FLIGHT, seconds=seconds)
     return Sample(got["calls"] * ECHO_SIZE / 1e6 / got["seconds"], {})
 
@@ -137,7 +137,7 @@ async def prepare_publish(stage: Stage) -> None:
 
 
 async def publish(stage: Stage, seconds: float) -> Sample:
-    """Events that arrived a second, over all processes. Raises BenchError if one was lost or came twice."""
+    """Events delivered per second, over all processes. Raises BenchError if one was lost or duplicated."""
     few = await stage.deliver(FEW_EVENTS, IN_FLIGHT, EVENTS_TIMEOUT_S)
     count = max(FEW_EVENTS, int(few["rate"] / len(stage.servers) * seconds))
     got = await stage.deliver(count, IN_FLIGHT, EVENTS_TIMEOUT_S + seconds)
@@ -185,20 +185,20 @@ async def publish_cost(stage: Stage, seconds: float) -> Sample:
 
 
 async def beside_subscriptions(stage: Stage, seconds: float) -> Sample:
-    """How much slower the slowest call is while a process that takes no part in it subscribes to more topics."""
+    """How much the slowest call slows down while an unrelated process adds subscriptions."""
     got = await stage.caller.ask("beside_subscriptions", size=TEXT_SIZE, seconds=seconds)
     return Sample(got["beside_ms"] - got["at_rest_ms"], {"at rest": got["at_rest_ms"], "beside": got["beside_ms"]})
 
 
 async def beside_large(stage: Stage, seconds: float) -> Sample:
-    """The slowest small call while there is always a large message on its way."""
+    """The slowest small call while a large message is always in flight."""
     got = await stage.caller.ask("beside_large", size=TEXT_SIZE, large_size=LARGE_SIZE, seconds=seconds)
     slowest_ms = {"to its receiver": got["same_ms"], "to another": got["other_ms"], "of a third": got["third_ms"]}
     return Sample(max(slowest_ms.values()), slowest_ms)
 
 
 async def first_call(bench: Bench, contender: Contender) -> Sample:
-    """Seconds from the start of processes, whose imports are done, to the first answer."""
+    """Seconds from starting the processes, after their imports, to the first response."""
     stage = Stage(bench.workers, contender, new_address(contender))
     try:
         await stage.launch()
@@ -216,13 +216,13 @@ async def idle_cpu(bench: Bench, _contender: Contender) -> Sample:
 
 
 async def idle_memory(bench: Bench, _contender: Contender) -> Sample:
-    """Memory of an idle process above that of a bare one: its own, and with what it shares."""
+    """Memory of an idle process above that of a bare one: private, and including shared memory."""
     idleness = await _idleness(bench)
     return Sample(idleness.uss_mib, {"RSS": idleness.rss_mib})
 
 
 async def _idleness(bench: Bench) -> Idleness:
-    """One cluster tells both, so it is started once."""
+    """One cluster gives both results, so it is started once."""
     if not bench.idle:
         seconds = max(bench.settings.seconds * 2, 1.0)
         bench.idle.append(await measure_idle(bench.workers, bench.settings.nodes, seconds, bench.shown))
@@ -230,13 +230,13 @@ async def _idleness(bench: Bench) -> Idleness:
 
 
 async def agent_memory(bench: Bench, contender: Contender) -> Sample:
-    """KiB for each live agent beyond the agent itself, as a dict of the same agents takes it."""
+    """KiB of overhead per live agent, compared with a dict of the same agents."""
     held, plain = await _agent_kib(bench, contender), await _agent_kib(bench, CONTENDERS["plain-agents"])
     return Sample(held - plain, {"held": held, "in a dict": plain})
 
 
 async def leaving(bench: Bench, contender: Contender) -> Sample:
-    """Seconds in which a process leaves that is full of agents. Raises BenchError if one has lost its state."""
+    """Seconds that a process with many agents takes to leave. Raises BenchError if one has lost its state."""
     count = bench.settings.agents
     stage = await open_stage(bench.workers, contender)
     try:
@@ -253,7 +253,7 @@ async def leaving(bench: Bench, contender: Contender) -> Sample:
 
 
 async def kept_one_by_one(stage: Stage, seconds: float) -> Sample:
-    """What keeping the state adds to a lone call, beyond one flush of the disk; in milliseconds."""
+    """Milliseconds that persistence adds to a single call, beyond one disk flush."""
     [server] = stage.servers
     p50_us = {}
     for agent_type in ("forgetful", "kept"):
@@ -265,14 +265,14 @@ async def kept_one_by_one(stage: Stage, seconds: float) -> Sample:
 
 
 async def saves(stage: Stage, seconds: float) -> Sample:
-    """States that a store keeps a second."""
+    """States committed per second."""
     [server] = stage.servers
     got = await server.ask("commit", at_once=stage.contender.options["at_once"], seconds=seconds)
     return Sample(got["rate"], {})
 
 
 async def idle_agents(bench: Bench, contender: Contender) -> Sample:
-    """Bytes for each agent that has left memory: what a second lot of them adds to the first."""
+    """Bytes retained per deactivated agent: what a second batch of them adds to the first."""
     count = bench.settings.agents
     stage = await open_stage(bench.workers, contender)
     try:

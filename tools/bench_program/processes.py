@@ -1,7 +1,7 @@
-"""Starting, asking and ending the bench's processes; whatever happens, none is left.
+"""Starts, commands and stops the bench's processes; none is left behind, whatever happens.
 
-A process ends when its standard input does. That covers every way in which the conductor can end, SIGKILL included.
-What a process starts itself it ends itself; if it fails to, its session is killed as a whole.
+A process exits when its standard input closes. That covers every way in which the conductor can end, including SIGKILL.
+Each process stops its own children; if it fails to, its whole session is killed.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Worker:
         self._turn = asyncio.Lock()
 
     async def ask(self, command: str, timeout_s: float = ANSWER_TIMEOUT_S, **arguments: Any) -> Any:
-        """The answer to a command. Raises BenchError if there is none or it is an error."""
+        """The response to a command. Raises BenchError if there is none or it is an error."""
         async with self._turn:
             self._write(line({"do": command, **arguments}))
             return await self.answer(command, timeout_s)
@@ -57,9 +57,9 @@ class Worker:
         return self
 
     async def answer(self, command: str, timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
-        """The next thing that it says, which is the answer to ``command``. Raises BenchError as ``ask`` does."""
+        """Its next output, which is the response to ``command``. Raises BenchError as ``ask`` does."""
         coming = asyncio.ensure_future(self._answers.get())
-        try:  # before Python 3.12, asyncio.wait_for loses a cancellation that comes together with the answer
+        try:  # before Python 3.12, asyncio.wait_for loses a cancellation that coincides with the response
             await asyncio.wait({coming}, timeout=timeout_s)
             if not coming.done():
                 raise BenchError(f"{self.name} did not answer {command!r} within {timeout_s:g} s{self._said()}")
@@ -68,7 +68,7 @@ class Worker:
             coming.cancel()
         if answer is None:
             self._answers.put_nowait(None)
-            await asyncio.wait({self._reader}, timeout=1.0)  # its last words and its status follow
+            await asyncio.wait({self._reader}, timeout=1.0)  # its last output and its exit status follow
             raise BenchError(f"{self.name} ended with status {self.status} during {command!r}{self._said()}")
         if "error" in answer:
             raise BenchError(f"{self.name} failed in {command!r}: {answer['error']}{self._said()}")
@@ -91,14 +91,14 @@ class Worker:
         await self._reader
 
     def kill(self) -> None:
-        """Kill what is left of it and of what it started: whatever still holds its output."""
+        """Kill what is left of it and its children: whatever still holds its output."""
         if not self._reader.done():
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
 
     @property
     def status(self) -> int | None:
-        """How it ended; None while it runs."""
+        """Its exit status; None while it runs."""
         return self._process.returncode
 
     async def _read(self) -> None:
@@ -106,7 +106,7 @@ class Worker:
         await self._process.wait()
 
     async def _read_answers(self) -> None:
-        """Until the process itself has ended: nothing that it starts gets its standard output."""
+        """Read until the process itself has exited: its children don't inherit its standard output."""
         if self._process.stdout is not None:
             async for text in self._process.stdout:
                 try:
@@ -122,17 +122,17 @@ class Worker:
 
 
 class Workers:
-    """Starts processes, and ends those that still run when its block is left. Use ``running`` to make it."""
+    """Starts processes, and stops those still running when its block ends. Create it with ``running``."""
 
     def __init__(self) -> None:
         self._workers: list[Worker] = []
         self.left_badly: list[str] = []
-        """Those that had to be killed or failed while they left."""
+        """Those that had to be killed or failed while exiting."""
 
     async def start(self, name: str, arguments: Sequence[str]) -> Worker:
-        """Start Python with ``arguments``; its imports go on when this returns (``Worker.ready``).
+        """Start Python with ``arguments``; its imports may still be running when this returns (``Worker.ready``).
 
-        In a session of its own: Ctrl-C comes to the conductor alone, which then ends the others in order.
+        It gets its own session, so that Ctrl-C reaches only the conductor, which then stops the others in order.
         """
         environment = {
             key: value for key, value in os.environ.items() if not key.startswith(("ZMQAGENTS_", "COVERAGE_"))
@@ -153,7 +153,7 @@ class Workers:
         return worker
 
     async def end(self, workers: Sequence[Worker]) -> None:
-        """End these, at once."""
+        """Stop these concurrently."""
         await asyncio.gather(*(worker.end(EXIT_S * (len(workers) - 1)) for worker in workers))
         self.left_badly += [f"{worker.name} left with status {worker.status}" for worker in workers if worker.status]
         self._workers = [worker for worker in self._workers if worker not in workers]
@@ -166,7 +166,7 @@ class Workers:
 
 @contextlib.asynccontextmanager
 async def running() -> AsyncIterator[Workers]:
-    """Workers that have all ended when the block is left, however it is left."""
+    """Workers that have all exited when the block ends, however it ends."""
     workers = Workers()
     try:
         yield workers

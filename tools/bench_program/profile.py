@@ -1,4 +1,4 @@
-"""``tools/bench profile``: where a call's microseconds go, in the process that calls and in the one that answers."""
+"""``tools/bench profile``: where a call's microseconds go, in the calling and the responding process."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from .progress import Progress
 from .stages import open_stage
 from .wire import BenchError, Json
 
-# Not on uvloop: there a signal that comes while the loop waits is handled in the first function that runs next.
+# Not on uvloop: there, a signal that arrives while the loop waits is handled in the next function that runs.
 PROFILED = ("zmqagents", "zmqagents-msgpack", "pyzmq", "pyzmq-json", "autogen-grpc")
 
 LOOP = "event loop: epoll"
 OTHER_THREADS = "other threads (libzmq's I/O thread)"
 
-# Where a file belongs: the first of these that is part of its path.
+# A file's component is the first of these that is part of its path.
 GROUPS = (
     ("zmqagents/protocol/wire/", "codec: frames and bytes"),
     ("zmqagents/protocol/link/", "link: order, acks, dedup, window"),
@@ -57,7 +57,7 @@ class SideProfile:
     groups: Mapping[str, float]
     functions: Mapping[str, float]
     waiting: float
-    """Share of the main thread's time in which it waited for something to do."""
+    """Fraction of the main thread's time spent idle."""
 
     @property
     def total_us(self) -> float:
@@ -66,19 +66,19 @@ class SideProfile:
 
 
 def group_of(file: str) -> str:
-    """The part of the design that a file belongs to."""
+    """The component that a file belongs to."""
     return next((group for part, group in GROUPS if part in file), OTHER)
 
 
 def in_loop(file: str, name: str) -> bool:
-    """Whether a sample was taken in the event loop itself: while it waits, or asks the kernel what there is."""
+    """Whether a sample was taken in the event loop itself, while it waits or polls."""
     return name == "select" and file.endswith("selectors.py")
 
 
 def side_profile(samples: Json, calls: int) -> SideProfile:
-    """The main thread's CPU time for a call, split like its samples. BenchError without calls.
+    """The main thread's CPU time per call, split like its samples. Raises BenchError without calls.
 
-    Of the samples in the event loop, those are of waiting which the thread's CPU time doesn't account for.
+    Samples in the event loop count as idle to the extent that the thread's CPU time doesn't account for them.
     """
     if calls <= 0:
         raise BenchError("no call was made")
@@ -124,7 +124,7 @@ def make_parser() -> argparse.ArgumentParser:
 
 
 async def profile(workers: Workers, name: str, seconds: float) -> tuple[float, dict[str, SideProfile]]:
-    """Calls a second while sampled, and both sides."""
+    """Calls per second while sampling, and the profiles of both sides."""
     stage = await open_stage(workers, CONTENDERS[name])
     try:
         sides = {"caller": stage.caller, "server": stage.servers[0]}
@@ -141,7 +141,7 @@ async def profile(workers: Workers, name: str, seconds: float) -> tuple[float, d
 
 
 def make_table(title: str, sides: Mapping[str, SideProfile], *, functions: bool) -> Table:
-    """Microseconds by part of the design, or by function."""
+    """Microseconds by component, or by function."""
     table = Table(title=title, title_justify="left")
     table.add_column("where")
     for side in sides:

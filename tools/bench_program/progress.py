@@ -1,4 +1,4 @@
-"""What is being done, on standard error: one line, written over, where somebody watches; else a line a subject."""
+"""Progress on standard error: one overwritten line on a terminal, otherwise one line per subject."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Progress:
         self._told = ""
 
     def step(self, subject: str, detail: str) -> None:
-        """The next step begins."""
+        """Start the next step."""
         self._done += 1
         if subject != self._told and not self._watched:
             self._told = subject
@@ -28,17 +28,17 @@ class Progress:
         self.prepare(subject, detail)
 
     def prepare(self, subject: str, detail: str) -> None:
-        """What is done before the next step."""
+        """Show preparation for the next step."""
         self._subject = subject
         self.detail(detail)
 
     def detail(self, detail: str) -> None:
-        """What is being done within the step."""
+        """Show progress within the step."""
         if self._watched:
             self._write(f"\r\x1b[2K{self._head()}  {self._subject}: {detail}"[:160])
 
     def end(self) -> None:
-        """Take the line away."""
+        """Clear the line."""
         if self._watched:
             self._write("\r\x1b[2K")
 

@@ -1,4 +1,4 @@
-"""What was measured: samples, medians, ratios, and whether the goals are met."""
+"""Results: samples, medians, ratios, and whether the goals are met."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from .wire import Json
 
 
 class Better(Enum):
-    """Which of two values is the good one."""
+    """Whether higher or lower values are better."""
 
     MORE = "more"
     LESS = "less"
 
 
 class Verdict(Enum):
-    """How a goal stands."""
+    """The status of a goal."""
 
     AIM = "aim reached"
     MUST = "reached"
@@ -29,7 +29,7 @@ class Verdict(Enum):
 
 @dataclass(frozen=True)
 class Goal:
-    """What a contender's value has to be, as a ratio to another's, or as it is if ``reference`` is empty."""
+    """A contender's target: a ratio to another's value, or an absolute value if ``reference`` is empty."""
 
     subject: str
     reference: str
@@ -41,7 +41,7 @@ class Goal:
 
 @dataclass
 class Result:
-    """What one contender did in one row: a value for each round."""
+    """One contender's results in one row: a value for each round."""
 
     contender: str
     title: str
@@ -51,7 +51,7 @@ class Result:
     """Why there are no values."""
 
     def add(self, value: float, details: Mapping[str, float]) -> None:
-        """Note one round."""
+        """Record one round."""
         self.values.append(value)
         for name, detail in details.items():
             self.details.setdefault(name, []).append(detail)
@@ -68,7 +68,7 @@ class Result:
 
 @dataclass
 class RowResult:
-    """One kind of work and how everybody did."""
+    """One workload and the results of all contenders."""
 
     name: str
     title: str
@@ -100,7 +100,7 @@ class RowResult:
         return None if result is None else result.median
 
     def verdict(self, goal: Goal) -> Verdict:
-        """How the goal stands."""
+        """The status of the goal."""
         achieved = self.achieved(goal)
         if achieved is None:
             return Verdict.UNKNOWN
@@ -112,7 +112,7 @@ class RowResult:
         return Verdict.MUST if sign * achieved >= sign * goal.must else Verdict.MISSED
 
     def to_json(self) -> Json:
-        """As it stands in the file of ``--json``."""
+        """The row as ``--json`` writes it."""
         return {
             "name": self.name,
             "title": self.title,

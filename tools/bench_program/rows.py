@@ -1,4 +1,4 @@
-"""The kinds of work: who does each, and what has to be reached."""
+"""The workloads, with their contenders and goals."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _CALLED = (OWN, AUTOGEN, CEILING, "pyzmq-json", "grpc", "nats", "xoscar")
 
 @dataclass(frozen=True)
 class Row:
-    """One kind of work."""
+    """One workload."""
 
     name: str
     title: str
@@ -27,13 +27,13 @@ class Row:
     better: Better
     contenders: tuple[str, ...]
     how: Measure | None = None
-    """Measures on a stage that stays from round to round, and from row to row."""
+    """Measures on a stage that is reused across rounds and rows."""
     prepare: Prepare | None = None
     how_alone: MeasureAlone | None = None
     """Measures with processes of its own."""
     goals: tuple[Goal, ...] = ()
     most_rounds: int = 1_000
-    """For what takes long and varies little."""
+    """For workloads that take long and vary little."""
 
 
 _ALL = (
@@ -71,7 +71,7 @@ _ALL = (
         MORE,
         (OWN, "zmqagents-msgpack", AUTOGEN, CEILING, "pyzmq-copying", "pyzmq-json", "grpc", "nats", "xoscar"),
         measures.echo,
-        # Against the one that copies, since who is given a message as an object has its bytes copied once at least.
+        # Compared with the copying variant, since delivering a message as an object copies its bytes at least once.
         goals=(Goal(OWN, "pyzmq-copying", aim=0.9), Goal("zmqagents-msgpack", "pyzmq-copying", aim=0.9)),
     ),
     Row(

@@ -1,9 +1,8 @@
-"""Where a process's time goes: which function runs, asked a thousand times a second, while a load is on.
+"""A sampling profiler: records the running function a thousand times per second under load.
 
-Sampling, not cProfile, whose cost per function call makes small functions look several times as dear as they are. A
-sample is taken between two bytecodes of the main thread, so the time within a C function counts for the Python
-function that called it. What other threads use (libzmq's I/O thread) is the process's CPU time beyond the main
-thread's.
+Not cProfile, whose overhead per call makes small functions look several times as expensive as they are. A sample is
+taken between two bytecodes of the main thread, so time in a C function counts for the Python function that called it.
+Other threads (libzmq's I/O thread) account for the process's CPU time beyond the main thread's.
 """
 
 from __future__ import annotations
@@ -30,11 +29,11 @@ class Sampler:
         self._before: Any = None
 
     def commands(self) -> dict[str, Any]:
-        """What the conductor can ask for."""
+        """The commands that the conductor can send."""
         return {"sample": self.sample, "samples": self.samples}
 
     async def sample(self) -> None:
-        """Begin."""
+        """Start sampling."""
         self._functions.clear()
         self._before = signal.signal(signal.SIGALRM, self._take)
         self._thread_s, self._process_s = time.thread_time(), time.process_time()
@@ -42,7 +41,7 @@ class Sampler:
         signal.setitimer(signal.ITIMER_REAL, INTERVAL_S, INTERVAL_S)
 
     async def samples(self) -> Json:
-        """End; how often each function was running, and the CPU time used meanwhile."""
+        """Stop sampling; return the samples per function, and the CPU time used meanwhile."""
         signal.setitimer(signal.ITIMER_REAL, 0)
         thread_s, process_s = time.thread_time() - self._thread_s, time.process_time() - self._process_s
         signal.signal(signal.SIGALRM, self._before)
@@ -55,7 +54,7 @@ class Sampler:
 
     def _take(self, _number: int, frame: FrameType | None) -> None:
         while frame is not None and frame.f_code.co_filename.startswith("<") and frame.f_back is not None:
-            frame = frame.f_back  # the constructor of a dataclass or a named tuple counts for who makes one
+            frame = frame.f_back  # the constructor of a dataclass or a named tuple counts for its caller
         if frame is not None:
             code = frame.f_code
             self._functions[code.co_filename, code.co_name] += 1

@@ -1,7 +1,7 @@
 """``tools/bench scale``: what one process costs as its cluster grows, with real processes on this machine.
 
-What gossip should cost follows from SPEC.md, sections 6.3 and 7: each process sends HEARTBEAT once an interval, and
-reads those of the processes that it listens to: all others, up to the size at which the overlay begins.
+The expected cost of gossip follows from SPEC.md, sections 6.3 and 7: each process sends one HEARTBEAT per interval, and
+reads those of the processes that it listens to. Below the overlay's threshold, those are all the others.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ MOST_OPEN_FILES = 200
 
 @dataclass(frozen=True)
 class Scale:
-    """What a cluster of ``processes`` did."""
+    """The results for a cluster of ``processes``."""
 
     processes: int
     start_s: float
@@ -49,15 +49,15 @@ class Scale:
     change_s: float
     """From a new agent type in one process until the last one knows of it."""
     gossip_bytes_per_s: float
-    """Read by one process at rest, mean over all: the parts of messages, without ZMTP and TCP."""
+    """Read by one idle process, mean over all: message parts, without ZMTP and TCP overhead."""
     expected_bytes_per_s: float
-    """What the heartbeats that SPEC.md tells are."""
+    """The heartbeat traffic that SPEC.md predicts."""
     link_bytes_per_s: float
-    """Read by one process at rest on links."""
+    """Read by one idle process on links."""
     cpu_percent: float
-    """Of one core, of one process at rest, mean over all."""
+    """Of one core, for one idle process, mean over all."""
     open_files: int
-    """Of the process that has most, at rest."""
+    """The maximum over all processes, when idle."""
 
 
 def sizes_in(text: str) -> list[int]:
@@ -85,7 +85,7 @@ def make_parser() -> argparse.ArgumentParser:
 
 
 def expected_bytes_per_s(processes: int, heartbeat_s: float) -> float:
-    """What a process reads at rest: a heartbeat, an interval, of each that it listens to (mean over all)."""
+    """What an idle process reads: one heartbeat per interval from each that it listens to (mean over all)."""
     size_bytes = sum(len(part) for part in encode_gossip(Heartbeat(bytes(16), 5, processes, bytes(8), 0)))
     ids, ring = [number.to_bytes(16, "big") for number in range(processes)], Ring()
     for one in ids:

@@ -1,4 +1,4 @@
-"""What every process of the bench does: answer the conductor's commands in turn, until its standard input ends.
+"""The main loop of every bench process: execute the conductor's commands in turn, until standard input closes.
 
 Imports little, because the memory of processes that use it is measured.
 """
@@ -15,12 +15,12 @@ from .wire import MAX_LINE_BYTES, Json, line, parse
 
 Command: TypeAlias = Callable[..., Awaitable[Any]]
 
-# Who can't leave within this is ended by the conductor; the process should say so itself before.
+# The conductor kills a process that can't leave within this time; the process should report that itself first.
 STOP_TIMEOUT_S = 6.0
 
 
 async def serve(commands: Mapping[str, Command], stop: Callable[[], Awaitable[None]], answers: int) -> None:
-    """Answer on the file descriptor ``answers``; the end of the input ends the command that is under way, too.
+    """Respond on the file descriptor ``answers``; the end of the input also cancels the running command.
 
     ``stop`` is awaited at the end if there was a command called ``start``.
     """

@@ -17,7 +17,7 @@ EVENT_SERVERS = 4
 
 
 def new_address(contender: Contender) -> Address:
-    """What the sides are told before they start: a cluster name of its own, so that no two runs meet."""
+    """The initial address for the sides: a unique cluster name, so that no two runs meet."""
     address: Address = {"cluster": f"bench-{secrets.token_hex(4)}"}
     if contender.setting:
         address["settings"] = {contender.setting: make_key()}
@@ -25,7 +25,7 @@ def new_address(contender: Contender) -> Address:
 
 
 class Stage:
-    """The processes of one contender. Make it with ``open_stage``."""
+    """The processes of one contender. Create it with ``open_stage``."""
 
     def __init__(self, workers: Workers, contender: Contender, address: Address) -> None:
         self.contender = contender
@@ -39,13 +39,13 @@ class Stage:
 
     @property
     def caller(self) -> Worker:
-        """Who makes the calls. Raises BenchError before the imports are done."""
+        """The calling process. Raises BenchError before the imports are done."""
         if self._caller is None:
             raise BenchError(f"{self.contender.name} is not started")
         return self._caller
 
     async def launch(self) -> None:
-        """Start the processes and wait for their imports; nothing of the contender has begun yet."""
+        """Start the processes and wait for their imports; no side has started yet."""
         roles = self.contender.roles
         launched = await asyncio.gather(*(self._launch(role, 0) for role in roles))
         self._hosts = [worker for role, worker in zip(roles, launched, strict=True) if role == "host"]
@@ -70,7 +70,7 @@ class Stage:
         await asyncio.gather(*(worker.ask("start", address=self.address) for worker in [*self.servers, self.caller]))
 
     async def deliver(self, count: int, in_flight: int, within_s: float) -> dict[str, float]:
-        """Publish that many events and wait for them at every server: delivered events a second, and what was lost."""
+        """Publish that many events and wait for them at every server; return deliveries per second, and losses."""
         first, self._events = self._events, self._events + count
         waiting = [
             asyncio.create_task(server.ask("received", first=first, count=count, within_s=within_s))
@@ -89,7 +89,7 @@ class Stage:
         return {**totals, "rate": totals["received"] / took_s if took_s > 0 else 0.0}
 
     async def have_event_servers(self) -> None:
-        """Start as many servers as an event goes to, and wait until it would."""
+        """Start as many servers as an event goes to, and wait until events reach them all."""
         missing = range(len(self.servers), EVENT_SERVERS)
         if not missing:
             return
@@ -107,7 +107,7 @@ class Stage:
 
 
 async def open_stage(workers: Workers, contender: Contender) -> Stage:
-    """A stage whose caller can call."""
+    """A stage that is ready for calls."""
     stage = Stage(workers, contender, new_address(contender))
     try:
         await stage.launch()

@@ -48,11 +48,11 @@ class Conversation(RoutedAgent):
         self._state["lines"] += [secrets.token_hex(500) for _ in range(message.lines)]
 
     async def save_state(self) -> Mapping[str, Any]:
-        """All of it."""
+        """Save the whole state."""
         return self._state
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
-        """All of it."""
+        """Load the whole state."""
         self._state = dict(state)
 
 
@@ -102,7 +102,7 @@ async def plain(url: str, seconds: float, *, events: bool) -> dict[str, float]:
             return
         for _ in range(8 * IN_FLIGHT):
             await sender.publish_message(Say(0), topic)
-        await sender.send_message(Say(0), agent)  # arrives behind them
+        await sender.send_message(Say(0), agent)  # arrives after them
 
     cluster, agent, topic = secrets.token_hex(8), AgentId("plain", "1"), TopicId("plain", "1")
     host, sender = (ZmqAgentRuntime(cluster=cluster, state=url) for _ in range(2))

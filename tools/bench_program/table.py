@@ -19,14 +19,14 @@ _COLOURS = {
 
 
 def number(value: float) -> str:
-    """With as many digits as mean something."""
+    """Format with only the significant digits."""
     if abs(value) >= 100 or value == int(value):
         return f"{value:,.0f}"
     return f"{value:.1f}" if abs(value) >= 10 else f"{value:.2f}"
 
 
 def make_table(rows: Iterable[RowResult]) -> Table:
-    """Each row's contenders with medians and ranges, and how its goals stand."""
+    """Each row's contenders with medians and ranges, and the status of its goals."""
     table = Table(
         title="Medians; in brackets the range over the rounds. Ratios are taken round by round", title_justify="left"
     )

@@ -1,4 +1,4 @@
-"""What the conductor and its processes say to each other: lines of JSON, a command and its answer in turn."""
+"""The protocol between the conductor and its processes: JSON lines, alternating command and response."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Any, TypeAlias
 
 Json: TypeAlias = dict[str, Any]
 
-# Longer than any answer (the samples of a profile), and what a StreamReader may hold of one line.
+# Longer than any response (the samples of a profile); also a StreamReader's limit for one line.
 MAX_LINE_BYTES = 1 << 22
 
 
 class BenchError(Exception):
-    """The bench could not go on as it should. The text says what happened, for a reader who has no other clue."""
+    """The bench cannot continue. The message must explain what happened without further context."""
 
 
 def line(value: Json) -> bytes:
@@ -21,7 +21,7 @@ def line(value: Json) -> bytes:
 
 
 def parse(text: bytes) -> Json:
-    """Raises BenchError if it is no JSON object."""
+    """Raises BenchError if it is not a JSON object."""
     try:
         value = json.loads(text)
     except ValueError as error:

@@ -1,7 +1,7 @@
 """One process of the bench: ``python -m tools.bench_program.worker CONTENDER ROLE INDEX``.
 
-Imports its adapter, says so, and then answers commands until its standard input ends. Whatever a library prints goes to
-standard error, so that standard output has answers only.
+Imports its adapter, reports that it is ready, and executes commands until its standard input closes. Library output
+goes to standard error, so that standard output carries only responses.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .wire import BenchError
 
 
 def make_side(contender_name: str, role: str, index: int) -> Side:
-    """The side that this process is. Raises BenchError if the contender has no such side."""
+    """This process's side. Raises BenchError if the contender has no such side."""
     contender = CONTENDERS[contender_name]
     adapter = adapter_of(contender)
     kinds: dict[str, type[Side] | None] = {"caller": adapter.caller, "server": adapter.server, "host": adapter.host}
@@ -40,7 +40,7 @@ def run(main: Coroutine[Any, Any, None], *, uvloop: bool) -> None:
 
 
 def start() -> None:
-    """Be the side that the arguments name."""
+    """Run the side that the arguments name."""
     _, contender_name, role, index = sys.argv
     answers = os.dup(1)
     os.dup2(2, 1)

@@ -1,1 +1,1 @@
-"""What ./tools/demo runs: a conductor that starts two workers and a coordinator and shows what they report."""
+"""The program behind ./tools/demo: a conductor that starts two workers and a coordinator and shows their reports."""

@@ -1,7 +1,7 @@
-"""The life of a process that the conductor started: join, play a part, leave when the conductor is gone.
+"""The lifecycle of a demo process: join, play its role, and leave when the conductor is gone.
 
-A child ends when its standard input does. That covers every way in which a conductor can end, SIGKILL included: the
-pipe closes with it. Nothing is ever sent through the pipe.
+A child exits when its standard input closes. That covers every way in which a conductor can end, including SIGKILL,
+because the pipe closes with it. Nothing is ever sent through the pipe.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from zmqagents import ZmqAgentRuntime
 
 from . import reports
 
-# Leaving says goodbye to two peers on this machine, which takes milliseconds; a child that can't do it goes anyway.
+# Leaving notifies two local peers, which takes milliseconds; a child that can't do so exits anyway.
 LEAVE_TIMEOUT_S = 5.0
 
 # Three processes start together and import for about a second each; a slow machine may need several.
@@ -50,7 +50,7 @@ async def _live(runtime: ZmqAgentRuntime, register: Step, play: Step) -> None:
         await asyncio.wait({part, conductor_gone}, return_when=asyncio.FIRST_COMPLETED)
         if part.done():
             part.result()
-        await conductor_gone  # agents go on serving until then
+        await conductor_gone  # agents keep serving until then
     finally:
         await _end(part)
         await asyncio.wait_for(runtime.stop(), LEAVE_TIMEOUT_S)

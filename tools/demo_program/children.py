@@ -1,4 +1,4 @@
-"""Starting, hearing and ending the demo's processes; whatever happens, none is left."""
+"""Starts, reads and stops the demo's processes; none is left behind, whatever happens."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ STDERR_LINES = 30
 
 
 class DemoError(Exception):
-    """The demo did not go as it should. The text says what happened, for a reader who has no other clue."""
+    """The demo failed. The message must explain what happened without further context."""
 
 
 class Child:
@@ -31,11 +31,11 @@ class Child:
         self.process = process
         self.stderr: deque[str] = deque(maxlen=STDERR_LINES)
         self.killed = False
-        """Whether that is part of the demo."""
+        """Whether its death is part of the demo."""
 
 
 class Children:
-    """The processes of one demo. Use ``running`` to make it."""
+    """The processes of one demo. Create it with ``running``."""
 
     def __init__(self) -> None:
         self._children: list[Child] = []
@@ -44,9 +44,9 @@ class Children:
         self._ending = False
 
     async def start(self, name: str, command: Sequence[str]) -> int:
-        """Start ``command``, which must end when its standard input does, and return its process id.
+        """Start ``command``, which must exit when its standard input closes, and return its process id.
 
-        In a session of its own: Ctrl-C comes to the conductor alone, which then ends the children in order.
+        It gets its own session, so that Ctrl-C reaches only the conductor, which then stops the children in order.
         """
         process = await asyncio.create_subprocess_exec(
             *command, stdin=PIPE, stdout=PIPE, stderr=PIPE, start_new_session=True
@@ -64,7 +64,7 @@ class Children:
         return heard
 
     async def end(self) -> None:
-        """Ask all to leave by closing their input, and kill those that don't. Raises DemoError if one left badly."""
+        """Close every child's input, and kill those that don't exit. Raises DemoError if one exited with a failure."""
         self._ending = True
         for child in self._children:
             if child.process.stdin is not None:
@@ -80,7 +80,7 @@ class Children:
                 raise _ended_badly(child)
 
     def kill_one(self, name: str) -> None:
-        """End one child as ``kill -9`` does; that is no failure."""
+        """Kill one child as ``kill -9`` does; that doesn't count as a failure."""
         for child in self._children:
             if child.name == name:
                 child.killed = True
@@ -90,12 +90,12 @@ class Children:
         """Kill those that still run and return their names."""
         running = [child for child in self._children if child.process.returncode is None]
         for child in running:
-            with contextlib.suppress(ProcessLookupError):  # it ended since
+            with contextlib.suppress(ProcessLookupError):  # it has exited meanwhile
                 child.process.kill()
         return [child.name for child in running]
 
     async def _read(self, child: Child) -> None:
-        """Hear ``child`` until it has ended."""
+        """Read the reports of ``child`` until it has exited."""
         await asyncio.gather(self._read_reports(child), _read_stderr(child))
         await child.process.wait()
         if not self._ending and not child.killed:
@@ -113,12 +113,12 @@ class Children:
 
 @contextlib.asynccontextmanager
 async def running() -> AsyncIterator[Children]:
-    """Children that have all ended when the block is left, however it is left."""
+    """Children that have all exited when the block ends, however it ends."""
     children = Children()
     try:
         yield children
     except BaseException:
-        # What ended the block matters more than how the children then left; they have ended in either case.
+        # The exception that ended the block matters more than how the children exited; they are gone in either case.
         with contextlib.suppress(DemoError):
             await children.end()
         raise

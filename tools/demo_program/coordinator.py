@@ -14,14 +14,14 @@ from .messages import NUMBERS, RESULTS_TOPIC, Answer, Finished, Research, Round,
 
 
 class Coordinator(RoutedAgent):
-    """Gives each number to a worker agent of its own; where that agent lives is the runtime's affair."""
+    """Gives each number to its own worker agent; the runtime decides where that agent lives."""
 
     def __init__(self) -> None:
         super().__init__("Coordinates the workers")
 
     @message_handler
     async def on_round(self, message: Round, ctx: MessageContext) -> None:
-        """Call for every number at once, then tell all who subscribe to the results, if that is asked for."""
+        """Make one call per number concurrently, then publish the results if requested."""
         await asyncio.gather(*(self._ask(number) for number in message.numbers))
         if message.publish:
             reports.send(reports.Published(answers=len(message.numbers)))

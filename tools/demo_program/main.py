@@ -19,13 +19,13 @@ TIMEOUT_S = 40.0
 
 
 class _Interrupt:
-    """The first signal ends the demo in order, a second one at once."""
+    """The first signal stops the demo gracefully, a second one at once."""
 
     def __init__(self) -> None:
         self.number = 0
 
     def watch(self, children: Children) -> None:
-        """Cancel the current task when a signal comes."""
+        """Cancel the current task on a signal."""
         task = asyncio.current_task()
         loop = asyncio.get_running_loop()
 

@@ -1,4 +1,4 @@
-"""What the demo's agents say to each other: plain dataclasses, as in any AutoGen program."""
+"""The demo's messages: plain dataclasses, as in any AutoGen program."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 RESULTS_TOPIC = "results"
 
-# What is factorised; each number is a call of its own.
+# The numbers to factorise, one call each.
 NUMBERS = [8051, 10403, 65537, 97343, 123456, 510510, 999983, 1000001]
 
 
@@ -28,12 +28,12 @@ class Task:
 
 @dataclass
 class Answer:
-    """A worker's answer, and the process that it came from."""
+    """A worker's response, and the process that it came from."""
 
     factors: list[int]
     process: str
     asked: int
-    """How often this agent has been asked."""
+    """How often this agent has been called."""
 
 
 @dataclass

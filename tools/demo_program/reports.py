@@ -1,7 +1,7 @@
-"""What the demo's processes tell the conductor: one JSON object a line on standard output.
+"""Reports from the demo's processes to the conductor: one JSON object per line on standard output.
 
-Every report says when (``at_s``: the monotonic clock, which all processes of one Linux machine share), so that the
-times shown are those of the events and not of their display.
+Every report has a timestamp (``at_s``: the monotonic clock, which all processes of one Linux machine share), so that
+the times shown are those of the events and not of their display.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ class Up(Report):
 
 
 class Found(Report):
-    """All the processes that this one waited for are there."""
+    """All the processes that this one waited for have joined."""
 
     peers: list[Peer]
 
 
 class Answered(Report):
-    """One call came back."""
+    """One call returned."""
 
     number: int
     factors: list[int]
@@ -63,7 +63,7 @@ class Received(Report):
 
 
 class JobStarted(Report):
-    """An attempt at the job has begun in this process."""
+    """An attempt at the job has started in this process."""
 
     job_id: str
 
@@ -88,5 +88,5 @@ def send(report: AnyReport) -> None:
 
 
 def parse(line: bytes) -> AnyReport:
-    """Raises msgspec.DecodeError if ``line`` is no report."""
+    """Raises msgspec.DecodeError if ``line`` is not a report."""
     return _DECODER.decode(line)

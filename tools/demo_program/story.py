@@ -19,7 +19,7 @@ LISTENERS = {"worker-1", "worker-2"}
 
 
 class Story:
-    """Takes the reports in the order in which they come and shows them; knows when all has been told."""
+    """Shows the reports in order of arrival, and knows when all have arrived."""
 
     def __init__(self, console: Console, cluster: str) -> None:
         self._console = console
@@ -37,7 +37,7 @@ class Story:
         self._say(self._started_s, f"cluster [bold]{cluster}[/]: every process is on its own until it finds the others")
 
     def started(self, name: str, pid: int) -> None:
-        """Tell that the conductor has started a process."""
+        """Show that the conductor has started a process."""
         self._say(time.monotonic(), f"started   {_name(name)} as process {pid}")
 
     @property

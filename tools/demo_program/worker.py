@@ -20,7 +20,7 @@ LISTENER_TYPES = {"worker-1": "archive", "worker-2": "audit"}
 
 
 class Worker(RoutedAgent):
-    """Factorises numbers, and says in which process. It counts how often it was asked, whatever process it is in."""
+    """Factorises numbers and names its process. Its call count survives a move to another process."""
 
     def __init__(self, process: str) -> None:
         super().__init__("Factorises numbers")
@@ -42,24 +42,24 @@ class Worker(RoutedAgent):
         return self._process
 
     async def save_state(self) -> Mapping[str, Any]:
-        """What the state store keeps before an answer leaves."""
+        """The state that is committed before each response."""
         return {"asked": self._asked}
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
-        """Go on from there, perhaps in another process."""
+        """Restore the state, perhaps in another process."""
         self._asked = state["asked"]
 
 
 @type_subscription(topic_type=RESULTS_TOPIC)
 class Listener(RoutedAgent):
-    """Reports the event that it hears."""
+    """Reports the event that it receives."""
 
     def __init__(self) -> None:
         super().__init__("Listens to results")
 
     @message_handler
     async def on_finished(self, message: Finished, ctx: MessageContext) -> None:
-        """Take one event."""
+        """Handle one event."""
         reports.send(reports.Received(agent=str(self.id), answers=message.answers))
 
 

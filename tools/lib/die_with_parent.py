@@ -1,7 +1,7 @@
-"""Runs first in the single file made by tools/build_forwarder.
+"""Runs first in the single file built by tools/build_forwarder.
 
-That file starts itself a second time, as a child, to do the work, and passes signals on to it; but SIGKILL can't be
-passed on, and the child would go on with nobody knowing of it.
+That file starts itself again as a child, which does the work, and forwards signals to it. SIGKILL can't be forwarded,
+so the child would keep running as an orphan.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ def settings(folder: Path) -> dict[str, str]:
 def build_program(project: Path, folder: Path) -> list[str]:
     """Build a project into a folder, unless that is done already; return the command that runs it.
 
-    Raises RuntimeError with what the compiler says, also if those are only warnings.
+    Raises RuntimeError with the compiler's output, even for warnings.
     """
     program = folder / "bin" / project.stem / "release" / f"{project.stem}.dll"
     if not program.exists():

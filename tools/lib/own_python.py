@@ -1,4 +1,4 @@
-"""Starts a program of tools/ again with the project's own Python, where the one that runs it lacks what it imports."""
+"""Re-executes a program of tools/ with the project's own Python, if the current one lacks its imports."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import NoReturn
 
 STARTED = "own_python"
-"""The -X option with which it is started again: what is missing there is a fault, and no reason to try once more."""
+"""The -X option that marks a re-executed program: a missing import is then an error, not a reason to retry."""
 
 
 def start_again(missing: ModuleNotFoundError, extra: str = "") -> NoReturn:
-    """Make .venv if need be, with what ``extra`` of setup.cfg names, and go on there in this process's place."""
+    """Create .venv if necessary, with the ``extra`` of setup.cfg, and replace this process with one that uses it."""
     if STARTED in sys._xoptions:  # noqa: SLF001 - documented so
         raise missing
     starter = Path(__file__).with_name("own_python")

@@ -1,11 +1,11 @@
-"""A topology made real: a namespace for each node, one for the bridges, cables between them, and rules in each node.
+"""Builds a topology: a namespace for each node, one for the bridges, cables between them, and rules in each node.
 
-Nothing of this machine's own network is touched: the bridges have a namespace too. A cut drops packets where they
-arrive, so neither side is told anything, as with a pulled cable; it may be one-way. A broken connection is reset
-instead, as by a router that has forgotten it, while new ones are let through.
+This machine's own network is not touched: the bridges have a namespace too. A cut drops packets on arrival, so neither
+side is notified, as with a pulled cable; it may be one-way. A broken connection is reset instead, as by a router that
+has lost its entry, while new ones are let through.
 
-All names begin with ``zmqa-``, so whatever was left behind can be found, and removed by ``remove``. What a lab is can
-be read from the namespaces alone: two commands that work on one lab share no file.
+All names start with ``zmqa-``, so that ``remove`` can find leftovers. The namespaces alone describe a lab: two commands
+that work on one lab share no file.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from tools.netlab_program.topologies import Node, Topology
 PREFIX = "zmqa-"
 _SWITCH = "switch"
 _OF_A_TEST = re.compile(rf"{PREFIX}(\d+)-")
-GRACE_S = 3.0  # between SIGTERM and SIGKILL for what still runs in a host that is removed
+GRACE_S = 3.0  # between SIGTERM and SIGKILL for processes still running in a removed host
 
 _LOOK_S = 0.02
 
-# Of each node: packets of senders in `cut` vanish; those of TCP connections with a sender in `broken` are answered with
-# a reset, except for the packet that opens a new one.
+# Rules of each node: packets from senders in `cut` are dropped; TCP packets from senders in `broken` are answered with
+# a reset, except for a packet that opens a new connection.
 _CABLE = """
 table inet cable {
     set cut { type ipv4_addr; }
@@ -46,8 +46,8 @@ table inet cable {
 }
 """
 
-# Of a router, whose cable to the network that it hides is eth0: what comes from there gets out under the router's
-# address; from elsewhere only answers get in.
+# Rules of a router whose private network is on eth0: outgoing packets are masqueraded with the router's address, and
+# only responses get in.
 _NAT = """
 table ip nat {
     chain postrouting {
@@ -71,7 +71,7 @@ class Lab:
         self.topology = topology
 
     def node(self, name: str) -> Node:
-        """The node of that name. Raises NetlabError, listing those there are."""
+        """The node of that name. Raises NetlabError, listing the existing ones."""
         found = self.topology.node(name)
         if found is None:
             there = ", ".join(node.name for node in self.topology.nodes)
@@ -83,17 +83,17 @@ class Lab:
         return _addresses(self.node(name))[0]
 
     def namespace(self, name: str) -> str:
-        """Where the node is."""
+        """The node's namespace."""
         return f"{self.label}-{self.node(name).name}"
 
     def inside(self, name: str) -> list[str]:
-        """The command before a command that runs it on that node; the process id stays that of the command."""
+        """The prefix that runs a command on that node; the process id stays that of the command."""
         return ["ip", "netns", "exec", self.namespace(name)]
 
     # -- making it -----------------------------------------------------------------------------------------------
 
     def make(self) -> None:
-        """Make it all; whatever goes wrong, nothing is left. Raises NetlabError."""
+        """Create the lab; a failure leaves nothing behind. Raises NetlabError."""
         try:
             self._make()
         except BaseException:
@@ -129,7 +129,7 @@ class Lab:
             run("ip", "netns", "exec", name, "sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward")
 
     def add_bridge(self, name: str, interface: str, address: str) -> None:
-        """Give the node a bridge of its own, with nobody behind it, as Docker makes one on every host."""
+        """Give the node an empty bridge of its own, as Docker does on every host."""
         steps = [
             f"link add {interface} type bridge",
             f"address add {address} dev {interface}",
@@ -144,7 +144,7 @@ class Lab:
         self._change("add", "cut", sender, receiver)
 
     def heal(self, sender: str, receiver: str) -> None:
-        """The end of ``cut``. Raises NetlabError if there is none."""
+        """Undo ``cut``. Raises NetlabError if there is no cut."""
         self._change("delete", "cut", sender, receiver)
 
     def separate(self, one: str, other: str) -> None:
@@ -173,7 +173,7 @@ class Lab:
         self._set_cables(name, "down")
 
     def plug(self, name: str) -> None:
-        """Put them back."""
+        """Reconnect all cables of the node."""
         self._set_cables(name, "up")
 
     def _set_cables(self, name: str, state: str) -> None:
@@ -182,7 +182,7 @@ class Lab:
             run("ip", "-n", f"{self.label}-{_SWITCH}", "link", "set", f"port{number}-{at}", state)
 
     def forget_connections(self, router: str) -> None:
-        """The router forgets all connections, as one does that is switched off and on: new ones have to be made."""
+        """Clear the router's connection table, as a reboot would: connections have to be reopened."""
         run(*self.inside(router), "nft", "flush", "ruleset")
         run(*self.inside(router), "nft", "-f", "-", text=_CABLE + _NAT)
 
@@ -210,7 +210,7 @@ def remove(label: str, *, grace_s: float = GRACE_S) -> list[str]:
 
 
 def labs() -> dict[str, list[str]]:
-    """The namespaces of each lab that is there, of tests and of people, by label."""
+    """The namespaces of every existing lab, whether of a test or a user, by label."""
     found: dict[str, list[str]] = {}
     for name in namespaces():
         match = re.match(rf"({PREFIX}lab-(?:flat|nat|one-nat|cut)|{PREFIX}\d+-\d+)-(.+)", name)
@@ -220,7 +220,7 @@ def labs() -> dict[str, list[str]]:
 
 
 def label_of(topology: Topology) -> str:
-    """The label of a person's lab: one of each topology at a time."""
+    """The label of a user's lab: one of each topology at a time."""
     return f"{PREFIX}lab-{topology.name}"
 
 
@@ -234,7 +234,7 @@ def remove_those_of_the_dead() -> None:
 
 
 def _end_processes(names: list[str], grace_s: float) -> None:
-    """SIGTERM, and SIGKILL for who has not ended after a while; only what was started in these namespaces."""
+    """SIGTERM, then SIGKILL after a grace period; only for processes started in these namespaces."""
     deadline_s = time.monotonic() + grace_s
     told: set[int] = set()
     while pids := {int(pid) for name in names for pid in run("ip", "netns", "pids", name).split()}:
@@ -251,5 +251,5 @@ def _addresses(node: Node) -> list[str]:
 
 
 def _at_once(address: str) -> str:
-    """An IPv6 address is to be usable without the second that looking for another owner takes."""
+    """Make an IPv6 address usable at once, without the second of duplicate address detection."""
     return " nodad" if ":" in address else ""

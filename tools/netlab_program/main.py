@@ -98,7 +98,7 @@ def describe(topology: Topology) -> str:
 
 
 def standing(name: str) -> Lab:
-    """The lab of that topology that is there. Raises NetlabError if there is none."""
+    """The existing lab of that topology. Raises NetlabError if there is none."""
     topology = named(name)
     hosts = labs().get(label_of(topology))
     if hosts is None:
@@ -109,7 +109,7 @@ def standing(name: str) -> Lab:
 
 
 def up(topology: Topology) -> Lab:
-    """Make the lab. Raises NetlabError if it is there already."""
+    """Create the lab. Raises NetlabError if it exists."""
     label = label_of(topology)
     if label in labs():
         raise NetlabError(f"the lab {topology.name} is there already: tools/netlab down {topology.name} removes it")
@@ -131,7 +131,7 @@ def run_in(topology: Topology, command: list[str]) -> int:
 
 
 def down(*labels: str) -> int:
-    """Remove labs. Raises NetlabError if there was nothing of one."""
+    """Remove labs. Raises NetlabError if one doesn't exist."""
     for label in labels:
         if not remove(label):
             raise NetlabError(f"there is no lab {label.removeprefix(PREFIX).removeprefix('lab-')}")
@@ -177,7 +177,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if os.geteuid() != 0:
         print("tools/netlab: making network namespaces needs root: start it with sudo", file=sys.stderr)
         return 1
-    signal.signal(signal.SIGTERM, _interrupt)  # so that what was made is removed
+    signal.signal(signal.SIGTERM, _interrupt)  # so that the lab is removed
     try:
         return perform(parser, options)
     except NetlabError as error:

@@ -1,4 +1,4 @@
-"""Runs the programs that a lab is made with: ``ip`` and ``nft``."""
+"""Runs the programs that build a lab: ``ip`` and ``nft``."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ TIMEOUT_S = 10.0  # each takes milliseconds
 
 
 class NetlabError(Exception):
-    """What could not be made or changed, with what the system said."""
+    """A lab could not be created or changed; includes the system's error message."""
 
 
 def run(*command: str, text: str = "") -> str:
-    """What the command prints. Raises NetlabError with what it said if it fails."""
+    """The command's output. Raises NetlabError with its error output if it fails."""
     try:
         done = subprocess.run(command, input=text, capture_output=True, text=True, check=False, timeout=TIMEOUT_S)
     except OSError as error:
@@ -23,5 +23,5 @@ def run(*command: str, text: str = "") -> str:
 
 
 def namespaces() -> list[str]:
-    """The names of all network namespaces that are there."""
+    """The names of all existing network namespaces."""
     return [line.split()[0] for line in run("ip", "netns", "list").splitlines() if line]

@@ -1,9 +1,9 @@
-"""The networks that a lab can be: who is on which cable, and what a router lets through.
+"""The topologies of a lab: which node is on which network, and what a router lets through.
 
-Each network has an IPv4 prefix of 24 bits, and an IPv6 prefix of 64 bits unless it lies behind or before NAT, which is
-IPv4's affair. A node is a host or, if it ``hides`` a network, a router that masquerades it: connections from inside get
-out under the router's own address, and nothing that was not asked for gets in. Packets from outside to an address
-inside vanish without an answer, as on the Internet.
+Each network has a 24-bit IPv4 prefix, and a 64-bit IPv6 prefix unless it is on either side of NAT, which applies only
+to IPv4. A node is a host or, if it ``hides`` a network, a router that masquerades it: connections from inside leave
+with the router's address, and nothing unsolicited gets in. Packets from outside to an inside address are dropped
+silently, as on the Internet.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def flat(names: Sequence[str] = ("a", "b", "c")) -> Topology:
 
 
 def cut() -> Topology:
-    """Three hosts on one bridge, of which one can't be heard by another."""
+    """Three hosts on one bridge, with a one-way cut between two of them."""
     hosts = flat(("a", "b", "c")).nodes
     return Topology("cut", "three hosts on one LAN; nothing of a arrives at b, all else passes", hosts, (("a", "b"),))
 
@@ -125,7 +125,7 @@ def _inner_host(name: str, side: int, number: int) -> Node:
 
 
 def _outer_host(name: str, number: int) -> Node:
-    """A host in the open. What it sends to private addresses goes to a router, which drops it."""
+    """A public host. Its packets to private addresses go to a router, which drops them."""
     return Node(name, (Port(OUTSIDE, (f"203.0.113.{number}/24",)),), gateway=f"203.0.113.{_outer_address(1)}")
 
 

@@ -1,1 +1,1 @@
-"""One module per peer: how its sides start, and what one call and one event are to it."""
+"""One module per peer: how its sides start, and how it implements a call and an event."""

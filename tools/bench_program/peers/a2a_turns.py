@@ -1,4 +1,4 @@
-"""Turns of the same agent by the Agent2Agent protocol: its own SDK, JSON-RPC over HTTP, one connection that stays."""
+"""Turns of the same agent over Agent2Agent: its own SDK, JSON-RPC over HTTP, one persistent connection."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .turns import NAME, Repeater, ask
 
 
 class Executor(AgentExecutor):  # type: ignore[misc]  # the extra's types are not checked
-    """Asks the agent."""
+    """Calls the agent."""
 
     def __init__(self) -> None:
         self._agent = Repeater()
@@ -37,7 +37,7 @@ class Executor(AgentExecutor):  # type: ignore[misc]  # the extra's types are no
 
 
 def card(url: str) -> AgentCard:
-    """What the agent says about itself."""
+    """The agent's self-description."""
     return AgentCard(
         name=NAME,
         description="Repeats what was said",
@@ -71,7 +71,7 @@ class A2AServer(Server):
 
 
 class A2ACaller(Caller):
-    """Asks it."""
+    """Calls the agent."""
 
     async def start(self, address: Address) -> Address:
         """See Side."""

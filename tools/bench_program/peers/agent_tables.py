@@ -1,4 +1,4 @@
-"""One process, alone in its cluster, that has much of something: subscriptions, or live agents."""
+"""A single-process cluster with many subscriptions or many live agents."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ _TIMEOUT_S = 60.0
 
 @dataclass
 class Wake:
-    """Makes an agent live."""
+    """Activates an agent."""
 
 
 class Idle(RoutedAgent):
-    """An agent that is there."""
+    """An agent that does nothing."""
 
     def __init__(self) -> None:
         super().__init__("Idles")
 
     @message_handler
     async def on_wake(self, message: Wake, ctx: MessageContext) -> None:
-        """Be there."""
+        """Do nothing."""
 
 
 class Table(Side):
@@ -79,7 +79,7 @@ class Table(Side):
             else:
                 other = TypePrefixSubscription(f"prefix-{number}-{'x' * (number % 24)}", "listener")
             await self._runtime.add_subscription(other)
-        await self._publish(0, _BATCH)  # the record is told, and caches are as they stay
+        await self._publish(0, _BATCH)  # the record is published, and the caches are warm
 
     async def _publish(self, first: int, count: int) -> None:
         for number in range(first, first + count):
@@ -89,7 +89,7 @@ class Table(Side):
             raise BenchError(f"{got['lost']} of {count} events did not arrive")
 
     async def publish_cost(self, seconds: float) -> Json:
-        """Microseconds of CPU time for one publish and its delivery to the one agent that it is for."""
+        """CPU microseconds for one publish and its delivery to a single subscriber."""
         begun_s, until_s = time.process_time(), time.monotonic() + seconds
         count = 0
         while time.monotonic() < until_s or not count:
@@ -98,7 +98,7 @@ class Table(Side):
         return {"publish_us": (time.process_time() - begun_s) * 1e6 / count}
 
     async def hold_agents(self, count: int) -> Json:
-        """Bytes that ``count`` agents take; option ``plain``: in a dict, made without a runtime that keeps them."""
+        """Bytes used by ``count`` agents; with option ``plain``, in a dict and without a runtime."""
         if not self.options.get("plain"):
             await Idle.register(self._runtime, "idle", Idle)
         kept: dict[str, Agent] = {}

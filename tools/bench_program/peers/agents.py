@@ -1,4 +1,4 @@
-"""The agents that are called and told of events; AutoGen's own, the same for the three runtimes that run them."""
+"""Plain AutoGen agents for calls and events, shared by the three runtimes that can run them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Ask:
 
 @dataclass
 class Answer:
-    """Its answer."""
+    """Its response."""
 
     text: str
 
@@ -47,7 +47,7 @@ EVENT = News(payload(EVENT_SIZE))
 
 
 class Echo(RoutedAgent):
-    """Answers with what it was asked."""
+    """Echoes each request."""
 
     def __init__(self) -> None:
         super().__init__("Echoes")
@@ -59,7 +59,7 @@ class Echo(RoutedAgent):
 
 
 class Listener(RoutedAgent):
-    """Notes the id of each event."""
+    """Records the id of each event."""
 
     def __init__(self, inbox: Inbox) -> None:
         super().__init__("Listens")
@@ -67,7 +67,7 @@ class Listener(RoutedAgent):
 
     @message_handler
     async def on_news(self, message: News, ctx: MessageContext) -> None:
-        """Take one event."""
+        """Handle one event."""
         self._inbox.add(ctx.message_id)
 
 
@@ -86,6 +86,6 @@ async def register_server(runtime: AgentRuntime, inbox: Inbox, index: int) -> No
 
 
 def add_serializers(runtime: AgentRuntime) -> None:
-    """For AutoGen's gRPC runtime, which registers no reply types by itself, and nothing where no agent is hosted."""
+    """For AutoGen's gRPC runtime, which registers no response types itself, and no types without a hosted agent."""
     for message_type in (Ask, Answer, News):
         runtime.add_message_serializer(try_get_known_serializers_for_type(message_type))

@@ -1,13 +1,13 @@
 """Bare pyzmq, ROUTER to DEALER, driven by file descriptor on asyncio: the ceiling of a design on these sockets.
 
-**Included:** sockets, the event loop, one future for each call and the matching of answers to calls by a number.
-**Not included:** acknowledgements, windows, dedup, membership, routing to agents, agents. Option ``json`` adds what a
-typed message costs: a class encoded as JSON and decoded, on either side, both ways. Option ``curve`` encrypts.
+**Included:** sockets, the event loop, one future for each call, and matching responses to calls by number.
 
-As fast as one can write it plainly: a wake-up reads until nothing is left (the descriptor is edge-triggered, and any
-other call on the socket may swallow its signal, so each of those is followed by a look at what is there); messages
-leave at once, one by one, without batching; frames are copied where they are small, which is cheaper, and are not where
-they are large, unless option ``copying`` is set.
+**Not included:** acknowledgements, windows, deduplication, membership, routing to agents, agents. Option ``json`` adds
+the cost of a typed message: a class is encoded as JSON and decoded in both directions. Option ``curve`` encrypts.
+
+As fast as plain code can be. A wake-up reads until nothing is left: the descriptor is edge-triggered, and any other
+call on the socket may swallow its signal, so each is followed by a check for input. Messages are sent at once, without
+batching. Small frames are copied, which is cheaper; large ones are not, unless option ``copying`` is set.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from .base import LOCALHOST, Adapter, Address, Caller, Server
 _NOBLOCK = int(zmq.NOBLOCK)  # the enumeration's operators cost more than a small message
 _NUMBER_BYTES = 8
 _EVENT_TEXT = b"e" * 64
-_LARGE_BYTES = 1 << 18  # from about here on, not to copy costs less than to copy
-_QUEUE_MESSAGES = 100_000  # more than any measurement has on its way: nothing is dropped and nobody waits
+_LARGE_BYTES = 1 << 18  # from about this size, zero-copy is cheaper than copying
+_QUEUE_MESSAGES = 100_000  # more than any measurement has in flight: nothing is dropped or blocked
 
 
 class Ask(msgspec.Struct):
@@ -41,11 +41,11 @@ _encode = msgspec.json.Encoder().encode
 
 
 Part: TypeAlias = bytes | zmq.Frame
-"""What comes in: small ones are copied."""
+"""Incoming parts; small ones are copied."""
 
 
 class Link:
-    """One socket on the event loop; ``on_message`` gets the parts of each message that comes."""
+    """One socket on the event loop; ``on_message`` gets the parts of each incoming message."""
 
     def __init__(
         self, socket: zmq.Socket[bytes], options: Mapping[str, Any], on_message: Callable[[list[Any]], None]
@@ -83,7 +83,7 @@ class Link:
             self._on_message(parts)
 
     def close(self) -> None:
-        """End the socket."""
+        """Close the socket."""
         self._loop.remove_reader(self._socket.fileno())
         self._socket.close(linger=0)
 

@@ -1,7 +1,7 @@
-"""What a peer's module gives the bench: its sides, each of which runs in a process of its own.
+"""The interface between a peer's module and the bench: its sides, each of which runs in its own process.
 
-A side is made before the clock of any measurement starts, so that its imports are never part of one. It answers
-commands by name, one at a time; ``Caller`` and ``Server`` have those that every peer has.
+A side is created before any measurement starts, so that its imports are never timed. It executes commands by name, one
+at a time; ``Caller`` and ``Server`` define those that every peer has.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tools.bench_program.serving import Command
 from tools.bench_program.wire import BenchError, Json
 
 Address: TypeAlias = dict[str, Any]
-"""What one side has to know to reach the other; JSON."""
+"""What one side needs to reach the other, as JSON."""
 
 LOCALHOST = "127.0.0.1"
 
@@ -31,7 +31,7 @@ class Side:
         self.index = index
 
     def commands(self) -> dict[str, Command]:
-        """What the conductor can ask for."""
+        """The commands that the conductor can send."""
         return {"start": self.start, "cpu_s": self.cpu_s}
 
     async def cpu_s(self) -> float:
@@ -39,11 +39,11 @@ class Side:
         return time.process_time()
 
     async def start(self, address: Address) -> Address:
-        """Begin; returns ``address`` completed by what the next sides have to know."""
+        """Start, and return ``address`` extended with what the next sides need."""
         raise NotImplementedError
 
     async def stop(self) -> None:
-        """End what ``start`` began. Called once, and only after it; what was never begun needs nothing."""
+        """Undo ``start``. Called once, and only after ``start``; a side that never started needs no cleanup."""
 
 
 class Caller(Side):
@@ -66,15 +66,15 @@ class Caller(Side):
         return super().commands() | own | self._sampler.commands()
 
     def prepare(self, text: str) -> Any:
-        """The message that carries ``text``, made once; encoding it is part of each call unless the peer has none."""
+        """The message that carries ``text``, created once; encoding it, if the peer does, is part of each call."""
         return text
 
     async def call(self, prepared: Any) -> Any:
-        """One call, answered with the same."""
+        """Make one echo call."""
         raise NotImplementedError
 
     def text_of(self, answer: Any) -> str:
-        """What came back."""
+        """The text of a response."""
         return str(answer)
 
     async def publish(self, message_id: str) -> None:
@@ -85,7 +85,7 @@ class Caller(Side):
         """Return once events reach that many servers, some of which have been started after this one."""
 
     async def call_once(self, size: int) -> None:
-        """One call, whose answer is compared. Raises BenchError if it is another text."""
+        """Make one call and check its response. Raises BenchError if the text differs."""
         text = load.payload(size)
         answer = self.text_of(await self.call(self.prepare(text)))
         if answer != text:
@@ -133,7 +133,7 @@ class Adapter(NamedTuple):
 
 
 def free_port() -> int:
-    """A TCP port that is free now; for peers that can't tell which one they took."""
+    """A TCP port that is free now; for peers that can't report which one they bound."""
     with socket.socket() as probe:
         probe.bind((LOCALHOST, 0))
         port: int = probe.getsockname()[1]

@@ -1,4 +1,4 @@
-"""A process of zmqagents that calls an agent in one of AutoGen's gRPC workers, by way of a gateway."""
+"""A zmqagents process that calls an agent in one of AutoGen's gRPC workers, through a gateway."""
 
 from __future__ import annotations
 

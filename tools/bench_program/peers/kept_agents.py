@@ -1,4 +1,4 @@
-"""zmqagents with a state store on this machine's disk: what it costs that an answered call is never forgotten."""
+"""zmqagents with a state store on the local disk: the cost of committing each call before responding."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from .base import Adapter, Address
 from .zmqagents_runtime import MEET_TIMEOUT_S, ZmqCaller, ZmqServer, make_runtime
 
 AGENTS = 64
-COMMITS = 50  # single ones, to learn what a flush of the disk takes
+COMMITS = 50  # single commits, to measure a disk flush
 _BATCH = 500
 
 
@@ -50,13 +50,13 @@ class Counting(RoutedAgent):
         return {"count": self._count}
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
-        """Go on with it."""
+        """Restore the state."""
         self._count = state["count"]
 
 
 @persistent(False)
 class Forgetful(Counting):
-    """The same in memory alone."""
+    """The same agent without persistence."""
 
 
 class KeepingServer(ZmqServer):
@@ -99,7 +99,7 @@ class KeepingServer(ZmqServer):
         return {"us": statistics.median(took_us)}
 
     async def commit(self, at_once: int, seconds: float) -> Json:
-        """Changes that the store keeps a second, with so many callers."""
+        """Changes committed per second, with that many callers."""
         store = open_store(f"sqlite://{self._folder.name}/saves.db")
         rows = await store.claim([f"agent/{number}" for number in range(at_once)])
         until_s = time.monotonic() + seconds
@@ -118,7 +118,7 @@ class KeepingServer(ZmqServer):
         return {"rate": sum(counts) / took_s}
 
     async def hold_idle(self, first: int, count: int) -> Json:
-        """Call so many new agents, wait until they have left memory, and tell what the process takes then."""
+        """Call that many new agents, wait until they are deactivated, and report the process's memory."""
         agents = self._runtime._registry.catalog  # noqa: SLF001 - what is measured is inside
         for begin in range(first, first + count, _BATCH):
             targets = (AgentId("kept", str(number)) for number in range(begin, min(begin + _BATCH, first + count)))

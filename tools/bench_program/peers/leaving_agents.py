@@ -1,4 +1,4 @@
-"""Two processes: one full of agents that leaves, and one that takes them over."""
+"""Two processes: one with many agents that leaves, and one that takes them over."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Keeper(RoutedAgent):
     """An agent whose state is one text."""
 
     loaded = 0
-    """How many have come with their state."""
+    """How many have arrived with their state."""
 
     def __init__(self) -> None:
         super().__init__("Keeps")
@@ -34,7 +34,7 @@ class Keeper(RoutedAgent):
 
     @message_handler
     async def on_ask(self, message: Ask, ctx: MessageContext) -> None:
-        """Keep the text."""
+        """Store the text."""
         self._text = message.text
 
     async def save_state(self) -> Mapping[str, Any]:
@@ -48,7 +48,7 @@ class Keeper(RoutedAgent):
 
 
 class Pauses:
-    """The longest time for which the event loop had no turn for others."""
+    """The longest time for which the event loop was blocked."""
 
     def __init__(self) -> None:
         self.longest_s = 0.0
@@ -61,13 +61,13 @@ class Pauses:
             self.longest_s = max(self.longest_s, time.monotonic() - begun_s - _LOOK_EVERY_S)
 
     def end(self) -> float:
-        """Look no more; the longest pause in milliseconds."""
+        """Stop measuring; return the longest pause in milliseconds."""
         self._task.cancel()
         return self.longest_s * 1_000
 
 
 class Leaver(Server):
-    """The process that is full, and leaves."""
+    """The process that has the agents, and leaves."""
 
     def commands(self) -> dict[str, Command]:
         """See Side."""
@@ -85,14 +85,14 @@ class Leaver(Server):
         await self._runtime.close()
 
     async def hold(self, count: int, size: int) -> None:
-        """Have that many agents, each with a state of that size."""
+        """Create that many agents, each with a state of that size."""
         text = Ask("x" * size)
         for first in range(0, count, _BATCH):
             keys = range(first, min(first + _BATCH, count))
             await asyncio.gather(*(self._runtime.send_message(text, AgentId(KEEPER, str(key))) for key in keys))
 
     async def leave(self) -> Json:
-        """Leave, once another process hosts the type: how long that took."""
+        """Leave once another process hosts the type; return how long that took."""
         await self._runtime.wait_for_agents(KEEPER, 2, MEET_TIMEOUT_S)
         pauses, begun_s = Pauses(), time.monotonic()
         await self._runtime.stop()
@@ -100,7 +100,7 @@ class Leaver(Server):
 
 
 class Heir(Side):
-    """The process that the agents go to."""
+    """The process that the agents migrate to."""
 
     def commands(self) -> dict[str, Command]:
         """See Side."""
@@ -117,12 +117,12 @@ class Heir(Side):
         await self._runtime.close()
 
     async def host(self) -> None:
-        """Take agents from now on."""
+        """Start hosting the type."""
         await Keeper.register(self._runtime, KEEPER, Keeper)
         self._pauses = Pauses()
 
     async def arrived(self, count: int) -> Json:
-        """How many agents have come with their state, once all are made that did, or none has been for a while."""
+        """How many agents have arrived with their state, once all are activated or progress has stalled."""
         pause_ms, made = self._pauses.end(), -1
         while made < Keeper.loaded < count:
             made = Keeper.loaded

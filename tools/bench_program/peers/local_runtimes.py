@@ -13,7 +13,7 @@ from .base import Adapter, Address, Caller
 
 
 class LocalCaller(Caller):
-    """The caller and the called; option ``runtime``: ``"autogen"`` or ``"zmqagents"``."""
+    """Both caller and callee; option ``runtime``: ``"autogen"`` or ``"zmqagents"``."""
 
     _runtime: SingleThreadedAgentRuntime | ZmqAgentRuntime
 
@@ -24,7 +24,7 @@ class LocalCaller(Caller):
             await Echo.register(autogen, ECHO.type, Echo)
             autogen.start()
         else:
-            # Members of a cluster, though nobody else is in it: a local call of a process that also has remote ones.
+            # The only member of a cluster: this measures a local call in a process that could also make remote ones.
             own = self._runtime = ZmqAgentRuntime(cluster=f"bench-{secrets.token_hex(4)}")
             await Echo.register(own, ECHO.type, Echo)
             await own.start()

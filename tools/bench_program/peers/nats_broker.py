@@ -14,13 +14,13 @@ from nats.aio.msg import Msg
 from .base import LOCALHOST, Adapter, Address, Caller, Server, Side, free_port
 
 _ECHO, _NEWS = "echo", "news"
-_EVENT_SIZE = 64  # of which the first are the id: a header would cost nats-py more than the message
+_EVENT_SIZE = 64  # the first bytes are the id: a header would cost nats-py more than the message
 _CALL_TIMEOUT_S = 30.0
 _START_TIMEOUT_S = 10.0
 
 
 class NatsHost(Side):
-    """The broker: Debian's nats-server, with room for a message of 1 MiB."""
+    """The broker: Debian's nats-server, configured for messages of 1 MiB."""
 
     async def start(self, address: Address) -> Address:
         """See Side."""

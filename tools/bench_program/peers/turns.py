@@ -1,4 +1,4 @@
-"""The agent whose turns are measured, as each way to reach it hosts it: it repeats the last message."""
+"""The agent whose turns every contender hosts and measures: it repeats the last message."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NAME = "repeater"
 
 
 class Repeater(BaseChatAgent):
-    """Takes no time of its own, as a model on another machine."""
+    """Uses no CPU time, like a model on another machine."""
 
     def __init__(self) -> None:
         super().__init__(NAME, "Repeats what was said")

@@ -12,7 +12,7 @@ _UID = "echo"
 
 
 class Echo(xoscar.Actor):  # type: ignore[misc]  # xoscar has no types
-    """Answers with what it was asked."""
+    """Echoes each request."""
 
     async def echo(self, text: str) -> str:
         """Answer one call."""
@@ -20,7 +20,7 @@ class Echo(xoscar.Actor):  # type: ignore[misc]  # xoscar has no types
 
 
 class XoscarServer(Server):
-    """Holds the actor, in a pool that is this process alone."""
+    """Holds the actor, in a single-process pool."""
 
     async def start(self, address: Address) -> Address:
         """See Side."""

@@ -27,14 +27,14 @@ TOKEN = Answer(payload(8))
 
 @dataclass
 class Turn:
-    """Takes the model so long."""
+    """A turn that takes the model that long."""
 
     model_s: float
 
 
 @dataclass
 class Span:
-    """When the model began and ended, by the monotonic clock."""
+    """When the model started and ended, by the monotonic clock."""
 
     begun_s: float
     ended_s: float
@@ -109,7 +109,7 @@ class ChatServer(ZmqServer):
 
 
 class ChatCaller(ZmqCaller):
-    """Plays the web server."""
+    """Acts as the web server."""
 
     _parts = 0
 
@@ -138,11 +138,11 @@ class ChatCaller(ZmqCaller):
         await asyncio.wait_for(asyncio.gather(*(one.wait() for one in opened)), MEET_TIMEOUT_S)
 
     async def parts_read(self) -> int:
-        """Of all streams so far."""
+        """Parts received by all streams so far."""
         return self._parts
 
     async def close_streams(self) -> None:
-        """Leave all streams. Raises the error of one that has failed."""
+        """Close all streams. Raises the error of any that has failed."""
         for reader in self._readers:
             if not reader.cancel():
                 reader.result()

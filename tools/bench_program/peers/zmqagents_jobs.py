@@ -41,7 +41,7 @@ class JobServer(ZmqServer):
         return address
 
     async def begin_burst(self) -> None:
-        """Begin to host the type whose reminders are due."""
+        """Start hosting the type whose reminders are due."""
         await Counting.register(self._runtime, REMINDED, Counting)
 
     async def progress(self) -> Json:

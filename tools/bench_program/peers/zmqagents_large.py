@@ -21,7 +21,7 @@ _EVERY_S = 0.005
 
 
 async def slowest_ms(call: Call, message: Ask, seconds: float) -> float:
-    """Of calls that are made now and then, as more of them would need the time that is measured."""
+    """The slowest of occasional calls; more frequent ones would use up the time that is measured."""
     clock = time.perf_counter
     until_s = clock() + seconds
     slowest_s = 0.0
@@ -33,7 +33,7 @@ async def slowest_ms(call: Call, message: Ask, seconds: float) -> float:
 
 
 class Taker(RoutedAgent):
-    """Answers with the size of what it was sent."""
+    """Responds with the size of the request."""
 
     def __init__(self) -> None:
         super().__init__("Takes")
@@ -52,14 +52,14 @@ class Third(RoutedAgent):
 
     @message_handler
     async def on_ask(self, message: Ask, ctx: MessageContext) -> Answer:
-        """Answer at once, or with the milliseconds of its slowest call."""
+        """Respond at once, or with the milliseconds of its slowest call."""
         if self.id == THIRD:
             return Answer("")
         return Answer(str(await slowest_ms(lambda small: self.send_message(small, ECHO), message, float(self.id.key))))
 
 
 class LargeServer(ZmqServer):
-    """Takes the large messages, and small ones beside them."""
+    """Receives the large messages, and small ones beside them."""
 
     async def start(self, address: Address) -> Address:
         """See Side."""
@@ -91,7 +91,7 @@ class LargeCaller(ZmqCaller):
         return super().commands() | {"beside_large": self.beside_large}
 
     async def beside_large(self, size: int, large_size: int, seconds: float) -> Json:
-        """Milliseconds of the slowest small calls while there is always a large one on its way."""
+        """Milliseconds of the slowest small calls while a large one is always in flight."""
         small, large = Ask(payload(size)), Ask(payload(large_size))
         send = self._runtime.send_message
         await send(small, TAKER)

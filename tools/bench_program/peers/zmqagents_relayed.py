@@ -8,7 +8,7 @@ from zmqagents.forwarder import Forwarder, ForwarderSettings
 from .base import LOCALHOST, Adapter, Address, Side
 from .zmqagents_runtime import ZmqCaller, ZmqServer
 
-# Of this machine too, but the processes listen at LOCALHOST only: who dials them here is refused.
+# Also a local address, but the processes listen only at LOCALHOST, so dialling this one is refused.
 _NOBODYS = "127.0.0.9"
 
 
@@ -31,7 +31,7 @@ class RelayedCaller(ZmqCaller):
     """A process whose calls are all relayed."""
 
     async def call_once(self, size: int) -> None:
-        """See Caller. Raises BenchError if there is another way than the forwarder's."""
+        """See Caller. Raises BenchError if there is a path other than the forwarder."""
         await super().call_once(size)
         paths = {peer.path for peer in self._runtime.peers()}
         if paths != {"forwarded"}:

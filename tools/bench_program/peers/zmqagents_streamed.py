@@ -1,4 +1,4 @@
-"""zmqagents: an answer that comes in parts."""
+"""zmqagents: a streamed response."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from .zmqagents_runtime import ZmqCaller, ZmqServer
 
 HURRIED = AgentId("teller", "hurried")
 CALM = AgentId("teller", "calm")
-_EVERY_S = 0.0005  # longer than a part is on its way: each is alone, as in calls that are made one after the other
+_EVERY_S = 0.0005  # longer than a part's latency, so only one is in flight, as with sequential calls
 
 
 class Teller(RoutedAgent):
-    """Sends parts until nobody reads them: as many as it can, or now and then one that says when it was sent."""
+    """Streams until the reader leaves: as fast as it can, or occasional parts that carry their send time."""
 
     def __init__(self) -> None:
         super().__init__("Tells")
@@ -38,7 +38,7 @@ class Teller(RoutedAgent):
 
 
 class StreamServer(ZmqServer):
-    """Hosts the teller."""
+    """Hosts the streaming agent."""
 
     async def start(self, address: Address) -> Address:
         """See Side."""
@@ -55,7 +55,7 @@ class StreamCaller(ZmqCaller):
         return super().commands() | {"read_parts": self.read_parts, "delay_of_parts": self.delay_of_parts}
 
     async def read_parts(self, size: int, seconds: float) -> Json:
-        """How many parts of ``size`` characters come in so many seconds."""
+        """How many parts of ``size`` characters arrive in that many seconds."""
         count = 0
         async with self._runtime.stream(Ask(payload(size)), HURRIED) as parts:
             await anext(parts)

@@ -20,7 +20,7 @@ _EVERY_S = 0.1
 
 
 class Subscriber(RoutedAgent):
-    """Subscribes itself to other topics for as many seconds as it is told."""
+    """Subscribes itself to other topics for the requested number of seconds."""
 
     def __init__(self) -> None:
         super().__init__("Subscribes")
@@ -28,7 +28,7 @@ class Subscriber(RoutedAgent):
 
     @message_handler
     async def on_ask(self, message: Ask, ctx: MessageContext) -> Answer:
-        """Add 10 subscriptions a second; answers how many there are now."""
+        """Add 10 subscriptions per second; respond with the total."""
         loop = asyncio.get_running_loop()
         until_s = loop.time() + float(message.text)
         while loop.time() < until_s:
@@ -67,7 +67,7 @@ class BesideCaller(ZmqCaller):
         return super().commands() | {"beside_subscriptions": self.beside_subscriptions}
 
     async def beside_subscriptions(self, size: int, seconds: float) -> Json:
-        """Milliseconds of the slowest call, at rest and while subscriptions are added."""
+        """Milliseconds of the slowest call, without and with subscriptions being added."""
         prepared = self.prepare(payload(size))
         at_rest = await sequential(self.call, prepared, seconds)
         adding = asyncio.create_task(self._runtime.send_message(Ask(str(seconds)), SUBSCRIBER))

@@ -24,7 +24,7 @@ class TurnServer(ZmqServer):
 
 
 class TurnCaller(ZmqCaller):
-    """Has it as a participant of a team has it."""
+    """Calls the agent as a team calls a participant."""
 
     async def start(self, address: Address) -> Address:
         """See Side."""
