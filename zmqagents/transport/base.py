@@ -39,8 +39,8 @@ class TransportOptions:
     max_part_bytes: int = 128 << 20
     """MAXMSGSIZE: libzmq closes a connection on which a larger part arrives."""
     queue_messages: int = 4_096
-    """High-water mark of each data connection, in envelopes; what a DEALER receives has none. It is above the link's
-    window of 1,024, because a link can wait, while a full socket has to refuse."""
+    """High-water mark of what a data connection sends, in envelopes. It is above the link's window of 1,024,
+    because a link can wait, while a full socket has to refuse."""
     gossip_queue_messages: int = 16_384
     """High-water mark of what a gossip connection sends. What is lost beyond it is pulled later."""
     zmtp_heartbeat_ms: int = 750

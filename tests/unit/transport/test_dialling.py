@@ -66,6 +66,7 @@ class Dialled:
             self.socket,  # type: ignore[arg-type]
             parse_numeric(ENDPOINT),
             reports,
+            hang_up=lambda _: None,
             redial_ms=10,
             pairs=pairs,
         )

@@ -20,7 +20,8 @@ from zmqagents.protocol.wire.codec import GOSSIP_PREFIX
 from zmqagents.transport.base import TransportOptions
 from zmqagents.transport.zeromq import ZeroMqTransport
 from zmqagents.transport.zeromq.binding import _bind
-from zmqagents.transport.zeromq.options import make_context, make_monitor, prepare
+from zmqagents.transport.zeromq.monitor import open_monitor
+from zmqagents.transport.zeromq.options import make_context, prepare
 
 MakeNode: TypeAlias = Callable[..., Node]
 MakeSocket: TypeAlias = Callable[[int], "zmq.Socket[bytes]"]
@@ -63,7 +64,7 @@ def test_every_socket_has_its_options_set(make_socket: MakeSocket, kind: int) ->
     queue = 4_096 if kind in {zmq.ROUTER, zmq.DEALER} else 16_384
     wanted = {
         zmq.SNDHWM: queue,
-        zmq.RCVHWM: 0 if kind in {zmq.DEALER, zmq.SUB} else queue,
+        zmq.RCVHWM: 0,
         zmq.LINGER: 0 if kind == zmq.SUB else 500,
         zmq.IMMEDIATE: 0,
         zmq.MAXMSGSIZE: 4_096 if kind == zmq.PUB else 128 << 20,
@@ -104,7 +105,7 @@ def test_context_has_one_io_thread_and_enough_sockets_for_a_whole_cluster(make_s
 
 
 def test_monitor_never_makes_libzmq_wait(make_socket: MakeSocket) -> None:
-    pair = make_monitor(make_socket(zmq.DEALER))
+    pair = open_monitor(make_socket(zmq.DEALER))
     assert pair.get(zmq.RCVHWM) == 0
     pair.close()
 
@@ -219,15 +220,13 @@ async def test_path_that_waits_for_descriptors_can_be_closed(node: MakeNode) -> 
     assert a.seen.events == [("up", 2)]
 
 
-async def test_close_does_not_block_the_event_loop_while_it_lingers(node: MakeNode) -> None:
-    options = replace(FAST, linger_ms=300, queue_messages=50)
-    a, b = node("a", options), node("b", options)
-    await a.dial(1, b.endpoint)
-    assert isinstance(b.transport, ZeroMqTransport)
-    assert b.transport._sockets is not None
-    b.transport._sockets.router_reader.close()
+async def test_close_does_not_block_the_event_loop_while_it_lingers(node: MakeNode, make_socket: MakeSocket) -> None:
+    a = node("a", replace(FAST, linger_ms=300, queue_messages=50, zmtp_timeout_ms=60_000))
+    unread = make_socket(zmq.ROUTER)
+    unread.set(zmq.RCVHWM, 1)
+    await a.dial(1, f"tcp://127.0.0.1:{unread.bind_to_random_port('tcp://127.0.0.1')}")
     refused = 0
-    while refused < 20:  # until all queues are full, those of the I/O threads too: nobody reads them
+    while refused < 20:  # until all queues are full, those of the I/O threads too
         refused = 0 if a.send(1, bytes(1 << 20)) else refused + 1
         await asyncio.sleep(0.002)
     closing = asyncio.ensure_future(a.close())

@@ -1,8 +1,8 @@
 """The transport over ZeroMQ: the only package that imports zmq.
 
 **What it does.** It implements ``transport/base.py``. All socket options are set explicitly (``options.py``), and
-nothing blocks the event loop, except for a brief wait when unsubscribing (``gossip.py``). It has two threads of its
-own: one admits connections, the other terminates the context.
+nothing blocks the event loop, except for a brief wait for the I/O thread when a connection is closed
+(``monitor.py``). It has two threads of its own: one admits connections, the other shuts the context down.
 
 **How.** It uses plain pyzmq sockets, driven by their file descriptors (``reading.py``). Any call on a socket may
 consume the signal of its descriptor. So a wake-up reads until nothing is left, and after every other call, ``EVENTS``
@@ -21,10 +21,11 @@ MiB they are slower than copying (64 KiB: 40 us instead of 9), and the first one
 the process ends. ``recv`` with copying and ``RCVMORE``: asking for the option costs more than the frame object that
 knows it. Host names: libzmq resolves them in its I/O thread, which answers no heartbeats meanwhile.
 
-**Known limits of libzmq.** Queues are limited in messages, not in bytes, and an endless message is kept until its
-connection ends. A part that takes longer to arrive than the heartbeat timeout breaks its connection, because the PONG
-is queued behind it. If a peer is dialled twice, its ROUTER answers on the newer connection, and messages on the older
-one are lost until that one closes. So a peer is dialled on one path at a time.
+**Known limits of libzmq.** Send queues are limited in messages, not in bytes. Receive queues can't be limited safely
+(``monitor.py``), and an endless message is buffered until its connection ends. A part that takes longer to arrive than
+the heartbeat timeout breaks its connection, because the PONG is queued behind it.
+If a peer is dialled twice, its ROUTER responds on the newer connection, and messages on the older one are lost until
+that one closes. So a peer is dialled on one path at a time.
 """
 
 from __future__ import annotations

@@ -40,8 +40,8 @@ import zmq
 from zmq import Event
 
 from zmqagents.transport.zeromq.curve import KeyPair
-from zmqagents.transport.zeromq.options import HANDSHAKE_FAILURES, get_int, make_monitor
-from zmqagents.transport.zeromq.reading import MONITOR_EVENT
+from zmqagents.transport.zeromq.monitor import MONITOR_EVENT, open_monitor
+from zmqagents.transport.zeromq.options import HANDSHAKE_FAILURES, get_int
 
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"  # fixed by RFC 27
 _ZAP_VERSION = b"1.0"
@@ -104,7 +104,7 @@ class Admission:
     def watch(self, socket: zmq.Socket[bytes]) -> None:
         """Report failed handshakes at a socket that is about to be bound."""
         events = _WATCHED if self._on_lost is None else zmq.EVENT_ALL
-        self._watched[make_monitor(socket, events)] = socket
+        self._watched[open_monitor(socket, events)] = socket
 
     def open(self) -> None:
         """Start the thread, which owns the sockets from now on."""

@@ -88,6 +88,7 @@ class Connection:
         endpoint: Endpoint,
         reports: Reports,
         *,
+        hang_up: Callable[[Endpoint], None],
         redial_ms: int,
         pairs: tuple[KeyPair, ...] = (),
     ) -> None:
@@ -96,6 +97,7 @@ class Connection:
         self._pairs = pairs
         self._loop = loop
         self._socket = socket
+        self._hang_up = hang_up
         self.endpoint = endpoint
         self._reports = reports
         self._redial_s = redial_ms / 1_000
@@ -113,12 +115,21 @@ class Connection:
         self._connect()
 
     def close(self) -> None:
-        """No report follows. The caller disconnects the socket."""
+        """No report follows. The caller disconnects or closes the socket."""
         self._closed = True
         self.up = False
         self._probe.cancel()
         self._cancel_redial()
         self._cancel_verdict()
+
+    def disconnect(self) -> None:
+        """Disconnect the socket from the endpoint, if it is connected."""
+        self._hang_up(self.endpoint)
+        try:
+            self._socket.disconnect(str(self.endpoint))
+        except zmq.ZMQError as error:
+            if error.errno != errno.ENOENT:
+                raise
 
     def handle(self, event: int, value: int) -> None:
         """Process an event of the socket's monitor for this endpoint."""
@@ -177,7 +188,7 @@ class Connection:
         """The peer has ended the handshake: try the next key, or pause."""
         self._verdict = None
         self._cancel_redial()
-        disconnect(self._socket, self.endpoint)
+        self.disconnect()
         self._fd = _NO_FD
         self._pairs = self._pairs[1:] + self._pairs[:1]
         quick = self._failures < len(_QUICK_S)
@@ -208,7 +219,7 @@ class Connection:
     def _redial(self) -> None:
         """Reconnect if libzmq has given up. It announces its own retries within a millisecond."""
         self._timer = None
-        disconnect(self._socket, self.endpoint)
+        self.disconnect()
         self._connect()
         self._complain(Event.DISCONNECTED, "broke ZMTP or sent a part over the limit; dialling it again")
 
@@ -221,14 +232,3 @@ class Connection:
         if self._verdict is not None:
             self._verdict.cancel()
             self._verdict = None
-
-
-def disconnect(socket: zmq.Socket[bytes], endpoint: Endpoint) -> bool:
-    """Disconnect; False if not connected."""
-    try:
-        socket.disconnect(str(endpoint))
-    except zmq.ZMQError as error:
-        if error.errno != errno.ENOENT:
-            raise
-        return False
-    return True

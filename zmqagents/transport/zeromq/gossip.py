@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from time import monotonic
 
 import zmq
 
 from zmqagents.endpoints import Endpoint, parse_numeric
 from zmqagents.transport.base import TransportEvents, TransportOptions
 from zmqagents.transport.zeromq.curve import KeyPair
-from zmqagents.transport.zeromq.dialling import Connection, Reports, disconnect
-from zmqagents.transport.zeromq.options import close_monitor, get_int, make_monitor
-from zmqagents.transport.zeromq.reading import MonitorReader, Reader
-
-_DISCONNECT_MS = 100  # the longest wait for libzmq's I/O thread, which responds as soon as it is scheduled
-_QUIET_MS = 1  # the first command may concern another connection, so wait this long for more
+from zmqagents.transport.zeromq.dialling import Connection, Reports
+from zmqagents.transport.zeromq.monitor import Monitor
+from zmqagents.transport.zeromq.reading import Reader
 
 
 class Subscriber:
@@ -35,9 +31,8 @@ class Subscriber:
         self._pairs = pairs
         self._events = events
         self._connections: dict[str, Connection] = {}  # by canonical endpoint
-        self._monitor = make_monitor(socket)
+        self._monitor = Monitor(self._loop, socket, self._on_event)
         self._reader = Reader(self._loop, socket, events.on_gossip, events.on_stray)
-        self._monitor_reader = MonitorReader(self._loop, self._monitor, self._on_event, events.on_stray)
 
     @property
     def endpoints(self) -> list[Endpoint]:
@@ -62,7 +57,13 @@ class Subscriber:
             turned_away=partial(self._events.on_turned_away, target.host),
         )
         self._connections[key] = Connection(
-            self._loop, self._socket, target, reports, redial_ms=self._options.reconnect_max_ms, pairs=self._pairs
+            self._loop,
+            self._socket,
+            target,
+            reports,
+            hang_up=self._monitor.hang_up,
+            redial_ms=self._options.reconnect_max_ms,
+            pairs=self._pairs,
         )
         self._reader.touch()
 
@@ -75,34 +76,22 @@ class Subscriber:
         connection = self._connections.pop(str(target), None)
         if connection is not None:
             connection.close()
-            if disconnect(self._socket, target):
-                self._finish_disconnect(target)
+            connection.disconnect()
             self._reader.touch()
 
-    def close(self) -> None:
-        """Close all connections without a report."""
+    def detach(self) -> None:
+        """Stop reading and reporting. Another thread may then call ``close``."""
         for connection in self._connections.values():
             connection.close()
-        self._monitor_reader.close()
+        self._monitor.detach()
         self._reader.close()
-        close_monitor(self._socket, self._monitor)
+
+    def close(self) -> None:
+        """Close all connections and the socket, after ``detach``."""
+        for connection in self._connections.values():
+            connection.disconnect()
+        self._monitor.close()
         self._socket.close()
-
-    def _finish_disconnect(self, endpoint: Endpoint) -> None:
-        """Process the I/O thread's response to a disconnect now, before a handler can block the event loop.
-
-        Until then the connection stays open but unread, and a reset would abort the process (``options.py``). libzmq
-        does not report completion, so this is best effort.
-        """
-        commands = zmq.Poller()
-        commands.register(get_int(self._socket, zmq.FD), zmq.POLLIN)
-        wait_ms = _DISCONNECT_MS
-        deadline_s = monotonic() + wait_ms / 1_000
-        while commands.poll(wait_ms):
-            disconnect(self._socket, endpoint)  # only processes commands; EVENTS would also start to read a message
-            if monotonic() > deadline_s:
-                break
-            wait_ms = _QUIET_MS
 
     def _on_event(self, event: int, value: int, endpoint: str) -> None:
         connection = self._connections.get(endpoint) or self._connections.get(_canonical(endpoint))

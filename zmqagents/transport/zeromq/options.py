@@ -71,7 +71,9 @@ def prepare(
     queue = options.gossip_queue_messages if gossip else options.queue_messages
     for option, value in (
         (zmq.SNDHWM, queue),
-        (zmq.RCVHWM, 0 if kind in {zmq.DEALER, zmq.SUB} else queue),  # see _heartbeats
+        # No limit: at the limit libzmq stops reading, and a reset can then abort the process (``monitor.py``).
+        # The link's window bounds what members send. A limit in messages wouldn't bound the bytes of others.
+        (zmq.RCVHWM, 0),
         (zmq.LINGER, 0 if kind == zmq.SUB else options.linger_ms),  # a SUB only sends its subscription
         # With 1, libzmq drops messages that have arrived but were not read when the peer disconnects: the last answers
         # of a peer that leaves. The benefit of 1, no queue for a missing peer, is up to ZeroMqTransport.send.
@@ -107,11 +109,8 @@ def prepare(
 def _heartbeats(kind: int, options: TransportOptions) -> list[tuple[int, int]]:
     """PINGs from the sockets that connect; the TTL in them ends dead connections on the side that is bound.
 
-    libzmq aborts the process (issue 4364) if a connection is reset while it isn't read, and a PING is due then. So what
-    sends PINGs must always be read. A DEALER and a SUB therefore have no limit for what has arrived: at its limit,
-    libzmq stops reading. The link's window bounds what honest peers send, and no limit in messages would stop others,
-    whose messages may be large. A ROUTER must send no PINGs, as libzmq stops reading a connection whose routing id
-    another one has taken over, so any reconnecting peer could cause the abort. Since libzmq forgets a TTL when anything
+    A ROUTER must send no PINGs. libzmq stops reading a connection whose routing id another one has taken over, so any
+    reconnecting peer could cause the abort described in ``monitor.py``. Since libzmq forgets a TTL when anything
     arrives, until the next PING, TCP has to notice a peer that was cut off right after a message: by its keepalive, or
     because nothing sent is acknowledged.
     """
@@ -147,22 +146,3 @@ HANDSHAKE_FAILURES = frozenset({
     zmq.Event.HANDSHAKE_FAILED_NO_DETAIL, zmq.Event.HANDSHAKE_FAILED_PROTOCOL, zmq.Event.HANDSHAKE_FAILED_AUTH,
 })  # fmt: skip
 """The monitor events that tell of one."""
-
-
-def make_monitor(socket: zmq.Socket[bytes], events: int = zmq.EVENT_ALL) -> zmq.Socket[bytes]:
-    """A PAIR socket on which ``events`` of ``socket`` arrive. Close it with ``close_monitor``."""
-    address = f"inproc://monitor-{get_int(socket, zmq.FD)}"
-    socket.monitor(address, events)
-    pair: zmq.Socket[bytes] = socket.context.socket(zmq.PAIR)
-    # If this queue were full, libzmq's I/O thread would block, and with it all connections and heartbeats of the node.
-    # So there is no limit. The reconnect interval bounds what arrives: a hundred small events a second.
-    pair.set(zmq.RCVHWM, 0)
-    pair.set(zmq.LINGER, 0)
-    pair.connect(address)
-    return pair
-
-
-def close_monitor(socket: zmq.Socket[bytes], pair: zmq.Socket[bytes]) -> None:
-    """Close the monitor of a socket that is still open."""
-    socket.monitor(None, 0)
-    pair.close()

@@ -15,8 +15,9 @@ from zmqagents.protocol.wire.frames import Part
 from zmqagents.transport.base import TransportEvents, TransportOptions
 from zmqagents.transport.zeromq.curve import KeyPair
 from zmqagents.transport.zeromq.dialling import Connection, Reports
-from zmqagents.transport.zeromq.options import close_monitor, make_monitor
-from zmqagents.transport.zeromq.reading import MonitorReader, Reader
+from zmqagents.transport.zeromq.monitor import Monitor
+from zmqagents.transport.zeromq.reading import Reader
+from zmqagents.transport.zeromq.shutdown import flush
 
 _OUT_OF_SOCKETS = frozenset({errno.EMFILE, errno.ENFILE})
 
@@ -40,7 +41,7 @@ class DialledPath:
     ) -> None:
         loop = asyncio.get_running_loop()
         self._socket = socket
-        self._monitor = make_monitor(socket)
+        self.monitor = Monitor(loop, socket, self._on_event)
         reports = Reports(
             up=partial(events.on_path_up, path),
             down=partial(events.on_path_down, path),
@@ -50,26 +51,27 @@ class DialledPath:
         )
         self.put = sender(socket)
         try:
-            self.connection = Connection(loop, socket, endpoint, reports, redial_ms=redial_ms, pairs=pairs)
+            self.connection = Connection(
+                loop, socket, endpoint, reports, hang_up=self.monitor.hang_up, redial_ms=redial_ms, pairs=pairs
+            )
         except BaseException:
-            close_monitor(socket, self._monitor)
+            self.monitor.close()
             raise
         deliver = partial(events.on_message, path)
         self.reader = Reader(loop, socket, deliver, events.on_stray, events.is_late, low_latency=True)
-        self._monitor_reader = MonitorReader(loop, self._monitor, self._on_event, events.on_stray)
 
-    def close(self, *, lingers: bool) -> None:
-        """Close it without a report. If it ``lingers``, queued messages leave within the linger time.
-
-        While libzmq lingers it reads nothing, and a reset could abort the process (``options.py``). So only a process
-        that ends lets paths linger. On a living one, the link sends again what is lost.
-        """
-        linger_ms = None if lingers and self.connection.up else 0
+    def detach(self) -> None:
+        """Stop reading and reporting. Another thread may then call ``close``."""
         self.connection.close()
-        self._monitor_reader.close()
+        self.monitor.detach()
         self.reader.close()
-        close_monitor(self._socket, self._monitor)
-        self._socket.close(linger_ms)
+
+    def close(self, *, linger: bool = False) -> None:
+        """Close the socket, after ``detach``. Queued messages are dropped, unless libzmq is to ``linger``."""
+        if not linger:
+            self.monitor.hang_up(self.connection.endpoint)
+        self.monitor.close()
+        self._socket.close(None if linger else 0)
 
     def _on_event(self, event: int, value: int, _endpoint: str) -> None:
         self.connection.handle(event, value)
@@ -105,19 +107,30 @@ class Dialler:
             return
         self._dial(path, target)
 
-    def close(self, path: int, *, lingers: bool = False) -> None:
-        """Close one path, if it exists; see ``DialledPath.close``."""
+    def close(self, path: int) -> None:
+        """Close one path, if it exists. Its queue is dropped: the link retransmits what is lost."""
         waiting = self._later.pop(path, None)
         if waiting is not None:
             waiting.cancel()
         dialled = self.paths.pop(path, None)
         if dialled is not None:
-            dialled.close(lingers=lingers)
+            dialled.detach()
+            dialled.close()
 
-    def close_all(self) -> None:
-        """Close all paths. Queued messages leave within the linger time."""
-        for path in [*self.paths, *self._later]:
-            self.close(path, lingers=True)
+    def detach(self) -> None:
+        """Stop reading and reporting. Another thread may then call ``close_all``."""
+        for path in [*self._later, *(path for path, dialled in self.paths.items() if not dialled.connection.up)]:
+            self.close(path)
+        for dialled in self.paths.values():
+            dialled.detach()
+
+    def close_all(self, context: zmq.Context[zmq.Socket[bytes]]) -> None:
+        """Close all paths, after ``detach``. Blocks until queued messages have left, for at most the linger time."""
+        paths = list(self.paths.values())
+        connections = [partial(path.monitor.connection_to, path.connection.endpoint) for path in paths]
+        flushed = flush(context, connections, self._options.linger_ms / 1_000)
+        for path in paths:
+            path.close(linger=not flushed)
 
     def _dial(self, path: int, endpoint: Endpoint) -> None:
         self._later.pop(path, None)

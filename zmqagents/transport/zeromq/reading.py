@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import struct
 from collections.abc import Callable
 from functools import partial
 from time import monotonic
@@ -27,7 +26,6 @@ VIEWED_BYTES = 1 << 16
 
 _NOBLOCK = int(zmq.NOBLOCK)
 _POLLIN = int(zmq.POLLIN)
-MONITOR_EVENT = struct.Struct("=hi")  # event, value: zmq_socket_monitor(3)
 
 
 class Reader:
@@ -185,17 +183,4 @@ class RouterReader(Reader):
             self._on_stray(f"a message from a peer whose routing id is not a node id: {sender[:NODE_ID_BYTES].hex()}")
         elif parts is not None:
             deliver(sender, parts)
-        return True
-
-
-class MonitorReader(Reader):
-    """Reads a monitor. ``deliver`` gets the event, its value and the endpoint."""
-
-    def _read(self, deliver: Callable[..., None]) -> bool:
-        try:
-            head = self._recv(_NOBLOCK)
-        except zmq.Again:
-            return False
-        event, value = MONITOR_EVENT.unpack(head)
-        deliver(event & 0xFFFF, value, self._recv(_NOBLOCK).decode("ascii", "replace"))
         return True

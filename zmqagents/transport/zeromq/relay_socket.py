@@ -31,10 +31,10 @@ from zmqagents.transport.descriptors import allow_descriptors
 from zmqagents.transport.zeromq.admission import Admission
 from zmqagents.transport.zeromq.backlog import Backlog, size_of
 from zmqagents.transport.zeromq.curve import key_pairs
-from zmqagents.transport.zeromq.ending import Ending
 from zmqagents.transport.zeromq.options import make_context, prepare, use_family
 from zmqagents.transport.zeromq.paths import sender
 from zmqagents.transport.zeromq.reading import Reader
+from zmqagents.transport.zeromq.shutdown import ContextShutdown
 
 _NOBLOCK = int(zmq.NOBLOCK)
 _MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
@@ -43,7 +43,7 @@ _COPIED_BYTES = 4_096  # below, copied bytes are cheaper than a libzmq frame
 _LARGE_BYTES = 65_536
 
 QUEUE_MESSAGES = 512
-"""Per connection and direction. With ``_LARGE_BYTES`` that is 32 MiB for a stopped reader, as much as a link's
+"""Per destination. With ``_LARGE_BYTES`` that is 32 MiB for a stopped reader, as much as a link's
 window."""
 
 _OWN_DESCRIPTORS = 32  # besides those of connections: it dials nobody
@@ -160,7 +160,7 @@ class RelaySocket:
         """Nodes without a connection whose last messages may not have been read yet, with the number that
         waited for them."""
         self._gone_by_s = 0.0
-        self._ending: Ending | None = None
+        self._shutdown: ContextShutdown | None = None
         pairs = key_pairs(options)
         self._context = make_context()
         may_come = max(allow_descriptors(0) - _OWN_DESCRIPTORS, 1)
@@ -182,7 +182,7 @@ class RelaySocket:
 
     def send(self, node_id: NodeId, parts: list[Any]) -> bool:
         """Send, queue or drop a message; the events tell of a drop. False if there is no connection for it."""
-        if self._ending is not None:
+        if self._shutdown is not None:
             return False
         if node_id in self.backlog:
             self._keep(node_id, parts)
@@ -258,7 +258,7 @@ class RelaySocket:
             except zmq.ZMQError as error:
                 self._failed(node_id, error)
         self._reader.touch()
-        if self.backlog.waiting and self._ending is None:
+        if self.backlog.waiting and self._shutdown is None:
             wait_s = _RETRY_S if moved else min(2 * waited_s, _RETRY_MAX_S)
             self._retry = self._loop.call_later(wait_s, self._try_again, wait_s)
 
@@ -273,14 +273,13 @@ class RelaySocket:
 
     async def close(self) -> None:
         """Send queued messages for at most the linger time, then close. No callback follows. Idempotent."""
-        if self._ending is None:
+        if self._shutdown is None:
             if self._retry is not None:
                 self._retry.cancel()
             self._reader.close()
             self._admission.close()
-            self._socket.close()
-            self._ending = Ending(self._loop, self._context, self._admission)
-        await self._ending.wait(self._linger_s)
+            self._shutdown = ContextShutdown(self._loop, self._context, self._admission, self._socket.close)
+        await self._shutdown.wait(self._linger_s)
 
 
 def _tracked(part: Any) -> zmq.Frame:

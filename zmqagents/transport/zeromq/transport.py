@@ -18,12 +18,12 @@ from zmqagents.transport.descriptors import ENOUGH_DESCRIPTORS, allow_descriptor
 from zmqagents.transport.zeromq.admission import Admission
 from zmqagents.transport.zeromq.binding import Listener
 from zmqagents.transport.zeromq.curve import key_pairs
-from zmqagents.transport.zeromq.ending import Ending
 from zmqagents.transport.zeromq.gossip import Subscriber
 from zmqagents.transport.zeromq.malloc import set_thresholds
 from zmqagents.transport.zeromq.options import make_context, prepare
 from zmqagents.transport.zeromq.paths import DialledPath, Dialler, sender
 from zmqagents.transport.zeromq.reading import Reader, RouterReader
+from zmqagents.transport.zeromq.shutdown import ContextShutdown
 
 _NOBLOCK = int(zmq.NOBLOCK)
 _MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
@@ -76,14 +76,19 @@ class _Sockets:
         self.router_reader.touch()
         return self.bound
 
-    def close(self) -> None:
-        """Stop reading, and close all sockets. Queued messages leave within the linger time."""
-        self.dialler.close_all()
-        self.subscriber.close()
+    def close(self) -> ContextShutdown:
+        """Stop reading, and start to close all sockets. Queued messages leave within the linger time."""
+        self.dialler.detach()
+        self.subscriber.detach()
         self.router_reader.close()
         self.admission.close()
         self.router.close()
         self.publisher.close()
+        return ContextShutdown(self.loop, self.context, self.admission, self._close_connecting_sockets)
+
+    def _close_connecting_sockets(self) -> None:
+        self.subscriber.close()
+        self.dialler.close_all(self.context)
 
     def _new(self, kind: int) -> zmq.Socket[bytes]:
         socket = self.context.socket(kind)
@@ -103,7 +108,7 @@ class ZeroMqTransport:
         self._paths: dict[int, DialledPath] = {}
         self._router: tuple[Callable[[Part, int], object], Reader] | None = None  # None also in a forked child
         self._linger_s = 0.0
-        self._ending: Ending | None = None
+        self._shutdown: ContextShutdown | None = None
         self._forked = False
         _living.add(self)
 
@@ -189,26 +194,25 @@ class ZeroMqTransport:
     async def close(self) -> None:
         """Send queued messages for at most the linger time, then close all sockets. No callback follows."""
         self.close_now()
-        if self._ending is not None:
-            await self._ending.wait(self._linger_s)
+        if self._shutdown is not None:
+            await self._shutdown.wait(self._linger_s)
 
     def close_now(self) -> None:
         """As ``close``; a thread finishes the work."""
         sockets = self._usable()
         if sockets is not None:
-            sockets.close()
             self._paths = {}
             self._router = None
-            self._ending = Ending(sockets.loop, sockets.context, sockets.admission)
+            self._shutdown = sockets.close()
 
     def _usable(self) -> _Sockets | None:
         """The sockets, or None once closed. Raises RuntimeError before ``bind``, except for closing."""
         self._check_process()
-        return None if self._ending is not None else self._sockets
+        return None if self._shutdown is not None else self._sockets
 
     def _descriptors(self) -> list[int]:
         sockets = self._sockets
-        if sockets is None or self._ending is not None:
+        if sockets is None or self._shutdown is not None:
             return []
         dialled = [path.connection.endpoint for path in sockets.dialler.paths.values()] + sockets.subscriber.endpoints
         bound = [parse_endpoint(endpoint) for endpoint in (*sockets.bound.endpoints, *sockets.bound.gossip_endpoints)]
