@@ -13,7 +13,7 @@ import pytest
 
 from tests.contract.transports import FAST, Node, port_of
 from tests.integration.clusters import within
-from tests.integration.test_strangers import GREETING, STRANGER, accepted, framed, ready
+from tests.integration.zmtp import GREETING, accepted, framed, ready
 from zmqagents.transport.zeromq import ZeroMqTransport
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="counts bytes as Linux does")]
@@ -58,7 +58,7 @@ async def test_process_survives_a_reset_of_a_closing_connection(launch, scenario
 async def test_busy_process_survives_a_burst_and_a_reset(launch, scenario):
     process = await launch("closer", scenario=scenario, messages=600)
     connection = socket.create_connection(("127.0.0.1", port_of((await process.report("blocked"))["endpoint"])))
-    connection.sendall(GREETING + ready(Socket_Type=b"DEALER", Identity=STRANGER))
+    connection.sendall(GREETING + ready(Socket_Type=b"DEALER", Identity=b"n" * 16))
     await send_and_reset(connection, (framed(b"x") + ZMTP_PING) * 600)
     await assert_survives(process)
 

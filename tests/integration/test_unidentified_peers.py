@@ -19,6 +19,7 @@ from tests.integration.agents import agent
 from tests.integration.clusters import Cluster, endpoint_of, eventually, within
 from tests.integration.messages import Text
 from tests.integration.processes import Launch
+from tests.integration.zmtp import GREETING, accepted, framed, ready
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, encode_envelope
 from zmqagents.protocol.wire.ids import ANYONE
@@ -29,7 +30,6 @@ pytestmark = pytest.mark.integration
 
 DESCRIPTORS = 128
 STRANGER = b"stranger".ljust(16, b".")
-GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(52, b"\0")
 PING = bytes(encode_envelope(f.Envelope(STRANGER, ANYONE, 0, 0, 0, 0, [f.Ping(1, 0)]))[0])
 
 
@@ -56,21 +56,6 @@ async def test_process_reserves_descriptors_when_unidentified_peers_connect(laun
         await worker.log("connections from others already")
         await eventually(lambda: len([*Path(f"/proc/{worker.pid}/fd").iterdir()]) < DESCRIPTORS * 3 / 4)
         assert await within(caller.send_message(Text("hello"), agent("worker"))) == Text("HELLO")
-
-
-def framed(body: bytes, flags: int = 0) -> bytes:
-    """As ZMTP 3 has it: flags, length, body."""
-    return bytes([flags, len(body)]) + body
-
-
-def ready(**properties: bytes) -> bytes:
-    """The command that ends a handshake."""
-    pairs = ((name.replace("_", "-").encode(), value) for name, value in properties.items())
-    return framed(
-        b"\x05READY"
-        + b"".join(bytes([len(name)]) + name + len(value).to_bytes(4, "big") + value for name, value in pairs),
-        flags=4,
-    )
 
 
 def as_dealer(port: int) -> socket.socket:
@@ -102,17 +87,6 @@ async def test_process_survives_a_reset_of_a_replaced_connection(launch: Launch,
         await asyncio.sleep(1.0)  # more than the interval of ZMTP PINGs, after which libzmq would abort the process
         assert await within(caller.send_message(Text("hello"), agent("worker"))) == Text("HELLO")
         new.close()
-
-
-def accepted(connection: socket.socket) -> str:
-    """The type of the socket that has connected; it is answered as by what it looks for."""
-    connection.sendall(GREETING)
-    heard = b""
-    while b"Socket-Type" not in heard:
-        heard += connection.recv(4_096)
-    kind, answer = ("SUB", b"PUB") if b"SUB" in heard else ("DEALER", b"ROUTER")
-    connection.sendall(ready(Socket_Type=answer))
-    return kind
 
 
 class Flooder:
