@@ -81,7 +81,7 @@ class Wire:
     def _watch(self) -> None:
         """Note which frames reach their handlers."""
         receiving = self.node._receiving
-        for table in (receiving._of_link, receiving._of_members):
+        for table in (receiving._link_handlers, receiving._membership_handlers):
             for kind, handler in table.items():
                 table[kind] = self._noting(handler)
         receiving._traffic.receive = self._noting(receiving._traffic.receive)  # type: ignore[method-assign]
