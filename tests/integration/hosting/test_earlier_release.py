@@ -19,12 +19,13 @@ def expected(name):
 
 
 async def test_releases_talk_to_each_other_and_conversations_survive_the_upgrade(
-    cluster, there, store, launch, earlier
+    cluster, there, store, launch, source_of
 ):
+    earlier = source_of("0.1.0")
     await hosted_peer.serve(there, "new")
     shutil.copy(hosted_peer.__file__, earlier / "tests/integration/programs")
     settings = {"cluster": cluster.name, "discovery": "none", "seeds": cluster.endpoints(), "state": store}
-    old = await launch("hosted_peer", source=source_of("0.1.0"), **settings)
+    old = await launch("hosted_peer", source=earlier, **settings)
     assert (await old.report("heard"))["value"] == expected("new")
     assert await within(hosted_peer.talk_to(there, "old")) == expected("old")
     ann = RemoteAgent(there, "old")
