@@ -2,7 +2,8 @@
 
 A remote exception is raised under its own class only if that is registered: Python's own, AutoGen's, and those that the
 user adds. Any other is raised as a RemoteCallError that also derives from its nearest registered base classes. A name
-on the wire is only a key of this table; it never causes an import.
+on the wire is only a key of this table; it never causes an import. A registered class that has moved to another module
+counts as a base class of the exceptions that have its former name.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from zmqagents import errors
 from zmqagents._text import printable, traceback_of
 from zmqagents.errors import CallTimeoutError, ConfigError, PeerLost, RemoteCallError, SerializationError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
+from zmqagents.runtime.serialization.names import is_class, loaded_by_key, may_have_moved
 from zmqagents.runtime.serialization.remote_errors import (
     combined_class,
     nearest,
@@ -39,13 +41,20 @@ MAX_TEXT_CHARS = 4_000  # of the text in the ERROR frame; the detail's args hold
 MAX_TRACEBACK_CHARS = 64_000  # the last ones, where the error is: a deep recursion prints a thousand frames
 MAX_DETAIL_BYTES = 1 << 20  # errors are for reading; data belongs in messages
 
-_BYTES_OF_CHAR = 12  # the most that JSON needs: a pair of escaped surrogates
+_MAX_BYTES_PER_CHAR = 12  # the most that JSON needs: a pair of escaped surrogates
 _BASE64 = "base64"  # SPEC.md section 8.3: the key of an object that represents bytes
 
 _TOOLS = "autogen_core.tool_agent."
-"""The common beginning of the names of exceptions from AutoGen's tool agents."""
+"""The common prefix of the names of exceptions from AutoGen's tool agents."""
 
-_STEERING = (KeyboardInterrupt, SystemExit, GeneratorExit, StopIteration, StopAsyncIteration, asyncio.CancelledError)
+_CONTROL_FLOW = (
+    KeyboardInterrupt,
+    SystemExit,
+    GeneratorExit,
+    StopIteration,
+    StopAsyncIteration,
+    asyncio.CancelledError,
+)
 """These control a program rather than report an error: raised here, they would silently end the caller's process, event
 loop or task. They arrive as RemoteCallError."""
 
@@ -92,8 +101,8 @@ class ExceptionRegistry:
     def add(self, cls: type[BaseException]) -> None:
         """Let ``cls`` cross. Raises ConfigError if it isn't an exception class, or would end its reader."""
         given: object = cls
-        if not isinstance(given, type) or not issubclass(given, BaseException) or issubclass(given, _STEERING):
-            never = ", ".join(steering.__name__ for steering in _STEERING)
+        if not isinstance(given, type) or not issubclass(given, BaseException) or issubclass(given, _CONTROL_FLOW):
+            never = ", ".join(excluded.__name__ for excluded in _CONTROL_FLOW)
             raise ConfigError(f"{cls!r:.200} can't cross to other processes: write exception classes, but not {never}")
         name, *aliases = _names_of(cls)
         self._classes[name] = cls
@@ -101,7 +110,7 @@ class ExceptionRegistry:
 
     def _add_all_of(self, module: ModuleType) -> None:
         for value in vars(module).values():
-            if isinstance(value, type) and issubclass(value, BaseException) and not issubclass(value, _STEERING):
+            if isinstance(value, type) and issubclass(value, BaseException) and not issubclass(value, _CONTROL_FLOW):
                 self.add(value)
 
     def _add_tools(self) -> None:
@@ -114,7 +123,7 @@ class ExceptionRegistry:
     def encode(self, call_id: int, code: ErrorCode, error: BaseException, max_bytes: int = MAX_DETAIL_BYTES) -> Error:
         """The ERROR frame for ``error``, with a payload of at most ``max_bytes``. Never raises."""
         try:
-            payload = _fitting(_detail_of(error), min(max_bytes, MAX_DETAIL_BYTES))
+            payload = _encode_detail(_detail_of(error), min(max_bytes, MAX_DETAIL_BYTES))
         except BaseException:  # noqa: BLE001 - a user's exception may do anything here; the call must still end
             payload = b""
         text = wire_text(error) or (_CANCELLED if isinstance(error, asyncio.CancelledError) else "")
@@ -144,6 +153,12 @@ class ExceptionRegistry:
             self._add_tools()
         return self._classes.get(name)
 
+    def _find_base(self, name: str) -> type[BaseException] | None:
+        if known := self._find(name) or self._bases.get(name):
+            return known
+        moved = [cls for cls in self._classes.values() if _had_name(cls, name)]
+        return moved[0] if len(moved) == 1 else None
+
     def _rebuild(self, name: str, text: str, detail: dict[str, Any]) -> BaseException | None:
         """The exception under its own class; None if that is unknown, or refuses to be built."""
         cls = self._find(name)
@@ -160,7 +175,7 @@ class ExceptionRegistry:
         origin = {name: detail[name] for name in ("classes", "args", "attributes", "members") if name in detail}
         if _is_shallow(origin):
             vars(plain)[_ORIGIN] = origin
-        found = (self._find(name) or self._bases.get(name) for name in names[:_MAX_CLASSES] if isinstance(name, str))
+        found = (self._find_base(name) for name in names[:_MAX_CLASSES] if isinstance(name, str))
         known = [cls for cls in dict.fromkeys(found) if cls is not None and not issubclass(cls, _NOT_EXECUTED)]
         while bases := nearest(known):
             with contextlib.suppress(Exception):  # a class may refuse in any way; then the next one is tried
@@ -195,7 +210,7 @@ def _build(cls: type[BaseException], values: list[Any], detail: dict[str, Any]) 
     _check_positions(error, values)
     attributes = detail.get("attributes")
     if isinstance(attributes, dict) and _is_shallow(attributes):
-        vars(error).update({name: value for name, value in attributes.items() if _is_free(cls, name)})
+        vars(error).update({name: value for name, value in attributes.items() if _is_settable(cls, name)})
     return error
 
 
@@ -231,10 +246,10 @@ def _check_positions(error: BaseException, values: list[Any]) -> None:
     elif isinstance(error, SyntaxError) and len(values) > 1:
         columns = [column for column in (error.offset, getattr(error, "end_offset", None)) if column is not None]
         if len(values[1]) > _SYNTAX_FIELDS or not all(-1 <= column <= _MAX_COLUMN for column in columns):
-            raise ValueError("no place in a text")
+            raise ValueError("invalid source position")
 
 
-def _is_free(cls: type[BaseException], name: str) -> bool:
+def _is_settable(cls: type[BaseException], name: str) -> bool:
     """Whether an instance may have an attribute of this name.
 
     Not if the class computes it or stores it elsewhere: copying a UnicodeError would overwrite its ``start``.
@@ -303,10 +318,33 @@ def _names_of(cls: type[BaseException]) -> list[str]:
     return [name.removeprefix("builtins.") for name in qualified_names(cls)]
 
 
-def ancestry_of(error: BaseException) -> set[str]:
-    """The qualified names of its classes. For a RemoteCallError, also those of the original exception."""
+def _had_name(cls: type[Any], name: str) -> bool:
+    """Whether another release of the application may have had the class under this qualified name."""
+    module = name.removesuffix(f".{cls.__qualname__}")
+    return module != name and may_have_moved(cls, module)
+
+
+def _loaded(name: str) -> object:
+    module, _, bare = name.rpartition(".")
+    return loaded_by_key(f"{module or 'builtins'}:{bare}")
+
+
+def _is_same_class(name: str, other: str) -> bool:
+    """Whether two qualified names may mean one class, which has moved."""
+    if name.rpartition(".")[2] != other.rpartition(".")[2]:
+        return False
+    cls = _loaded(name)
+    return _had_name(cls, other) if is_class(cls) else _loaded(other) is None
+
+
+def ancestry_of(error: BaseException, aliases: Iterable[str] = ()) -> set[str]:
+    """The qualified names of its classes. For a RemoteCallError, also those of the original exception.
+
+    Those of ``aliases`` are included that name one of these classes in another module.
+    """
     names = {name for cls in type(error).__mro__ for name in qualified_names(cls)}
-    return names | {name for name in vars(error).get(_ORIGIN, {}).get("classes", ()) if isinstance(name, str)}
+    names |= {name for name in vars(error).get(_ORIGIN, {}).get("classes", ()) if isinstance(name, str)}
+    return names | {alias for alias in aliases if any(_is_same_class(name, alias) for name in names)}
 
 
 def wire_text(subject: object) -> str:
@@ -373,7 +411,7 @@ def _from_json(value: Any) -> Any:
 def _is_json(value: Any) -> bool:
     """Whether the value can be written as JSON, and is not too large anyway."""
     try:
-        if _room_left(value, MAX_DETAIL_BYTES) < 0:
+        if _remaining_bytes(value, MAX_DETAIL_BYTES) < 0:
             return False
         json.dumps(value)
     except (TypeError, ValueError, RecursionError):
@@ -381,21 +419,21 @@ def _is_json(value: Any) -> bool:
     return True
 
 
-def _room_left(value: Any, room: int) -> int:
-    """``room`` minus a lower bound of the value's size as JSON; negative if it can't fit."""
+def _remaining_bytes(value: Any, budget: int) -> int:
+    """``budget`` minus a lower bound of the value's size as JSON; negative if it can't fit."""
     if isinstance(value, (str, bytes)):
-        return room - len(value)
+        return budget - len(value)
     if not isinstance(value, (list, tuple, dict)):
-        return room - 1
-    room -= len(value)  # as many commas or brackets
+        return budget - 1
+    budget -= len(value)  # as many commas or brackets
     for item in chain.from_iterable(value.items()) if isinstance(value, dict) else value:
-        if room < 0:
+        if budget < 0:
             break
-        room = _room_left(item, room)
-    return room
+        budget = _remaining_bytes(item, budget)
+    return budget
 
 
-def _fitting(detail: dict[str, Any], max_bytes: int) -> bytes:
+def _encode_detail(detail: dict[str, Any], max_bytes: int) -> bytes:
     """The detail as JSON, shortened to fit; the end of the traceback is dropped last."""
     origin = detail.get("origin", {})
     optional = [(part, name) for part in (origin, detail) for name in ("notes", "members", "attributes", "args")]
@@ -405,7 +443,7 @@ def _fitting(detail: dict[str, Any], max_bytes: int) -> bytes:
             return payload
         part.pop(name, None)
     free_bytes = max_bytes - len(json.dumps(detail | {"traceback": ""}))
-    detail["traceback"] = detail["traceback"][-max(free_bytes // _BYTES_OF_CHAR, 1) :]
+    detail["traceback"] = detail["traceback"][-max(free_bytes // _MAX_BYTES_PER_CHAR, 1) :]
     payload = json.dumps(detail).encode()
     return payload if len(payload) <= max_bytes else b""
 

@@ -4,7 +4,7 @@ A *type name* is sent with each payload. It is the bare class name, or the full 
 AutoGen. A *class key* (``module:Qualified.Name``) stands in the type table of a tagged document, for a class inside the
 payload. Neither ever causes an import: a key is only compared with loaded subclasses of the declared class. The module
 distinguishes classes of the same name. If the module is not loaded here, such as the other process's ``__main__``, a
-unique class of that name is used.
+unique class of that name is used. The same rule finds a class that a new release of the application has moved.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
+from pathlib import PurePath
 from types import GenericAlias
 from typing import Any, TypeGuard, cast
 
+from autogen_core import BaseAgent
 from google.protobuf.message import Message
 from pydantic import BaseModel
 
@@ -27,6 +29,8 @@ _MEMO_LIMIT = 4096
 _memo: dict[tuple[type, str], type] = {}
 
 _MODULE_PART = re.compile(r"[\w.]+:")
+_QUALIFIER = re.compile(r"(?:[^\W\d]\w*\.)+| at 0x[0-9a-fA-F]+")  # in the repr of an annotation
+_INSTALL_FOLDERS = frozenset({"site-packages", "dist-packages"})
 
 
 def type_name(cls: type[Any]) -> str:
@@ -72,8 +76,36 @@ class_key = cast(Callable[[type[Any]], str], lru_cache(maxsize=4096)(_make_key))
 
 
 def short_key(key: str) -> str:
-    """A class key without its modules."""
-    return _MODULE_PART.sub("", key)
+    """A class key without its modules, including those of its type arguments."""
+    name, bracket, arguments = _MODULE_PART.sub("", key).partition("[")
+    return name + bracket + _QUALIFIER.sub("", arguments)
+
+
+def may_have_moved(cls: type[Any], module: str) -> bool:
+    """Whether ``cls`` may be the class of the same name that ``module`` defined in another release of the application.
+
+    Names such as ``Status`` are common, so a library's class never stands in for that of another package.
+    """
+    present = loaded_by_key(f"{module}:{cls.__qualname__}")
+    if present is not None:
+        return present is cls
+    package = _package_of(cls.__module__)
+    if package == _package_of(module):
+        return True
+    if package == "zmqagents" or package in sys.stdlib_module_names:
+        return False
+    path = getattr(sys.modules.get(cls.__module__), "__dict__", {}).get("__file__") or ""
+    is_installed = not _INSTALL_FOLDERS.isdisjoint(PurePath(path).parts)
+    return not is_installed or (package in _packages_with_agents() and not package.startswith("autogen_"))
+
+
+def _package_of(module: str) -> str:
+    return module.partition(".")[0]
+
+
+def _packages_with_agents() -> set[str]:
+    """An installed package that defines agents counts as part of the application."""
+    return {_package_of(cls.__module__) for cls in subclasses(BaseAgent)}
 
 
 def is_current(cls: type[Any]) -> bool:
@@ -123,7 +155,7 @@ def loaded_subclass(declared: type[Any], key: str) -> type[Any] | None:
     """
     found = _memo.get((declared, key))
     if found is None or (found is not declared and latest(found) is not found):
-        found = choose(_structured_below(declared), key)
+        found = choose(filter(is_structured, subclasses(declared)), key)
         if found is not None:
             if len(_memo) >= _MEMO_LIMIT:
                 _memo.clear()
@@ -131,7 +163,8 @@ def loaded_subclass(declared: type[Any], key: str) -> type[Any] | None:
     return found
 
 
-def _structured_below(declared: type[Any]) -> Iterator[type[Any]]:
+def subclasses(declared: type[Any]) -> Iterator[type[Any]]:
+    """The class and all its loaded subclasses, at any depth."""
     seen: set[type[Any]] = set()
     waiting = [declared]
     while waiting:
@@ -139,5 +172,4 @@ def _structured_below(declared: type[Any]) -> Iterator[type[Any]]:
         if cls not in seen:
             seen.add(cls)
             waiting.extend(type.__subclasses__(cls))
-            if is_structured(cls):
-                yield cls
+            yield cls

@@ -40,6 +40,8 @@ class UnfitError(ValueError):
         super().__init__(text)
         self.text = text
         self.path: list[str] = []
+        self.is_final = False
+        """Whether a conversion has failed already. Trying again at each level of nesting takes exponential time."""
 
     def __str__(self) -> str:
         return f"{'.'.join(self.path)}: {self.text}" if self.path else self.text
@@ -65,6 +67,13 @@ class Shape(ABC):
     def claims(self, key: str) -> bool:
         """Whether a value with this key in the type table is allowed here."""
         return key == self.key
+
+    def convert(self, value: Any) -> Any:
+        """The value, with whatever ``dump`` refuses in it converted to the declared type, as far as that is possible.
+
+        Raises ValueError or TypeError if it is not.
+        """
+        return value
 
     @abstractmethod
     def accepts(self, value: Any) -> bool:

@@ -22,6 +22,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from decimal import Decimal
 from fractions import Fraction
+from functools import cache
 from pathlib import Path, PurePosixPath, PureWindowsPath
 from types import NoneType
 from typing import Any, NamedTuple
@@ -32,7 +33,7 @@ from autogen_core import AgentId, TopicId
 from pydantic import SecretBytes, SecretStr
 
 from zmqagents.errors import SerializationError
-from zmqagents.runtime.serialization.names import class_key, is_class, loaded_by_key
+from zmqagents.runtime.serialization.names import choose, class_key, is_class, loaded_by_key, may_have_moved, subclasses
 from zmqagents.runtime.serialization.numpy_scalars import python_scalar
 from zmqagents.runtime.serialization.shape import UnfitError, bounded, kind_of
 
@@ -52,10 +53,13 @@ def encode_state(state: Mapping[str, Any]) -> bytes:
         raise SerializationError(f"an agent's state has to be JSON, or standard Python values: {error}") from None
 
 
-def decode_state(payload: bytes) -> dict[str, Any]:
-    """The inverse of ``encode_state``. Raises SerializationError."""
+def decode_state(payload: bytes, *, lenient: bool = False) -> dict[str, Any]:
+    """The inverse of ``encode_state``. Raises SerializationError.
+
+    With ``lenient``, an enum member whose class or value no longer exists becomes its value, for a migration to mend.
+    """
     try:
-        state: dict[str, Any] = _load(*split_state(payload))
+        state: dict[str, Any] = _Loader(lenient=lenient).load(*split_state(payload))
     except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, OSError, RecursionError) as error:
         raise SerializationError(f"an agent's state can't be decoded: {bounded(error)}") from error
     return state
@@ -243,39 +247,64 @@ def _dump_items(data: Any, items: Iterable[tuple[Any, Any]]) -> dict[str, Any]:
     return {"items": trees} if trees else {}
 
 
-def _load(data: Any, tree: Any) -> Any:
-    if tree is None:
-        return data
-    node: Any = {"type": tree} if isinstance(tree, str) else tree
-    kind, trees = node.get("type"), node.get("items", {})
-    if kind in _SCALARS:
-        return _SCALARS[kind].load(data)
-    if kind == "enum":
-        return _load_enum(_load(data, node["value"]), node)
-    if isinstance(data, list):
-        items = [_load(item, trees.get(str(index))) for index, item in enumerate(data)]
-        return deque(items, node["maxlen"]) if kind == "deque" else _ARRAYS[kind or "list"](items)
-    keys = node.get("keys", {})
-    mapping = {_load_key(name, keys): _load(item, trees.get(name)) for name, item in data.items()}
-    if kind == "defaultdict":
-        return defaultdict(_FACTORIES[node["factory"]], mapping)
-    return mapping if kind is None else _MAPPINGS[kind](mapping)
+class _Loader:
+    """Restores the values of one state from their plain data and type trees."""
+
+    def __init__(self, *, lenient: bool) -> None:
+        self._lenient = lenient
+        self._namesakes = cache(_moved_enums)  # searched once per state, however many members it has
+
+    def load(self, data: Any, tree: Any) -> Any:
+        if tree is None:
+            return data
+        node: Any = {"type": tree} if isinstance(tree, str) else tree
+        kind, trees = node.get("type"), node.get("items", {})
+        if kind in _SCALARS:
+            return _SCALARS[kind].load(data)
+        if kind == "enum":
+            return self._load_enum(self.load(data, node["value"]), node)
+        if isinstance(data, list):
+            items = [self.load(item, trees.get(str(index))) for index, item in enumerate(data)]
+            return deque(items, node["maxlen"]) if kind == "deque" else _ARRAYS[kind or "list"](items)
+        keys = node.get("keys", {})
+        mapping = {self._load_key(name, keys): self.load(item, trees.get(name)) for name, item in data.items()}
+        if kind == "defaultdict":
+            return defaultdict(_FACTORIES[node["factory"]], mapping)
+        return mapping if kind is None else _MAPPINGS[kind](mapping)
+
+    def _load_key(self, name: str, keys: Any) -> Any:
+        if keys == "int":
+            return int(name)
+        return self.load(*keys[name]) if name in keys else name
+
+    def _load_enum(self, value: Any, node: dict[str, Any]) -> Any:
+        """The member. The class is optional if its members equal their values, as those of an IntEnum do."""
+        try:
+            return self._enum_class(node["class"], value)(value)
+        except ValueError:
+            if node["optional"] or self._lenient:
+                return value
+            raise
+
+    def _enum_class(self, key: str, value: Any) -> type[Any]:
+        cls = loaded_by_key(key)
+        if is_class(cls) and issubclass(cls, enum.Enum):
+            return cls
+        namesakes = self._namesakes(key)
+        moved = choose([cls for cls in namesakes if _has_member(cls, value)] or namesakes, key)
+        if moved is None:
+            raise UnfitError(
+                f"the enum {key!r} is not loaded; import the module that defines it, or convert its values with "
+                "@persistent(version=..., migrate=...)"
+            )
+        return moved
 
 
-def _load_key(name: str, keys: Any) -> Any:
-    if keys == "int":
-        return int(name)
-    return _load(*keys[name]) if name in keys else name
+def _moved_enums(key: str) -> list[type[Any]]:
+    """The loaded enums that have the name in this class key, and another module."""
+    module, _, name = key.partition(":")
+    return [cls for cls in subclasses(enum.Enum) if cls.__qualname__ == name and may_have_moved(cls, module)]
 
 
-def _load_enum(value: Any, node: dict[str, Any]) -> Any:
-    """The member. The class is optional if its members equal their values, as those of an IntEnum do."""
-    cls = loaded_by_key(node["class"])
-    try:
-        if not (is_class(cls) and issubclass(cls, enum.Enum)):
-            raise UnfitError(f"the enum {node['class']!r} is not loaded; import the module that defines it")
-        return cls(value)
-    except ValueError:
-        if node["optional"]:
-            return value
-        raise
+def _has_member(cls: type[enum.Enum], value: Any) -> bool:
+    return any(member.value == value for member in cls)

@@ -166,7 +166,6 @@ def test_bare_value_arrives_equal(value):
     [
         (str, None),
         (str, b"x"),
-        (dict[str, int], {7: 1}),
         (list[int], range(2)),
         (Pair, Pair((1,))),
         (str, "\ud83d\ude00"),

@@ -6,6 +6,8 @@ from collections.abc import Iterable, Mapping
 from itertools import count, repeat
 from typing import Any
 
+from msgspec import json
+
 from zmqagents.runtime.serialization.shape import (
     Dumped,
     Shape,
@@ -80,6 +82,13 @@ class ArrayShape(Shape):
         parts = zip(count(), self._shapes(), data, strict=False)
         return kind([shape.load(item, tables.get(str(index))) for index, shape, item in parts])
 
+    def convert(self, value: Any) -> Any:
+        if not _is_array(value) or not self._has_length(value):
+            return value
+        return KINDS[self.key_of(value)](
+            shape.convert(item) for shape, item in zip(self._shapes(), value, strict=False)
+        )
+
     def _has_length(self, value: Any) -> bool:
         return not isinstance(self._items, tuple) or len(value) == len(self._items)
 
@@ -138,6 +147,21 @@ class DictShape(Shape):
             raise UnfitError(f"expected an object, got {kind_of(data)}")
         loaded = {self._load_name(name): self._value.load(item, tables.get(name)) for name, item in data.items()}
         return loaded if self._kind is dict else self._kind(loaded)
+
+    def convert(self, value: Any) -> Any:
+        if not self.accepts(value):
+            return value
+        converted = {self._convert_key(key): self._value.convert(item) for key, item in value.items()}
+        if len(converted) < len(value):
+            raise UnfitError("two keys would become one")
+        return converted
+
+    def _convert_key(self, key: Any) -> Any:
+        try:
+            return self._key.convert(key)
+        except ValueError:  # the keys of a JSON object are strings: 7 becomes "7", and "7" is read as 7
+            [text] = json.decode(json.encode({key: None}))
+            return self._key.convert(json.decode(text) if isinstance(key, str) else text)
 
     def _has_plain_keys(self, value: Mapping[Any, Any]) -> bool:
         return {self._plain_keys}.issuperset(map(type, value))

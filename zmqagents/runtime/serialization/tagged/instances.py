@@ -2,6 +2,9 @@
 
 The type tables here are those of the fields; the shape of the place adds the class itself if needed.
 
+A dataclass validates nothing, so one that is filled from JSON may have a string in a ``datetime`` field. If such a
+value can't be sent as it is, it is converted to the declared type, as in release 0.1.0, and a warning is logged.
+
 A dataclass is built by calling it, so that its ``__init__`` and ``__post_init__`` run; fields outside of ``__init__``
 are set afterwards, and so are all others while ``restoring``. A pydantic model is written by pydantic, which leaves out
 excluded fields. Only its *open* fields, whose plain data may be ambiguous, are written here. It is built by
@@ -21,14 +24,17 @@ from typing import Any, TypeAlias
 from autogen_core import AgentId, TopicId
 from pydantic import BaseModel, RootModel
 
+from zmqagents._logging import get_logger
 from zmqagents.runtime.serialization.annotations import initvars
 from zmqagents.runtime.serialization.names import describe
 from zmqagents.runtime.serialization.numpy_scalars import python_scalar
 from zmqagents.runtime.serialization.secret_values import SECRETS, declares_secret, dump_revealed
-from zmqagents.runtime.serialization.shape import Shape, UnfitError, dump_parts, kind_of, load_parts
+from zmqagents.runtime.serialization.shape import Dumped, Shape, UnfitError, dump_parts, kind_of, load_parts
 from zmqagents.runtime.serialization.tagged.model_fields import has_serializer, has_shadowing_alias, reads_own_json
 from zmqagents.runtime.serialization.tagged.scalars import NativeShape
 from zmqagents.runtime.serialization.walk import mentions
+
+logger = get_logger()
 
 _MISSING = object()
 _restoring = ContextVar("restoring", default=False)
@@ -68,6 +74,7 @@ class DataclassInstance:
     def __init__(self, cls: type[Any], shapes: dict[str, Shape]) -> None:
         self._cls = cls
         self._fields = shapes
+        self._warned: set[str] = set()
         self._changes_fields = changes_fields(cls)
         self._checks = [
             (name, shape.cls if isinstance(shape, NativeShape) else None, shape) for name, shape in shapes.items()
@@ -92,7 +99,36 @@ class DataclassInstance:
         if self._required_initvars:
             missing = self._required_initvars[0]
             raise UnfitError(f"{describe(self._cls)} can't be built again without its InitVar {missing!r}")
-        return _dump_fields(self._fields, value, binary=binary)
+        data: dict[str, Any] = {}
+        tables: dict[str, Any] = {}
+        for name, shape, item in _present(self._fields, value):
+            try:
+                data[name], table = shape.dump(item, binary=binary)
+            except UnfitError as error:
+                data[name], table = self._dump_converted(name, item, error, binary=binary)
+            if table is not None:
+                tables[name] = table
+        return data, tables
+
+    def _dump_converted(self, name: str, item: Any, error: UnfitError, *, binary: bool) -> Dumped:
+        """Raises ``error``, which says why the field was refused, if converting it doesn't help."""
+        error.path.insert(0, name)
+        if error.is_final:
+            raise error
+        try:
+            dumped = self._fields[name].dump(self._fields[name].convert(item), binary=binary)
+        except (ValueError, TypeError, OverflowError):
+            error.is_final = True
+            raise error from None
+        if name not in self._warned:
+            self._warned.add(name)
+            logger.warning(
+                "the field %s.%s contradicts its annotation, and is converted to the declared type when it is sent; "
+                "convert it where the message is created, or change the annotation",
+                describe(self._cls),
+                name,
+            )
+        return dumped
 
     def load(self, data: Any, tables: dict[str, Any]) -> Any:
         _check_fields(self._cls, data)
@@ -142,7 +178,7 @@ class ModelInstance:
 
     def dump(self, value: Any, *, binary: bool) -> tuple[Any, dict[str, Any]]:
         shapes = self._shapes(value)
-        data, tables = _dump_fields(shapes, value, binary=binary)
+        data, tables = dump_parts(_present(shapes, value), binary=binary)
         return dump_model(value, leaving_out=set(shapes), has_secrets=self._has_secrets) | data, tables
 
     def load(self, data: Any, tables: dict[str, Any]) -> Any:
@@ -219,10 +255,9 @@ def build_model(cls: type[BaseModel], data: Any, *, by_alias: bool = True) -> Ba
     return cls.model_validate(data, strict=False, by_alias=by_alias, by_name=True)
 
 
-def _dump_fields(shapes: dict[str, Shape], value: Any, *, binary: bool) -> tuple[dict[str, Any], dict[str, Any]]:
+def _present(shapes: dict[str, Shape], value: Any) -> list[tuple[str, Shape, Any]]:
     """The fields that ``value`` has; one outside of ``__init__`` may be missing."""
-    present = [(name, shape, getattr(value, name)) for name, shape in shapes.items() if hasattr(value, name)]
-    return dump_parts(present, binary=binary)
+    return [(name, shape, getattr(value, name)) for name, shape in shapes.items() if hasattr(value, name)]
 
 
 def _copy_containers(value: Any) -> Any:

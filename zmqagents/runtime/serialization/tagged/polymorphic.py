@@ -20,6 +20,7 @@ from zmqagents.runtime.serialization.tagged.scalars import (
     FloatShape,
     NativeShape,
     adapter_for,
+    reparsed,
     validated,
 )
 
@@ -43,7 +44,7 @@ class ClassShape(Shape):
 
     @cached_property
     def _own(self) -> Instance:
-        """Made when it is needed, as a class may contain itself."""
+        """Created on first use, as a class may contain itself."""
         return self._instance(self.cls)
 
     def key_of(self, value: Any) -> str:
@@ -95,6 +96,9 @@ class OptionalShape(Shape):
 
     def load(self, data: Any, table: TypeTable | None) -> Any:
         return None if data is None else self._inner.load(data, table)
+
+    def convert(self, value: Any) -> Any:
+        return None if value is None else self._inner.convert(value)
 
 
 class UnionShape(Shape):
@@ -157,6 +161,12 @@ class UnionShape(Shape):
         likely = None if self._others else self._by_data(data)
         return validated(self._adapter, data) if likely is None else likely.load(data, table)
 
+    def convert(self, value: Any) -> Any:
+        if value is None:
+            return None
+        member = next(iter(self._candidates(value)), None)
+        return reparsed(value, self._annotation) if member is None else member.convert(value)
+
     @cached_property
     def _adapter(self) -> TypeAdapter[Any]:
         return adapter_for(self._annotation)
@@ -172,6 +182,9 @@ class UnionShape(Shape):
                     return member, rest
             elif member.claims(key):
                 return member, key
+        moved = [member for member in self._members if short_key(member.key) == short_key(key)]
+        if len(moved) == 1:
+            return moved[0], moved[0].key
         raise UnfitError(f"{key!r} is none of the types declared here, or its module isn't loaded")
 
     def _by_data(self, data: Any) -> Shape | None:
@@ -276,7 +289,7 @@ class AnyShape(Shape):
         cls = self._known(key)
         if is_structured(cls):
             return self._instance(cls).load(data, tables)
-        return self._leaf(cls).load(data, key)
+        return self._leaf(cls).load(data, class_key(cls))  # not `key`: the class may have moved
 
     def _load_plain(self, data: Any, table: TypeTable | None) -> Any:
         if type(data) is dict:

@@ -12,6 +12,7 @@ from functools import partial
 from types import NoneType
 from typing import Annotated, Any, Literal, get_origin
 
+from msgspec import json
 from pydantic import ConfigDict, Field, PydanticUserError, TypeAdapter, ValidationError
 from typing_extensions import is_typeddict
 
@@ -64,6 +65,9 @@ class NativeShape(Shape):
             return int(data)
         raise UnfitError(f"expected {self.cls.__name__}, got {kind_of(data)}")
 
+    def convert(self, value: Any) -> Any:
+        return value if self.accepts(value) else reparsed(value, self.cls)
+
 
 class LenientStrShape(NativeShape):
     """``str`` in a dataclass, which validates nothing. A UUID or a date in its place is written by ``other``."""
@@ -79,6 +83,9 @@ class LenientStrShape(NativeShape):
 
     def load(self, data: Any, table: TypeTable | None) -> Any:
         return self._other.load(data, table) if table in _STANDARD_KEYS else super().load(data, table)
+
+    def convert(self, value: Any) -> Any:
+        return value if isinstance(value, STANDARD) else super().convert(value)
 
 
 class FloatShape(Shape):
@@ -108,6 +115,9 @@ class FloatShape(Shape):
         if type(data) in {float, int} or (table is not None and data in ("inf", "-inf", "nan")):
             return float(data)
         raise UnfitError(f"expected float, got {kind_of(data)}")
+
+    def convert(self, value: Any) -> Any:
+        return value if self.accepts(value) else reparsed(value, float)
 
 
 class BytesShape(Shape):
@@ -145,6 +155,9 @@ class BytesShape(Shape):
         except ValueError as error:
             raise UnfitError(f"expected base64: {error}") from error
 
+    def convert(self, value: Any) -> Any:
+        return value if self.accepts(value) else reparsed(value, bytes)
+
 
 class EnumShape(Shape):
     """An ``Enum``: by value if all values are strings or integers, else by member name, with a key."""
@@ -176,6 +189,9 @@ class EnumShape(Shape):
             return self.cls[data]
         return self.cls(data)
 
+    def convert(self, value: Any) -> Any:
+        return value if self.accepts(value) else reparsed(value, self.cls)
+
 
 class LeafShape(Shape):
     """A type that pydantic can convert to JSON and back: dates, UUID, Decimal, paths, TypedDict, images."""
@@ -184,6 +200,7 @@ class LeafShape(Shape):
 
     def __init__(self, annotation: Any) -> None:
         """Raises PydanticUserError if pydantic doesn't support the type."""
+        self._annotation = annotation
         self._cls = annotation if is_class(annotation) and not is_typeddict(annotation) else None
         # For a Literal, pydantic writes any number or string without a warning.
         self._literal = get_origin(annotation) is Literal
@@ -224,6 +241,16 @@ class LeafShape(Shape):
         if key is not None and key != self.key:
             raise UnfitError(f"a {key} is not allowed here")
         return validated(self._adapter, data)
+
+    def convert(self, value: Any) -> Any:
+        return value if self.accepts(value) else reparsed(value, self._annotation)
+
+
+def reparsed(value: Any, annotation: Any) -> Any:
+    """The value written as JSON and read as the declared type. Raises ValueError or TypeError."""
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        raise TypeError("bytes would arrive as their base64 text")
+    return json.decode(json.encode(value), type=annotation)
 
 
 def _has_odd_offset(value: Any) -> bool:
