@@ -1,4 +1,4 @@
-"""Settings of a runtime: a frozen dataclass, made from keyword arguments and the environment, and validated once."""
+"""Settings of a runtime: a frozen dataclass, built from keyword arguments and the environment, and validated once."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ MAX_WEIGHT = 1_000_000  # a record could hold more; a share below a millionth me
 TRACES = ("standard", "with_messages", "autogen")
 POLICIES = ("by_key", "rebalance", "least_loaded", "round_robin", "random", "local_first")  # SPEC.md section 8.1
 
-# Settings that the environment can give.
+# Settings that can come from the environment.
 _TEXTS = ("cluster", "discovery", "instance_id", "broker_url", "state", "metrics", "traces")
-_LISTS = ("interfaces", "seeds", "listen", "advertise")  # of texts
+_LISTS = ("interfaces", "seeds", "listen", "advertise")  # of strings
 _NUMBERS = ("port", "gossip_port", "weight")
 _KEYS = ("cluster_key", "other_cluster_key")
 _OTHERS = ("insecure_lan", "drain_timeout_s")
@@ -92,9 +92,9 @@ class Concurrency:
 
     def __post_init__(self) -> None:
         for name, value in asdict(self).items():
-            least = 0 if name == "max_queued" else 1
+            minimum = 0 if name == "max_queued" else 1
             if value is not None:
-                check_number(name, value, least, math.inf, f"write a whole number, at least {least}", whole=True)
+                check_number(name, value, minimum, math.inf, f"write a whole number, at least {minimum}", whole=True)
 
     def over(self, other: Concurrency) -> Concurrency:
         """These limits, with unset fields taken from ``other``."""
@@ -217,7 +217,7 @@ class RuntimeConfig:
         self._check_flags()
         self._check_keys()
         self._read_broker_url()
-        self._settle_listen()
+        self._apply_listen_defaults()
         for name in ("port", "gossip_port"):
             rule = "write 0 for a free port, or a number from 1 to 65535"
             check_number(name, getattr(self, name), 0, 65_535, rule, whole=True)
@@ -244,7 +244,7 @@ class RuntimeConfig:
         rule = "write a whole number of bytes above 0"
         check_number("max_message_bytes", self.max_message_bytes, 1, MAX_MESSAGE_BYTES, rule, whole=True)
 
-    def _settle_listen(self) -> None:
+    def _apply_listen_defaults(self) -> None:
         """Defaults that depend on other settings: ``listen`` on the key, and ``interfaces`` on ``listen``."""
         keyed = self.cluster_key is not None
         if not self.listen:
@@ -457,7 +457,7 @@ def insecure_lan_from(environment: Mapping[str, str]) -> bool:
 
 
 def keys_from_environment(environment: Mapping[str, str]) -> dict[str, str]:
-    """``cluster_key`` and ``other_cluster_key``, as far as they are set. Raises ConfigError for an invalid file."""
+    """``cluster_key`` and ``other_cluster_key``, if they are set. Raises ConfigError for an invalid file."""
     given = {name: key for name in _KEYS if (key := strip_quotes(environment.get(VARIABLES[name], "")))}
     path = strip_quotes(environment.get("ZMQAGENTS_CLUSTER_KEY_FILE", ""))
     if not path:
@@ -535,10 +535,10 @@ def _texts(name: str, value: object) -> tuple[str, ...]:
     return tuple(value)
 
 
-def check_number(name: str, value: object, least: float, most: float, rule: str, *, whole: bool = False) -> None:
+def check_number(name: str, value: object, minimum: float, maximum: float, rule: str, *, whole: bool = False) -> None:
     """Raises ConfigError unless ``value`` is a number in the range; NaN never is."""
     number = isinstance(value, int if whole else (int, float)) and not isinstance(value, bool)
-    if not number or not least <= value <= most:  # type: ignore[operator]  # it is a number there
+    if not number or not minimum <= value <= maximum:  # type: ignore[operator]  # it is a number there
         raise ConfigError(f"{name}={quoted(value)}: {rule}")
 
 

@@ -9,7 +9,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubs
 from tests.integration.clusters import eventually, within
 from tests.integration.messages import Text
 from zmqagents import CallTimeoutError, send_part
-from zmqagents.admin.monitor import ClusterWatch
+from zmqagents.admin.monitor import ClusterMonitor
 
 pytestmark = pytest.mark.integration
 
@@ -37,7 +37,7 @@ async def test_timeout_is_a_failure_and_a_reader_who_leaves_is_not(cluster, is_l
     with pytest.raises(CallTimeoutError):
         await within(caller.send_message(Text("hi"), AgentId("chat", "a"), timeout_s=1))
     await eventually(host._registry.counts.handled.is_idle)
-    [chat] = (await ClusterWatch(viewer).look()).types
+    [chat] = (await ClusterMonitor(viewer).poll()).types
     assert (chat.traffic.handled, chat.traffic.cancelled, chat.traffic.failed) == (2, 1, 1)
 
 

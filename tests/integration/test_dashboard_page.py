@@ -12,8 +12,8 @@ import pytest
 from playwright.async_api import Page, Route, async_playwright, expect
 
 from tests.requirements import require_tool
-from zmqagents.dashboard.serving import STATIC
-from zmqagents.dashboard.watching import Look, Seen
+from zmqagents.dashboard.feed import ClusterSample, ProcessSample
+from zmqagents.dashboard.server import STATIC
 from zmqagents.runtime.telemetry.stats import Backlog, Lag, Queue, Row, Run, Runs, Stats, Waiting
 
 pytestmark = [pytest.mark.integration]
@@ -21,12 +21,12 @@ pytestmark = [pytest.mark.integration]
 ADDRESS = "http://dashboard.test/"
 BEGAN_MS = int(time.time() * 1_000) - 60_000
 
-Show = Callable[[Iterable[Look]], Awaitable[Page]]
+Show = Callable[[Iterable[ClusterSample]], Awaitable[Page]]
 
 
 @pytest.fixture
 async def show() -> AsyncIterator[Show]:
-    """Opens the page with these looks. Then its stream ends, as that of a dashboard that has started anew."""
+    """Opens the page with these samples. Then its stream ends, as that of a dashboard that has started anew."""
     chromium = require_tool("chromium")
     expect.set_options(timeout=60_000)  # on a busy machine
     errors: list[str] = []
@@ -35,8 +35,8 @@ async def show() -> AsyncIterator[Show]:
         page = await browser.new_page(viewport={"width": 1440, "height": 1200})
         page.on("pageerror", lambda error: errors.append(str(error)))
 
-        async def shown(looks: Iterable[Look]) -> Page:
-            stream = [b"retry: 10\n\n", *(b"data: " + msgspec.json.encode(look) + b"\n\n" for look in looks)]
+        async def shown(samples: Iterable[ClusterSample]) -> Page:
+            stream = [b"retry: 10\n\n", *(b"data: " + msgspec.json.encode(sample) + b"\n\n" for sample in samples)]
 
             async def answer(route: Route) -> None:
                 path = route.request.url.removeprefix(ADDRESS).partition("?")[0]
@@ -58,13 +58,16 @@ async def show() -> AsyncIterator[Show]:
     assert errors == []
 
 
-def figures(second: int, handled: Iterable[Row], process: str = "field", **more: Any) -> Stats:
+def stats(second: int, handled: Iterable[Row], process: str = "field", **more: Any) -> Stats:
     return Stats(process, process, now_ms=BEGAN_MS + 1_000 * second, handled=[*handled], agents={"browser": 1}, **more)
 
 
-def look(second: int, *told: Stats | Seen) -> Look:
-    seen = [one if isinstance(one, Seen) else Seen(one.process, one.node, "up", "direct", figures=one) for one in told]
-    return Look("shop", BEGAN_MS + 1_000 * second, seen)
+def sample(second: int, *reported: Stats | ProcessSample) -> ClusterSample:
+    seen = [
+        one if isinstance(one, ProcessSample) else ProcessSample(one.process, one.node, "up", "direct", stats=one)
+        for one in reported
+    ]
+    return ClusterSample("shop", BEGAN_MS + 1_000 * second, seen)
 
 
 def calls(count: int, error: str = "", place: int = 5, to: str = "browser") -> Row:
@@ -75,34 +78,34 @@ def calls(count: int, error: str = "", place: int = 5, to: str = "browser") -> R
 async def test_failed_calls_count_once_whichever_process_reports_them(show: Show) -> None:
     handled = [calls(60), calls(30, "CancelledError")]
     called = [calls(60, place=13), calls(40, "CallTimeoutError", place=13), calls(10, "AgentNotFound", to="nobody")]
-    page = await show([look(0, figures(0, [])), look(5, figures(5, handled, called=called))])
+    page = await show([sample(0, stats(0, [])), sample(5, stats(5, handled, called=called))])
     await expect(page.locator("[data-name=failures]")).to_contain_text("45 % of calls")  # 50 of 110
     await expect(page.locator("[data-name=times]")).to_contain_text(re.compile(r"with queueing\s*1\.\d s"))
     await expect(page.get_by_role("status")).to_contain_text("nobody fails 100 % of its messages: AgentNotFound")
 
 
 async def test_blocked_process_shows_no_activity_until_it_responds(show: Show) -> None:
-    working = [look(second, figures(second, [calls(50 * second)])) for second in range(6)]
-    blocked = [look(5 + late, Seen("field", "field", "up", "direct", late_s=late)) for late in range(1, 7)]
+    working = [sample(second, stats(second, [calls(50 * second)])) for second in range(6)]
+    blocked = [sample(5 + late, ProcessSample("field", "field", "up", "direct", late_s=late)) for late in range(1, 7)]
     page = await show([*working, *blocked])
     await expect(page.locator("[data-name=calls]")).to_contain_text("0 per second")
     await expect(page.locator("[data-name=running]")).to_contain_text("1 at once")
     await expect(page.get_by_role("status")).to_contain_text("field is blocked")
 
     lag = Lag(6.0, 11, 6.0, [10, *[0] * 14, 1])
-    after = [look(second, figures(second, [calls(300)], lag=lag)) for second in (12, 13)]
+    after = [sample(second, stats(second, [calls(300)], lag=lag)) for second in (12, 13)]
     page = await show([*working, *blocked, *after])
     await expect(page.get_by_role("status")).to_contain_text("Nothing needs attention")
 
 
 async def test_charts_cover_two_minutes_at_any_polling_interval(show: Show) -> None:
-    page = await show(look(second, figures(second, [calls(50 * min(second, 100))])) for second in range(0, 250, 2))
+    page = await show(sample(second, stats(second, [calls(50 * min(second, 100))])) for second in range(0, 250, 2))
     await page.locator("[data-name=calls] .u-over").hover(position={"x": 1, "y": 5})
     await expect(page.locator("[data-name=calls]")).to_contain_text(re.compile(r"Calls\s*0 per second"))
 
 
 async def test_cluster_that_died_is_remembered(show: Show) -> None:
-    page = await show([look(0, figures(0, []), figures(0, [], "edge")), look(1), look(300)])
+    page = await show([sample(0, stats(0, []), stats(0, [], "edge")), sample(1), sample(300)])
     await expect(page.get_by_role("status")).to_contain_text("edge left the cluster")
     await expect(page.get_by_role("status")).to_contain_text("field left the cluster")
     await expect(page.get_by_text("No processes in cluster shop")).to_be_visible()
@@ -112,15 +115,15 @@ async def test_long_names_and_many_findings_do_not_break_the_layout(show: Show) 
     async def top(page: Page) -> float:
         return float(await page.evaluate("document.querySelector('main').getBoundingClientRect().top"))
 
-    page = await show([look(0, figures(0, []))])
+    page = await show([sample(0, stats(0, []))])
     usual = await top(page)
 
     name = "checkout-worker-deployment-7d9f8b6c5d-x2x9k-12345-f278da"
     run = Run(f"browser/{name * 8}", "Fetch", "call", BEGAN_MS, 1.0, error="KeyError: 1", number=1)
     waiting = [Waiting(f"type-{number}", "host", 1_000) for number in range(8)]
-    told = figures(0, [], name, waiting=waiting, dead_letters={"news": 0}, runs=Runs(1, [run], [], 0))
-    later = figures(5, [calls(9, to=name * 3)], name, waiting=waiting, dead_letters={"news": 1})
-    page = await show([look(0, told), look(5, later)])
+    reported = stats(0, [], name, waiting=waiting, dead_letters={"news": 0}, runs=Runs(1, [run], [], 0))
+    later = stats(5, [calls(9, to=name * 3)], name, waiting=waiting, dead_letters={"news": 1})
+    page = await show([sample(0, reported), sample(5, later)])
     assert await top(page) == usual
     assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     for table in ("processes", "types"):
@@ -130,11 +133,11 @@ async def test_long_names_and_many_findings_do_not_break_the_layout(show: Show) 
 
     await expect(page.locator("table.processes")).to_contain_text("f278da")  # what replicas differ in
 
-    told_of = page.get_by_role("status")
-    await expect(told_of).to_contain_text("Events of topic news are undeliverable")
-    await expect(told_of).not_to_contain_text("wait for type-7")
+    status = page.get_by_role("status")
+    await expect(status).to_contain_text("Events of topic news are undeliverable")
+    await expect(status).not_to_contain_text("wait for type-7")
     await page.get_by_role("button", name="Show all 9").click()
-    await expect(told_of).to_contain_text("wait for type-7")
+    await expect(status).to_contain_text("wait for type-7")
 
 
 async def test_chat_load_shows_every_handler_true_percentiles_queues_and_distinct_names(show):
@@ -145,8 +148,8 @@ async def test_chat_load_shows_every_handler_true_percentiles_queues_and_distinc
         "queues": [Queue("browser", 20, 100, 100, 45.0, histogram_us={3_000_000: 9, 12_000_000: 1})],
         "backlogs": [Backlog("browser", 7, 80.0)],
     }
-    before = look(0, *(figures(0, [], name) for name in names))
-    after = look(5, *(figures(5, [answered, calls(60, "CancelledError")], name, **load) for name in names))
+    before = sample(0, *(stats(0, [], name) for name in names))
+    after = sample(5, *(stats(5, [answered, calls(60, "CancelledError")], name, **load) for name in names))
     page = await show([before, after])
     await expect(page.get_by_label("Timeline of 200 handlers")).to_be_visible()
     await expect(page.locator("[data-name=times]")).to_contain_text("21 s p99 29 s")

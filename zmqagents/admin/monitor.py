@@ -16,18 +16,18 @@ from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.telemetry.histogram import merged, percentile_s
 from zmqagents.runtime.telemetry.stats import CANCELLED, Row, Run, Stats
 
-ANSWER_S = 1.0  # for a process whose event loop turns
-REMEMBERED_S = 60.0
+POLL_TIMEOUT_S = 1.0  # ample for a process whose event loop is not blocked
+RETAINED_S = 60.0
 WINDOW_S = 30.0  # of percentiles: in a single second, few slow handlers end
 MAX_CALLS = 50
-CALLERS_SEE = {"AgentNotFound", "BackpressureError", "CallTimeoutError", "PeerLost", "UndeliverableException"}
-"""Calls may end so before a handler begins."""
-NO_FIGURES = (DeliveryError, UndeliverableException, LookupError, ValidationError)
+CALLER_ERRORS = {"AgentNotFound", "BackpressureError", "CallTimeoutError", "PeerLost", "UndeliverableException"}
+"""The errors with which a call can fail before its handler starts."""
+POLL_ERRORS = (DeliveryError, UndeliverableException, LookupError, ValidationError)
 """What a poll may raise: the process has left, does not respond, or has no statistics that we can read."""
 
 
-class Traffic(Struct):
-    """Messages that have ended, since the processes began, and lately."""
+class TrafficSummary(Struct):
+    """Messages that have ended, since the processes started, and recently."""
 
     handled: int = 0
     """By agents; for an agent type, also calls that have reached none."""
@@ -37,7 +37,7 @@ class Traffic(Struct):
     """Since the previous sample."""
     failed_per_s: float = 0.0
     median_s: float = 0.0
-    most_s: float = 0.0
+    p99_s: float = field(default=0.0, name="most_s")
     """The 99th percentile. Like the median, it covers up to ``WINDOW_S`` and excludes cancelled messages."""
     running: int = 0
     waiting: int = 0
@@ -45,40 +45,40 @@ class Traffic(Struct):
     cancelled: int = 0
 
 
-class ProcessLook(Struct):
+class ProcessSummary(Struct):
     """One process."""
 
     process: str
     node: str
     state: str
     """As in ``PeerInfo``; ``"blocked"`` if it does not respond, and then the rest is as it was, without rates."""
-    traffic: Traffic
+    traffic: TrafficSummary
     agents: dict[str, int] = field(default_factory=dict)
     cpu: float = 0.0
-    """The part of a core that it takes."""
+    """The fraction of a core that it uses."""
     memory_bytes: int = 0
     lag_s: float = 0.0
 
 
-class TypeLook(Struct):
+class TypeSummary(Struct):
     """One agent type, in all processes."""
 
     type: str
-    traffic: Traffic
+    traffic: TrafficSummary
     agents: int = 0
     processes: int = 0
     failure_ratio: float = 0.0
     """Of the messages that ended within ``WINDOW_S``."""
 
 
-class CallLook(Struct):
+class HandlerSummary(Struct):
     """One handler, and where it ran."""
 
     process: str
     run: Run
 
 
-class QueueLook(Struct):
+class QueueSummary(Struct):
     """The concurrency queue and the job queue of one agent type, in all processes; see ``Queue`` and ``Backlog``."""
 
     type: str
@@ -94,19 +94,19 @@ class QueueLook(Struct):
     oldest_job_s: float
 
 
-class Look(Struct):
+class ClusterSummary(Struct):
     """The cluster at one moment."""
 
-    processes: list[ProcessLook]
-    types: list[TypeLook]
+    processes: list[ProcessSummary]
+    types: list[TypeSummary]
     """The busiest first."""
-    calls: list[CallLook]
-    """The failed and the slowest ones of the last minute by turns, each the slowest first."""
-    queues: list[QueueLook] = field(default_factory=list)
+    calls: list[HandlerSummary]
+    """The failed and the slowest ones of the last minute, alternating, each the slowest first."""
+    queues: list[QueueSummary] = field(default_factory=list)
     """The longest first."""
 
 
-class _Seen(Struct):
+class _Samples(Struct):
     """The latest samples of a process."""
 
     now: Stats
@@ -114,9 +114,9 @@ class _Seen(Struct):
     window: list[Stats] = field(default_factory=list)
     """The earlier samples of the last ``WINDOW_S``, oldest first."""
 
-    def followed_by(self, now: Stats) -> _Seen:
+    def followed_by(self, now: Stats) -> _Samples:
         window = [sample for sample in self.window if now.now_ms - sample.now_ms <= WINDOW_S * 1_000]
-        return _Seen(now, self.now, [*window, self.now])
+        return _Samples(now, self.now, [*window, self.now])
 
     def latencies(self, name: str | None) -> Counter[int]:
         return self._in_window(lambda stats: merged(row for row in _to(stats.handled, name) if row.error != CANCELLED))
@@ -132,90 +132,98 @@ class _Seen(Struct):
         return 0.0 if self.before is None else (self.now.now_ms - self.before.now_ms) / 1_000
 
 
-class ClusterWatch:
+class ClusterMonitor:
     """The processes that ``runtime`` knows, without itself and other guests."""
 
     def __init__(self, runtime: ZmqAgentRuntime) -> None:
         self._runtime = runtime
-        self._seen: dict[str, _Seen] = {}
+        self._samples: dict[str, _Samples] = {}
         """By node id."""
-        self._failed: deque[CallLook] = deque(maxlen=10 * MAX_CALLS)
-        self._slow: deque[CallLook] = deque(maxlen=10 * MAX_CALLS)
+        self._failed: deque[HandlerSummary] = deque(maxlen=10 * MAX_CALLS)
+        self._slow: deque[HandlerSummary] = deque(maxlen=10 * MAX_CALLS)
 
-    async def look(self) -> Look:
-        """Ask all processes at once."""
+    async def poll(self) -> ClusterSummary:
+        """Poll all processes concurrently."""
         peers = [peer for peer in self._runtime.peers() if not peer.guest]
-        states = await asyncio.gather(*map(self._ask, peers))
-        self._seen = {peer.node_id: seen for peer in peers if (seen := self._seen.get(peer.node_id)) is not None}
-        return Look(
+        states = await asyncio.gather(*map(self._poll_process, peers))
+        self._samples = {
+            peer.node_id: samples for peer in peers if (samples := self._samples.get(peer.node_id)) is not None
+        }
+        return ClusterSummary(
             [self._process(peer, state) for peer, state in zip(peers, states, strict=True)],
             self._types(),
             self._slowest(),
             self._queues(),
         )
 
-    async def _ask(self, peer: PeerInfo) -> str:
+    async def _poll_process(self, peer: PeerInfo) -> str:
         """Poll the process. Returns its state."""
-        before = self._seen.get(peer.node_id)
+        before = self._samples.get(peer.node_id)
         last = 0 if before is None or before.now.runs is None else before.now.runs.last
         try:
-            now = await self._runtime.figures(peer, runs_behind=last, timeout_s=ANSWER_S)
+            now = await self._runtime.stats(peer, runs_behind=last, timeout_s=POLL_TIMEOUT_S)
         except CallTimeoutError:
             if before is not None:
-                before.before = before.now  # it has done nothing since, as far as anybody knows
+                before.before = before.now  # no known activity since
             return "blocked"
-        except NO_FIGURES:
+        except POLL_ERRORS:
             return peer.state
-        self._seen[peer.node_id] = _Seen(now) if before is None else before.followed_by(now)
+        self._samples[peer.node_id] = _Samples(now) if before is None else before.followed_by(now)
         if now.runs is not None:
             for run in now.runs.ended:
                 if _is_failure(run.error):
-                    self._failed.append(CallLook(now.process, run))
+                    self._failed.append(HandlerSummary(now.process, run))
                 elif _is_slow(run):
-                    self._slow.append(CallLook(now.process, run))
+                    self._slow.append(HandlerSummary(now.process, run))
         return "up" if peer.state == "known" else peer.state
 
-    def _process(self, peer: PeerInfo, state: str) -> ProcessLook:
-        seen = self._seen.get(peer.node_id)
-        if seen is None:
-            return ProcessLook(peer.instance_id, peer.node_id, state, Traffic())
-        now, before = seen.now, seen.before
-        cpu = 0.0 if before is None or not seen.seconds else (now.cpu_s - before.cpu_s) / seen.seconds
-        return ProcessLook(
+    def _process(self, peer: PeerInfo, state: str) -> ProcessSummary:
+        samples = self._samples.get(peer.node_id)
+        if samples is None:
+            return ProcessSummary(peer.instance_id, peer.node_id, state, TrafficSummary())
+        now, before = samples.now, samples.before
+        cpu = 0.0 if before is None or not samples.seconds else (now.cpu_s - before.cpu_s) / samples.seconds
+        return ProcessSummary(
             peer.instance_id,
             peer.node_id,
             state,
-            _traffic([seen], None),
+            _traffic([samples], None),
             now.agents,
             round(cpu, 3),
             now.memory_bytes,
             now.lag.longest_s,
         )
 
-    def _types(self) -> list[TypeLook]:
-        names = {row.to for seen in self._seen.values() for row in seen.now.handled}
-        names.update(name for seen in self._seen.values() for name in seen.now.agents)
-        names.update(row.to for seen in self._seen.values() for row in seen.now.called if row.error in CALLERS_SEE)
-        names.update(one.to for seen in self._seen.values() for one in seen.now.waiting if one.to)
+    def _types(self) -> list[TypeSummary]:
+        names = {row.to for samples in self._samples.values() for row in samples.now.handled}
+        names.update(name for samples in self._samples.values() for name in samples.now.agents)
+        names.update(
+            row.to for samples in self._samples.values() for row in samples.now.called if row.error in CALLER_ERRORS
+        )
+        names.update(one.to for samples in self._samples.values() for one in samples.now.waiting if one.to)
         found = []
         for name in names:
-            having = [seen.now.agents[name] for seen in self._seen.values() if name in seen.now.agents]
-            traffic = _traffic(self._seen.values(), name)
+            counts = [samples.now.agents[name] for samples in self._samples.values() if name in samples.now.agents]
+            traffic = _traffic(self._samples.values(), name)
             self._add_unhandled(traffic, name)
-            found.append(TypeLook(name, traffic, sum(having), len(having), self._failure_ratio(name)))
+            found.append(TypeSummary(name, traffic, sum(counts), len(counts), self._failure_ratio(name)))
         return sorted(found, key=lambda one: (-one.traffic.per_s, -one.traffic.handled, one.type))
 
-    def _add_unhandled(self, traffic: Traffic, name: str) -> None:
-        failed, cancelled = _caller_failures((seen.now for seen in self._seen.values()), name)
+    def _add_unhandled(self, traffic: TrafficSummary, name: str) -> None:
+        failed, cancelled = _caller_failures((samples.now for samples in self._samples.values()), name)
         traffic.handled += failed - cancelled
         traffic.failed += failed
         traffic.cancelled -= cancelled
-        twice = [(seen.now, seen.before) for seen in self._seen.values() if seen.before is not None and seen.seconds]
+        twice = [
+            (samples.now, samples.before)
+            for samples in self._samples.values()
+            if samples.before is not None and samples.seconds
+        ]
         if twice:
             failed, cancelled = _caller_failures((now for now, _ in twice), name)
             failed_before, cancelled_before = _caller_failures((before for _, before in twice), name)
             failed, cancelled = failed - failed_before, cancelled - cancelled_before
-            seconds = max(seen.seconds for seen in self._seen.values())
+            seconds = max(samples.seconds for samples in self._samples.values())
             traffic.failed_per_s = round(traffic.failed_per_s + max(failed, 0) / seconds, 1)
             traffic.per_s = max(round(traffic.per_s + max(failed - cancelled, 0) / seconds, 1), traffic.failed_per_s)
 
@@ -225,22 +233,24 @@ class ClusterWatch:
             failed, cancelled = _caller_failures(samples, name)
             return _failures(rows) + failed, _count(rows) + failed - cancelled
 
-        failed, ended = totals([seen.now for seen in self._seen.values()])
-        failed_before, ended_before = totals([seen.window[0] for seen in self._seen.values() if seen.window])
+        failed, ended = totals([samples.now for samples in self._samples.values()])
+        failed_before, ended_before = totals(
+            [samples.window[0] for samples in self._samples.values() if samples.window]
+        )
         failed, ended = max(failed - failed_before, 0), ended - ended_before
         return failed / max(ended, failed, 1)
 
-    def _queues(self) -> list[QueueLook]:
-        names = {queue.to for seen in self._seen.values() for queue in seen.now.queues}
-        names.update(jobs.to for seen in self._seen.values() for jobs in seen.now.backlogs if jobs.depth)
+    def _queues(self) -> list[QueueSummary]:
+        names = {queue.to for samples in self._samples.values() for queue in samples.now.queues}
+        names.update(jobs.to for samples in self._samples.values() for jobs in samples.now.backlogs if jobs.depth)
         return sorted(map(self._queue, names), key=lambda one: (-one.depth - one.jobs, one.type))
 
-    def _queue(self, name: str) -> QueueLook:
-        processes = self._seen.values()
-        queues = [queue for seen in processes for queue in seen.now.queues if queue.to == name]
-        backlogs = [jobs for seen in processes for jobs in seen.now.backlogs if jobs.to == name]
-        waits = sum((seen.waits(name) for seen in processes), Counter[int]())
-        return QueueLook(
+    def _queue(self, name: str) -> QueueSummary:
+        processes = self._samples.values()
+        queues = [queue for samples in processes for queue in samples.now.queues if queue.to == name]
+        backlogs = [jobs for samples in processes for jobs in samples.now.backlogs if jobs.to == name]
+        waits = sum((samples.waits(name) for samples in processes), Counter[int]())
+        return QueueSummary(
             name,
             depth=sum(queue.depth for queue in queues),
             running=sum(queue.running for queue in queues),
@@ -253,14 +263,14 @@ class ClusterWatch:
             oldest_job_s=max((jobs.oldest_s for jobs in backlogs), default=0.0),
         )
 
-    def _slowest(self) -> list[CallLook]:
+    def _slowest(self) -> list[HandlerSummary]:
         running = [
-            CallLook(seen.now.process, run)
-            for seen in self._seen.values()
-            for run in (seen.now.runs.running if seen.now.runs else ())
+            HandlerSummary(samples.now.process, run)
+            for samples in self._samples.values()
+            for run in (samples.now.runs.running if samples.now.runs else ())
             if _is_slow(run)
         ]
-        latest_ms = max((seen.now.now_ms for seen in self._seen.values()), default=0)
+        latest_ms = max((samples.now.now_ms for samples in self._samples.values()), default=0)
         failed, slow = (
             sorted(
                 (call for call in calls if _is_recent(call.run, latest_ms)),
@@ -268,8 +278,8 @@ class ClusterWatch:
             )
             for calls in (self._failed, [*running, *self._slow])
         )
-        turns = zip_longest(failed, slow)  # a screen with few lines shows both
-        return [call for turn in turns for call in turn if call is not None][:MAX_CALLS]
+        pairs = zip_longest(failed, slow)  # a screen with few lines shows both
+        return [call for pair in pairs for call in pair if call is not None][:MAX_CALLS]
 
 
 def _is_slow(run: Run) -> bool:
@@ -277,7 +287,7 @@ def _is_slow(run: Run) -> bool:
 
 
 def _is_recent(run: Run, now_ms: int) -> bool:
-    return not run.number or (now_ms - run.began_ms) / 1_000 - run.taken_s < REMEMBERED_S
+    return not run.number or (now_ms - run.began_ms) / 1_000 - run.taken_s < RETAINED_S
 
 
 def _is_failure(error: str) -> bool:
@@ -293,7 +303,7 @@ def _caller_failures(samples: Iterable[Stats], name: str) -> tuple[int, int]:
     handled: Counter[str] = Counter()
     for stats in samples:
         for row in _to(stats.called, name):
-            if row.error in CALLERS_SEE:
+            if row.error in CALLER_ERRORS:
                 called[row.error] += row.count
         for row in _to(stats.handled, name):
             if row.kind == "call":
@@ -306,24 +316,24 @@ def _to(rows: Iterable[Row], name: str | None) -> list[Row]:
     return [row for row in rows if name in (None, row.to)]
 
 
-def _traffic(processes: Iterable[_Seen], name: str | None) -> Traffic:
+def _traffic(processes: Iterable[_Samples], name: str | None) -> TrafficSummary:
     """The traffic of these processes to one agent type, or to all."""
-    traffic = Traffic()
+    traffic = TrafficSummary()
     latencies: Counter[int] = Counter()
-    for seen in processes:
-        rows = _to(seen.now.handled, name)
+    for samples in processes:
+        rows = _to(samples.now.handled, name)
         traffic.handled += _count(rows)
         traffic.failed += _failures(rows)
         traffic.cancelled += _count(row for row in rows if row.error == CANCELLED)
         traffic.running += sum(row.running for row in rows)
-        traffic.waiting += sum(waiting.count for waiting in seen.now.waiting if name in (None, waiting.to))
-        traffic.waiting += sum(queue.depth for queue in seen.now.queues if name in (None, queue.to))
-        if seen.before is not None and seen.seconds:
-            before = _to(seen.before.handled, name)
-            traffic.per_s += (_count(rows) - _count(before)) / seen.seconds
-            traffic.failed_per_s += (_failures(rows) - _failures(before)) / seen.seconds
-        latencies += seen.latencies(name)
-    traffic.median_s, traffic.most_s = percentile_s(latencies, 50), percentile_s(latencies, 99)
+        traffic.waiting += sum(waiting.count for waiting in samples.now.waiting if name in (None, waiting.to))
+        traffic.waiting += sum(queue.depth for queue in samples.now.queues if name in (None, queue.to))
+        if samples.before is not None and samples.seconds:
+            before = _to(samples.before.handled, name)
+            traffic.per_s += (_count(rows) - _count(before)) / samples.seconds
+            traffic.failed_per_s += (_failures(rows) - _failures(before)) / samples.seconds
+        latencies += samples.latencies(name)
+    traffic.median_s, traffic.p99_s = percentile_s(latencies, 50), percentile_s(latencies, 99)
     traffic.per_s, traffic.failed_per_s = round(traffic.per_s, 1), round(traffic.failed_per_s, 1)
     return traffic
 

@@ -41,30 +41,30 @@ def json_message(type_name: str, text: str) -> UnknownPayload:
     return UnknownPayload(check_text("the message type", type_name), content_types.JSON, text.encode())
 
 
-def describe_answer(answer: Any) -> dict[str, Any]:
+def describe_response(response: Any) -> dict[str, Any]:
     """A response as JSON: ``type`` and ``content_type`` if known, and ``reply``, or ``base64`` if it isn't JSON."""
-    if not isinstance(answer, UnknownPayload):  # a plain value, such as a text or a number
-        if isinstance(answer, bytes):
-            return {"type": "bytes", "content_type": content_types.OCTETS, "base64": _base64(answer)}
+    if not isinstance(response, UnknownPayload):  # a plain value, such as a text or a number
+        if isinstance(response, bytes):
+            return {"type": "bytes", "content_type": content_types.OCTETS, "base64": _base64(response)}
         return {
-            "type": VALUE_NAMES.get(type(answer), type(answer).__name__),
+            "type": VALUE_NAMES.get(type(response), type(response).__name__),
             "content_type": content_types.JSON,
-            "reply": _plain(answer),
+            "reply": _plain(response),
         }
-    shown: dict[str, Any] = {"type": answer.type_name, "content_type": answer.data_content_type}
+    shown: dict[str, Any] = {"type": response.type_name, "content_type": response.data_content_type}
     try:
-        if answer.data_content_type == content_types.TAGGED_JSON:
-            document = json.loads(answer.payload)
+        if response.data_content_type == content_types.TAGGED_JSON:
+            document = json.loads(response.payload)
             return {**shown, "reply": document["value"], "classes": document.get("types")}
-        if answer.data_content_type == content_types.JSON:
-            return {**shown, "reply": json.loads(answer.payload)}
+        if response.data_content_type == content_types.JSON:
+            return {**shown, "reply": json.loads(response.payload)}
     except (ValueError, RecursionError, TypeError, KeyError, AttributeError) as error:
         shown["unreadable"] = f"{type(error).__name__}: {error}"
-    return {**shown, "base64": _base64(answer.payload)}
+    return {**shown, "base64": _base64(response.payload)}
 
 
 def _plain(value: Any) -> Any:
-    """The value as JSON has it; ``repr`` for what JSON has not."""
+    """The value in JSON's types; ``repr`` for what JSON can't represent."""
     return json.loads(json.dumps(value, default=_as_json, skipkeys=True))
 
 

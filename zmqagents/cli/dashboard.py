@@ -22,24 +22,24 @@ WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - the user chooses
 
 
 async def serve_dashboard(target: Target, *, host: str, port: int, allowed_hosts: Sequence[str]) -> None:
-    """Serve the page until a signal comes. Raises CommandError, or ImportError without the extra."""
+    """Serve the page until a signal arrives. Raises CommandError, or ImportError without the extra."""
     with importing_extra("dashboard"):
-        from zmqagents.dashboard.serving import LOOPBACK, serve  # noqa: PLC0415 - the extra may not be installed
-        from zmqagents.dashboard.watching import Watch  # noqa: PLC0415
+        from zmqagents.dashboard.feed import SampleFeed  # noqa: PLC0415
+        from zmqagents.dashboard.server import LOOPBACK, serve  # noqa: PLC0415 - the extra may not be installed
 
     token = secrets.token_urlsafe(16)
     shown = [f"[{one}]" if ":" in one else one for one in _reachable_at(host)]
     hosts = {*LOOPBACK, *shown, *allowed_hosts}
     if host in WILDCARDS:
         hosts.add(socket.gethostname())
-    with _bound(host, port) as on:
+    with _listen(host, port) as listener:
         async with ZmqAgentRuntime(**target.guest_settings()) as runtime:
             cluster = runtime.config.cluster
             for one in shown:
-                typer.echo(f"http://{one}:{on.getsockname()[1]}/?token={token}")
+                typer.echo(f"http://{one}:{listener.getsockname()[1]}/?token={token}")
             which = "this address" if len(shown) == 1 else "one of these addresses"
             print_note(f"open {which} to see cluster {cluster!r}; Ctrl-C stops the dashboard")
-            await serve(Watch(runtime, cluster), on, hosts, token)
+            await serve(SampleFeed(runtime, cluster), listener, hosts, token)
 
 
 def _reachable_at(host: str) -> list[str]:
@@ -51,8 +51,8 @@ def _reachable_at(host: str) -> list[str]:
     return [str(one) for one in sorted(usable, key=lambda one: (one.is_loopback, one.version))]
 
 
-def _bound(host: str, port: int) -> socket.socket:
-    """A socket that listens there. Raises CommandError if that can't be."""
+def _listen(host: str, port: int) -> socket.socket:
+    """A socket that listens there. Raises CommandError if that is impossible."""
     try:
         family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         both = host == "::" and socket.has_dualstack_ipv6()

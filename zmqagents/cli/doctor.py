@@ -10,9 +10,9 @@ import typer
 
 from zmqagents._secrets import masked
 from zmqagents._text import printable
-from zmqagents.cli.checks import cluster as around
+from zmqagents.cli.checks import cluster as cluster_checks
 from zmqagents.cli.checks import host, key, network
-from zmqagents.cli.checks.findings import Finding, Status, fail, ok
+from zmqagents.cli.checks.findings import Finding, Severity, fail, ok
 from zmqagents.cli.checks.seeds import check_seeds
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import FAILED
@@ -24,15 +24,15 @@ from zmqagents.errors import ConfigError
 SETTINGS = "settings"
 
 
-async def examine(target: Target, *, wait_s: float, as_json: bool) -> None:
+async def diagnose(target: Target, *, wait_s: float, as_json: bool) -> None:
     """Run all checks and print their findings. Raises typer.Exit(1) if one fails."""
     findings = await find(target, wait_s)
-    worst = max((finding.status for finding in findings), key=list(Status).index)
+    worst = max((finding.status for finding in findings), key=list(Severity).index)
     if as_json:
         print_json({"status": worst.value, "findings": [finding.as_document() for finding in findings]})
     else:
         _print(findings)
-    if worst is Status.FAIL:
+    if worst is Severity.FAIL:
         raise typer.Exit(FAILED)
 
 
@@ -42,7 +42,7 @@ async def find(target: Target, wait_s: float) -> list[Finding]:
     try:
         config = target.config()
     except ConfigError as error:
-        if findings[0].status is not Status.FAIL:
+        if findings[0].status is not Severity.FAIL:
             findings.insert(0, fail(SETTINGS, str(error), "correct the option or variable named above"))
         return findings
     findings.insert(0, ok(SETTINGS, _summary(config)))
@@ -52,24 +52,24 @@ async def find(target: Target, wait_s: float) -> list[Finding]:
     adapters = list_adapters()
     findings += await asyncio.to_thread(_check_network, config, adapters)
     try:
-        look = await around.look_around(target, wait_s)
+        view = await cluster_checks.join_and_observe(target, wait_s)
     except ConfigError as error:
         return [
             *findings,
             network.check_ports(config, adapters, ()),
-            fail(around.CLUSTER, f"can't join: {error}", "correct the setting named above"),
+            fail(cluster_checks.CLUSTER, f"can't join: {error}", "correct the setting named above"),
         ]
     return [
         *findings,
-        network.check_ports(config, adapters, look.peers),
-        *await check_seeds(config, look.peers),
-        around.check_cluster(config, look),
-        around.check_strangers(look),
-        around.check_versions(look),
-        around.check_sizes(config, look),
-        around.check_others_clocks(look),
-        around.check_policies(look),
-        around.check_stores(look),
+        network.check_ports(config, adapters, view.peers),
+        *await check_seeds(config, view.peers),
+        cluster_checks.check_cluster(config, view),
+        cluster_checks.check_rejected_peers(view),
+        cluster_checks.check_versions(view),
+        cluster_checks.check_sizes(config, view),
+        cluster_checks.check_others_clocks(view),
+        cluster_checks.check_policies(view),
+        cluster_checks.check_stores(view),
     ]
 
 
@@ -100,6 +100,6 @@ def _print(findings: list[Finding]) -> None:
             typer.echo(printable(f"{finding.status.value:<4}  {finding.check}: {finding.seen}"))
             if finding.advice:
                 typer.echo(printable(f"      do: {finding.advice}"))
-    bad = sum(finding.status is Status.FAIL for finding in findings)
-    unsure = sum(finding.status is Status.WARN for finding in findings)
-    print_note(f"{len(findings)} checks, {bad} failed, {unsure} to look at")
+    failed = sum(finding.status is Severity.FAIL for finding in findings)
+    warned = sum(finding.status is Severity.WARN for finding in findings)
+    print_note(f"{len(findings)} checks, {failed} failed, {warned} with warnings")

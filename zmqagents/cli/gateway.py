@@ -11,7 +11,7 @@ import typer
 from zmqagents._extras import importing_extra
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents.cli.output import print_note
-from zmqagents.cli.session import FAILED, WRONG_USE
+from zmqagents.cli.session import FAILED, USAGE_ERROR
 from zmqagents.cli.target import Target
 from zmqagents.errors import ConfigError
 
@@ -26,7 +26,7 @@ def serve(target: Target, *, verbose: bool, **settings: Any) -> None:
         asyncio.run(_serve(target, settings))
     except (ConfigError, ImportError) as error:
         print_note(str(error))
-        raise typer.Exit(WRONG_USE if isinstance(error, ConfigError) else FAILED) from None
+        raise typer.Exit(USAGE_ERROR if isinstance(error, ConfigError) else FAILED) from None
 
 
 async def _serve(target: Target, settings: dict[str, Any]) -> None:
@@ -35,10 +35,10 @@ async def _serve(target: Target, settings: dict[str, Any]) -> None:
         from zmqagents.gateway.settings import GatewaySettings  # noqa: PLC0415
 
     gateway = Gateway(GatewaySettings(**settings), target.guest_settings())
-    ordered = asyncio.Event()
-    with signals_handled(EXIT_SIGNALS, lambda _: ordered.set()):
+    stop_requested = asyncio.Event()
+    with signals_handled(EXIT_SIGNALS, lambda _: stop_requested.set()):
         address = await gateway.start()
         print_note(f"gRPC workers can connect to {address}; Ctrl-C stops the gateway")
-        await ordered.wait()
+        await stop_requested.wait()
     print_note("stopping: calls in progress have a few seconds to finish")
     await gateway.stop()

@@ -1,6 +1,6 @@
 """The commands of ``zmqagents``: their arguments and help.
 
-What a command does stands in a module of its own, which is imported when it runs, so that ``--help`` is quick.
+Each command is implemented in a module of its own, which is imported when it runs, so that ``--help`` is quick.
 """
 
 # ruff: noqa: PLC0415 - as the docstring says
@@ -50,7 +50,7 @@ def _masking(arguments: Sequence[str]) -> Iterator[None]:
 app = typer.Typer(
     cls=_Commands,
     name="zmqagents",
-    epilog="Exit status: 0 done, 1 failed, 2 wrong argument or setting, 130 interrupted.",
+    epilog="Exit status: 0 done, 1 failed, 2 invalid argument or setting, 130 interrupted.",
     no_args_is_help=True,
     add_completion=False,
     rich_markup_mode=None,
@@ -102,7 +102,7 @@ _DASHBOARD_EXAMPLES = """\b
 Examples:
   zmqagents dashboard
   zmqagents dashboard --cluster shop --port 8090
-  zmqagents dashboard --host 10.0.0.5        (whoever has the address with its token can look)
+  zmqagents dashboard --host 10.0.0.5        (anyone with the URL and its token can view it)
 """
 _DOCTOR_EXAMPLES = """\b
 Examples:
@@ -135,12 +135,12 @@ HostWait = Annotated[
 SubscriberWait = Annotated[
     float, typer.Option("--wait", metavar="S", min=0.0, help="Seconds to wait for a subscriber.")
 ]
-LookWait = Annotated[float, typer.Option("--wait", metavar="S", min=0.0, help="Discovery timeout in seconds.")]
+DiscoveryWait = Annotated[float, typer.Option("--wait", metavar="S", min=0.0, help="Discovery timeout in seconds.")]
 Message = Annotated[str, typer.Argument(metavar="MESSAGE", help="The message as JSON; - reads the standard input.")]
 
 
-def _show_version(asked: bool) -> None:
-    if asked:
+def _show_version(requested: bool) -> None:
+    if requested:
         typer.echo(f"zmqagents {__version__}")
         raise typer.Exit
 
@@ -165,7 +165,9 @@ def run_workers(
     workers: Annotated[int, typer.Option(metavar="N", min=1, max=256, help="Worker processes.")] = 1,
     drain: Annotated[
         float | None,
-        typer.Option(metavar="S", min=0.0, help="Seconds for handlers to finish. Else ZMQAGENTS_DRAIN_TIMEOUT_S, 60."),
+        typer.Option(
+            metavar="S", min=0.0, help="Seconds to finish handlers. Default: ZMQAGENTS_DRAIN_TIMEOUT_S, or 60."
+        ),
     ] = None,
     health: Annotated[str | None, typer.Option(metavar="ADDRESS:PORT", help="Serve /healthz and /readyz.")] = None,
     start_timeout: Annotated[float, typer.Option(metavar="S", min=1.0, help="Seconds for a worker to start.")] = 120.0,
@@ -188,12 +190,12 @@ def run_workers(
     SIGTERM and Ctrl-C let running handlers finish.
     """
     from zmqagents.cli.runner import serve
-    from zmqagents.runner.control import Application
+    from zmqagents.runner.control import AppSpec
     from zmqagents.runner.release import Release
 
     release = Release(app_dir)
     serve(
-        Application(setup, runtime, str(release.app_dir), verbose, monitored=health is not None),
+        AppSpec(setup, runtime, str(release.app_dir), verbose, monitored=health is not None),
         release,
         target,
         workers=workers,
@@ -236,11 +238,11 @@ def keygen(
 
 @app.command(epilog=_PEERS_EXAMPLES)
 @takes_target
-def peers(*, target: Target, wait: LookWait = 3.0, as_json: AsJson = False, verbose: Verbose = False) -> None:
+def peers(*, target: Target, wait: DiscoveryWait = 3.0, as_json: AsJson = False, verbose: Verbose = False) -> None:
     """List a cluster's processes and their agent types.
 
     Joins the cluster for a moment, as a process without agents. STATE is up, busy, suspected, unreachable or known (no
-    connection yet); PATH says how messages go there.
+    connection yet); PATH is the route of messages to it.
     """
     from zmqagents.cli.peers import show_peers
 
@@ -249,7 +251,7 @@ def peers(*, target: Target, wait: LookWait = 3.0, as_json: AsJson = False, verb
 
 @app.command(epilog=_TOP_EXAMPLES)
 @takes_target
-def top(*, target: Target, wait: LookWait = 3.0, as_json: AsJson = False, verbose: Verbose = False) -> None:
+def top(*, target: Target, wait: DiscoveryWait = 3.0, as_json: AsJson = False, verbose: Verbose = False) -> None:
     """Show live statistics: traffic, latency, queues, failures.
 
     Refreshes every second until Ctrl-C. RUN counts running handlers, WAIT queued messages, and LAG is event loop lag.
@@ -289,9 +291,7 @@ def call(
 @takes_target
 def publish(
     *,
-    topic: Annotated[
-        str, typer.Argument(metavar="TOPIC/SOURCE", help="The topic; its source is 'default' if left out.")
-    ],
+    topic: Annotated[str, typer.Argument(metavar="TOPIC/SOURCE", help="The topic; its source defaults to 'default'.")],
     message: Message,
     message_type: MessageType,
     target: Target,
@@ -348,16 +348,16 @@ def dashboard(
 
 @app.command(epilog=_DOCTOR_EXAMPLES)
 @takes_target
-def doctor(*, target: Target, wait: LookWait = 2.0, as_json: AsJson = False, verbose: Verbose = False) -> None:
+def doctor(*, target: Target, wait: DiscoveryWait = 2.0, as_json: AsJson = False, verbose: Verbose = False) -> None:
     """Diagnose settings and connectivity, and suggest fixes.
 
     Checks this host's settings, key, interfaces, multicast, ports, open-file limit and clock. Then joins the cluster to
     find rejected peers, and mismatched protocol versions, size limits, clocks, policies or state stores. Fails if a
     check fails.
     """
-    from zmqagents.cli.doctor import examine
+    from zmqagents.cli.doctor import diagnose
 
-    run(examine(target, wait_s=wait, as_json=as_json), as_json=as_json, verbose=verbose)
+    run(diagnose(target, wait_s=wait, as_json=as_json), as_json=as_json, verbose=verbose)
 
 
 @app.command(epilog=_GATEWAY_EXAMPLES)
@@ -377,18 +377,18 @@ def gateway(
         ),
     ] = None,
     max_message: Annotated[
-        int, typer.Option(metavar="MIB", min=1, max=1024, help="Largest message that workers read.")
+        int, typer.Option(metavar="MIB", min=1, max=1024, help="Largest message that workers accept.")
     ] = 4,
     answer_timeout: Annotated[
         float, typer.Option(metavar="S", min=0.001, help="Seconds to wait for a worker's response.")
     ] = 600.0,
-    max_workers: Annotated[int, typer.Option(metavar="N", min=1, help="Workers that may be connected.")] = 100,
+    max_workers: Annotated[int, typer.Option(metavar="N", min=1, help="Maximum number of connected workers.")] = 100,
     target: Target,
     verbose: Verbose = False,
 ) -> None:
     """Let AutoGen's own gRPC workers join a cluster, unchanged.
 
-    It takes the place of AutoGen's GrpcWorkerAgentRuntimeHost, and runs until Ctrl-C or SIGTERM. Needs the extra grpc:
+    It replaces AutoGen's GrpcWorkerAgentRuntimeHost, and runs until Ctrl-C or SIGTERM. Needs the extra grpc:
     pip install 'zmqagents[grpc]'
     """
     from zmqagents.cli.gateway import serve
@@ -415,7 +415,7 @@ def mcp(
     ] = None,
     target: Target,
     timeout: CallTimeout = 600.0,
-    wait: LookWait = 3.0,
+    wait: DiscoveryWait = 3.0,
     verbose: Verbose = False,
 ) -> None:
     """Offer the cluster's agents as tools to MCP clients.

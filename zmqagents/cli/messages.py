@@ -44,7 +44,7 @@ def read_id(parse: Callable[[str], T], text: str, hint: str) -> T:
         raise typer.BadParameter(str(error), param_hint=hint) from None
 
 
-def unreading_hosts(peers: Iterable[PeerInfo], agent_types: set[str], type_name: str) -> str:
+def incompatible_hosts_hint(peers: Iterable[PeerInfo], agent_types: set[str], type_name: str) -> str:
     """Which hosts of the agent types don't read this message type as JSON, and what they read; "" if all do."""
     hints = []
     for peer in peers:
@@ -56,6 +56,6 @@ def unreading_hosts(peers: Iterable[PeerInfo], agent_types: set[str], type_name:
         more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
         hints.append(
             f"{peer.instance_id or peer.node_id[:8]} does not say that it reads {type_name!r} as {JSON};"
-            f" it reads {', '.join(read) or 'nothing that it names'}{more}"
+            f" it reads {', '.join(read) or 'no announced type'}{more}"
         )
     return "\n".join(hints)

@@ -8,21 +8,21 @@ import typer
 
 Cluster = Annotated[
     str | None,
-    typer.Option("--cluster", metavar="NAME", help="Name of the cluster. Else ZMQAGENTS_CLUSTER, 'default'."),
+    typer.Option("--cluster", metavar="NAME", help="Name of the cluster. Default: ZMQAGENTS_CLUSTER, or 'default'."),
 ]
 Seeds = Annotated[
     list[str] | None,
-    typer.Option("--seed", metavar="tcp://HOST:PORT", help="A peer's address; repeatable. Else ZMQAGENTS_SEEDS."),
+    typer.Option("--seed", metavar="tcp://HOST:PORT", help="A peer's address; repeatable. Default: ZMQAGENTS_SEEDS."),
 ]
 Discovery = Annotated[
-    str | None, typer.Option("--discovery", metavar="mdns|none", help="Else ZMQAGENTS_DISCOVERY, 'mdns'.")
+    str | None, typer.Option("--discovery", metavar="mdns|none", help="Default: ZMQAGENTS_DISCOVERY, or 'mdns'.")
 ]
 Interfaces = Annotated[
     list[str] | None,
     typer.Option(
         "--interface",
         metavar="PLACE",
-        help="mDNS interfaces: loopback, all, an interface or an address; repeatable. Else ZMQAGENTS_INTERFACES,"
+        help="mDNS interfaces: loopback, all, an interface or an address; repeatable. Default: ZMQAGENTS_INTERFACES,"
         " or as --listen.",
     ),
 ]
@@ -31,7 +31,7 @@ Listen = Annotated[
     typer.Option(
         "--listen",
         metavar="PLACE",
-        help="Where to listen: loopback, all, an interface or an address; repeatable. Else ZMQAGENTS_LISTEN, or"
+        help="Where to listen: loopback, all, an interface or an address; repeatable. Default: ZMQAGENTS_LISTEN, or"
         " loopback without a key and all with one.",
     ),
 ]
@@ -40,7 +40,7 @@ KeyFile = Annotated[
     typer.Option(
         "--key-file",
         metavar="PATH",
-        help="File with the cluster key. Else ZMQAGENTS_CLUSTER_KEY_FILE or ZMQAGENTS_CLUSTER_KEY.",
+        help="File with the cluster key. Default: ZMQAGENTS_CLUSTER_KEY_FILE or ZMQAGENTS_CLUSTER_KEY.",
     ),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON document and nothing else.")]

@@ -41,9 +41,9 @@ def print_note(text: str) -> None:
 
 @contextmanager
 def progress(done: str, *, shown: bool = True) -> Iterator[Callable[[int], None]]:
-    """Tell on the standard error how far long work is, if that is a terminal; call what this gives with each advance.
+    """Show a progress counter on the standard error, if that is a terminal. Yields the function that advances it.
 
-    ``done`` is what was done to each thing, such as "exported".
+    ``done`` is the counter's label, such as "exported".
     """
     if not (shown and sys.stderr.isatty()):
         yield lambda _: None
@@ -52,10 +52,10 @@ def progress(done: str, *, shown: bool = True) -> Iterator[Callable[[int], None]
     from rich.progress import Progress, SpinnerColumn, TextColumn  # noqa: PLC0415
 
     columns = SpinnerColumn(), TextColumn(f"{done} {{task.completed:,}}")
-    # Rich would take what is printed meanwhile for a part of its drawing, and print it to the standard error.
-    with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False) as drawn:
-        task = drawn.add_task("", total=None)
-        yield lambda count: drawn.advance(task, count)
+    # Otherwise Rich would redirect the standard output to its own console, the standard error.
+    with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False) as display:
+        task = display.add_task("", total=None)
+        yield lambda count: display.advance(task, count)
 
 
 def _draw(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:

@@ -37,7 +37,7 @@ async def settled_peers(runtime: ZmqAgentRuntime, wait_s: float) -> list[PeerInf
     while loop.time() < until_s and not (found and loop.time() - since_s >= QUIET_S):
         await asyncio.sleep(POLL_S)
         now = runtime.peers()
-        if _looks(now) != _looks(found):
+        if _connections(now) != _connections(found):
             since_s = loop.time()
         found = now
     return found
@@ -68,7 +68,7 @@ def _hosting(one: HostedAgents) -> dict[str, Any]:
     return {"type": one.type, "policy": one.policy, "weight": one.weight, "store": one.store or None}
 
 
-def _looks(peers: list[PeerInfo]) -> list[tuple[str, str, str]]:
+def _connections(peers: list[PeerInfo]) -> list[tuple[str, str, str]]:
     return [(peer.node_id, peer.state, peer.path) for peer in peers]
 
 

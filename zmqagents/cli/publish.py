@@ -10,7 +10,7 @@ import typer
 
 from zmqagents._text import printable
 from zmqagents.admin.raw import parse_topic
-from zmqagents.cli.messages import read_id, read_message, unreading_hosts
+from zmqagents.cli.messages import incompatible_hosts_hint, read_id, read_message
 from zmqagents.cli.output import print_json, print_note
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.target import Target
@@ -31,9 +31,9 @@ def publish_event(
     durable: bool,
     as_json: bool,
 ) -> Coroutine[Any, Any, None]:
-    """What publishes, waits until the event was handled, and prints the agents that it went to.
+    """Read the arguments, and return the coroutine that publishes, awaits the handlers and prints the recipients.
 
-    It raises CommandError if the topic has no subscribers. Raises typer.BadParameter for an invalid argument.
+    Raises typer.BadParameter for an invalid argument. The coroutine raises CommandError if nobody subscribes.
     """
     topic_id = read_id(parse_topic, topic, "TOPIC")
     sent = read_message(message, message_type)
@@ -48,9 +48,9 @@ def publish_event(
             )
             if not agents and not durable:
                 raise no_subscribers
-            unread = unreading_hosts(runtime.peers(), {agent.partition("/")[0] for agent in agents}, message_type)
-            if unread:
-                print_note(unread)
+            hint = incompatible_hosts_hint(runtime.peers(), {agent.partition("/")[0] for agent in agents}, message_type)
+            if hint:
+                print_note(hint)
             await runtime.publish_message(sent, topic_id, durable=durable)
             handled = await _handled(runtime, timeout_s)
         if any(not one.recipient for one in dead):
@@ -61,7 +61,7 @@ def publish_event(
             print_note(f"its handlers have not all ended within {timeout_s:g} s; they keep running")
         if as_json:
             handled = handled and bool(agents)
-            print_json({"topic": str(topic_id), "agents": agents, "handled": handled, "hint": unread or None})
+            print_json({"topic": str(topic_id), "agents": agents, "handled": handled, "hint": hint or None})
         elif not agents:
             typer.echo("stored for subscribers that are down")
         else:

@@ -18,12 +18,12 @@ from zmqagents._logging import get_logger
 from zmqagents._platform.signals import EXIT_SIGNALS
 from zmqagents._tasks import create_task
 from zmqagents.cli.output import print_note
-from zmqagents.cli.session import FAILED, WRONG_USE
+from zmqagents.cli.session import FAILED, USAGE_ERROR
 from zmqagents.cli.target import Target
 from zmqagents.config import VARIABLES, check_number
 from zmqagents.errors import ConfigError
 from zmqagents.forwarder.settings import parse_health
-from zmqagents.runner.control import Application
+from zmqagents.runner.control import AppSpec
 from zmqagents.runner.health import health_pages
 from zmqagents.runner.loading import parse_reference
 from zmqagents.runner.process import Timeouts
@@ -39,7 +39,7 @@ _DUPLICATE_S = 0.5  # a launcher may forward a signal that the whole process gro
 
 
 def serve(
-    application: Application,
+    application: AppSpec,
     release: Release,
     target: Target,
     *,
@@ -65,7 +65,7 @@ def serve(
         is_clean = asyncio.run(_supervise(Supervisor(application, release, slots, timeouts), health))
     except ConfigError as error:
         print_note(str(error))
-        raise typer.Exit(WRONG_USE) from None
+        raise typer.Exit(USAGE_ERROR) from None
     except StartError:
         is_clean = False
     if not is_clean:

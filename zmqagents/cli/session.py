@@ -22,15 +22,15 @@ from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents.cli.output import print_json, print_note
 from zmqagents.errors import ConfigError, RemoteCallError
 
-FAILED, WRONG_USE = 1, 2
+FAILED, USAGE_ERROR = 1, 2
 SIGNALLED = 128  # plus the number of the signal, as in shells
 
 
 class CommandError(Exception):
-    """The command has failed; the text says why."""
+    """The command has failed; the message says why."""
 
 
-class Hinted(Exception):  # noqa: N818 - no error of its own: carries one, which is its cause
+class HintedError(Exception):
     """Wraps another exception, its ``cause``, together with a hint."""
 
     def __init__(self, cause: BaseException, hint: str) -> None:
@@ -72,8 +72,8 @@ async def _ended_by_signals(work: Coroutine[Any, Any, None], caught: list[signal
 
 def report(error: BaseException, *, as_json: bool, verbose: bool) -> int:
     """Print what went wrong, and return the exit status."""
-    hint = str(error) if isinstance(error, Hinted) else ""
-    cause = error.cause if isinstance(error, Hinted) else error
+    hint = str(error) if isinstance(error, HintedError) else ""
+    cause = error.cause if isinstance(error, HintedError) else error
     trace = _remote_traceback(cause)
     text = str(cause)
     name = type(cause).__name__
@@ -85,9 +85,9 @@ def report(error: BaseException, *, as_json: bool, verbose: bool) -> int:
     elif trace:
         print_note("(the remote traceback: --verbose)")
     if as_json:
-        told = {"class": name, "text": text, "remote_traceback": trace}
-        print_json({"error": {**told, "hint": hint} if hint else told})
-    return WRONG_USE if isinstance(cause, ConfigError) else FAILED
+        document = {"class": name, "text": text, "remote_traceback": trace}
+        print_json({"error": {**document, "hint": hint} if hint else document})
+    return USAGE_ERROR if isinstance(cause, ConfigError) else FAILED
 
 
 def _remote_traceback(error: BaseException) -> str | None:

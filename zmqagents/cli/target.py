@@ -48,7 +48,7 @@ class Target:
         return make_config(self.settings())
 
     def guest_settings(self) -> Settings:
-        """The settings for a process that only visits, without those that belong to another process.
+        """The settings for a guest process, without those that belong to another process.
 
         Those are its ports, its advertised addresses and its label: a second process with that label would
         replace it.
@@ -67,7 +67,7 @@ class Target:
 
 
 def takes_target(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options of ``Target``, in the place of its parameter ``target``."""
+    """Give a command the options of ``Target``, in place of its parameter ``target``."""
     options = signature(Target, eval_str=True).parameters
 
     @wraps(command)

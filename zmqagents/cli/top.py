@@ -16,7 +16,14 @@ from rich.table import Table
 from rich.text import Text
 
 from zmqagents._text import counted, printable
-from zmqagents.admin.monitor import CallLook, ClusterWatch, Look, ProcessLook, QueueLook, TypeLook
+from zmqagents.admin.monitor import (
+    ClusterMonitor,
+    ClusterSummary,
+    HandlerSummary,
+    ProcessSummary,
+    QueueSummary,
+    TypeSummary,
+)
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.peers import settled_peers
 from zmqagents.cli.target import Target
@@ -29,7 +36,7 @@ MIN_NAME_CHARS = 12
 MAX_CELL_CHARS = 18
 
 
-class _Part(NamedTuple):
+class _Section(NamedTuple):
     """A table: its headings, and its rows. The first column takes the remaining width."""
 
     headings: tuple[str, ...]
@@ -40,44 +47,44 @@ async def show_top(target: Target, *, wait_s: float, as_json: bool) -> None:
     """Show the cluster until Ctrl-C; with ``as_json``, or where there is no terminal, once."""
     async with ZmqAgentRuntime(**target.guest_settings()) as runtime:
         await settled_peers(runtime, wait_s)
-        watch = ClusterWatch(runtime)
-        await watch.look()
+        monitor = ClusterMonitor(runtime)
+        await monitor.poll()
         if as_json or not sys.stdout.isatty():
             await asyncio.sleep(PERIOD_S)  # a rate needs two samples
-            _print(await watch.look(), runtime.config.cluster, as_json=as_json)
+            _print(await monitor.poll(), runtime.config.cluster, as_json=as_json)
             return
         with Live(Text("connecting..."), console=Console(), screen=True, auto_refresh=False) as live:
             while True:
-                look = await watch.look()
-                live.update(_drawn(look, runtime.config.cluster, *live.console.size), refresh=True)
+                summary = await monitor.poll()
+                live.update(_render(summary, runtime.config.cluster, *live.console.size), refresh=True)
                 await asyncio.sleep(PERIOD_S)
 
 
-def _print(look: Look, cluster: str, *, as_json: bool) -> None:
+def _print(summary: ClusterSummary, cluster: str, *, as_json: bool) -> None:
     if as_json:
-        print_json({"cluster": cluster, **to_builtins(look)})
+        print_json({"cluster": cluster, **to_builtins(summary)})
         return
-    for part in _parts(look, sys.maxsize):
-        if part.rows:
-            print_table(part.headings, part.rows)
-    if not look.processes:
+    for section in _sections(summary, sys.maxsize):
+        if section.rows:
+            print_table(section.headings, section.rows)
+    if not summary.processes:
         print_note(f"no processes found in cluster {cluster!r}; run `zmqagents doctor` to find out why")
 
 
-def _drawn(look: Look, cluster: str, width: int, height: int) -> Group:
-    """All of it, in as many lines as there are."""
-    agents = sum(one.agents for one in look.types)
-    processes, types = counted(len(look.processes), "process"), counted(len(look.types), "type")
+def _render(summary: ClusterSummary, cluster: str, width: int, height: int) -> Group:
+    """All sections, sharing the height of the terminal."""
+    agents = sum(one.agents for one in summary.types)
+    processes, types = counted(len(summary.processes), "process"), counted(len(summary.types), "type")
     title = f"{cluster}: {processes}, {counted(agents, 'agent')} of {types}. Ctrl-C to quit"
-    parts = _parts(look, max(width - OTHER_COLUMNS_CHARS, MIN_NAME_CHARS))
-    drawn: list[Table | Text] = [Text(printable(title), style="bold")]
-    left = height - 1 - len(parts)  # the title and the headings
-    for place, part in enumerate(parts):
-        share = max(left // (len(parts) - place), 1)
-        shown = part.rows[:share]
+    sections = _sections(summary, max(width - OTHER_COLUMNS_CHARS, MIN_NAME_CHARS))
+    rendered: list[Table | Text] = [Text(printable(title), style="bold")]
+    left = height - 1 - len(sections)  # the title and the headings
+    for index, section in enumerate(sections):
+        share = max(left // (len(sections) - index), 1)
+        shown = section.rows[:share]
         left -= len(shown)
-        drawn.append(_table(part.headings, shown))
-    return Group(*drawn)
+        rendered.append(_table(section.headings, shown))
+    return Group(*rendered)
 
 
 def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
@@ -95,25 +102,26 @@ def _style(cell: str) -> str:
     return "bold red" if cell in ("blocked", "busy", "suspected", "unreachable") or cell.endswith("Error") else ""
 
 
-def _parts(look: Look, name_chars: int) -> list[_Part]:
-    processes = sorted(look.processes, key=lambda one: (one.state != "blocked", -one.cpu, one.process))
-    labels = _labels({one.process for one in processes} | {call.process for call in look.calls}, name_chars)
-    queues = _Part(
+def _sections(summary: ClusterSummary, name_chars: int) -> list[_Section]:
+    processes = sorted(summary.processes, key=lambda one: (one.state != "blocked", -one.cpu, one.process))
+    labels = _labels({one.process for one in processes} | {call.process for call in summary.calls}, name_chars)
+    queues = _Section(
         ("QUEUE", "SLOTS", "DEPTH", "OLDEST", "WAIT P50", "WAIT P99", "REFUSED", "JOBS", "JOB AGE"),
-        [*map(_queue, look.queues)],
+        [*map(_queue, summary.queues)],
     )
     return [
-        _Part(
+        _Section(
             ("PROCESS", "STATE", "AGENTS", "MSG/S", "RUN", "WAIT", "CPU", "MEMORY", "LAG"),
             [_process(one, labels[one.process]) for one in processes],
         ),
-        _Part(
-            ("AGENT TYPE", "AGENTS", "HOSTS", "MSG/S", "RUN", "WAIT", "P50", "P99", "FAILED"), [*map(_type, look.types)]
+        _Section(
+            ("AGENT TYPE", "AGENTS", "HOSTS", "MSG/S", "RUN", "WAIT", "P50", "P99", "FAILED"),
+            [*map(_type, summary.types)],
         ),
         *([queues] if queues.rows else []),
-        _Part(
+        _Section(
             ("SLOW AND FAILED", "MESSAGE", "ON", "TIME", "STATUS"),
-            [_call(one, labels[one.process]) for one in look.calls],
+            [_call(one, labels[one.process]) for one in summary.calls],
         ),
     ]
 
@@ -135,19 +143,19 @@ def _labels(names: Iterable[str], chars: int) -> dict[str, str]:
     return labels
 
 
-def _queue(one: QueueLook) -> tuple[str, ...]:
+def _queue(one: QueueSummary) -> tuple[str, ...]:
     slots = f"{one.running:,}/{one.limit:,}" if one.limit else "-"
     waits = map(_time, (one.oldest_s, one.median_wait_s, one.p99_wait_s))
     return (one.type, slots, f"{one.depth:,}", *waits, f"{one.refused:,}", f"{one.jobs:,}", _time(one.oldest_job_s))
 
 
-def _process(one: ProcessLook, label: str) -> tuple[str, ...]:
+def _process(one: ProcessSummary, label: str) -> tuple[str, ...]:
     traffic = one.traffic
     counts = f"{sum(one.agents.values()):,}", f"{traffic.per_s:,.0f}", f"{traffic.running:,}", f"{traffic.waiting:,}"
     return (label, one.state, *counts, f"{one.cpu:.0%}", f"{one.memory_bytes >> 20:,} M", _time(one.lag_s))
 
 
-def _type(one: TypeLook) -> tuple[str, ...]:
+def _type(one: TypeSummary) -> tuple[str, ...]:
     traffic = one.traffic
     counts = (
         f"{one.agents:,}",
@@ -156,10 +164,10 @@ def _type(one: TypeLook) -> tuple[str, ...]:
         f"{traffic.running:,}",
         f"{traffic.waiting:,}",
     )
-    return (one.type, *counts, _time(traffic.median_s), _time(traffic.most_s), f"{one.failure_ratio:.1%}")
+    return (one.type, *counts, _time(traffic.median_s), _time(traffic.p99_s), f"{one.failure_ratio:.1%}")
 
 
-def _call(one: CallLook, label: str) -> tuple[str, ...]:
+def _call(one: HandlerSummary, label: str) -> tuple[str, ...]:
     error = one.run.error.partition(":")[0]
     status = "cancelled" if error == CANCELLED else error or ("ok" if one.run.number else "running")
     return one.run.agent, one.run.message, label, _time(one.run.taken_s), status
@@ -170,10 +178,6 @@ def _time(seconds: float) -> str:
         return "-"
     if seconds < BOUNDS_S[0]:
         return "<0.1 ms"
-    return (
-        f"{seconds * 1_000:.2g} ms"
-        if seconds < 0.0995
-        else f"{seconds:.2g} s"
-        if seconds < 9.95
-        else f"{seconds:.0f} s"
-    )
+    if seconds < 0.0995:
+        return f"{seconds * 1_000:.2g} ms"
+    return f"{seconds:.2g} s" if seconds < 9.95 else f"{seconds:.0f} s"

@@ -18,7 +18,7 @@ MAX_ERROR_CHARS = 50_000
 MAX_LINE_BYTES = 1 << 20  # holds the longest error, however it is escaped
 
 
-class Application(msgspec.Struct, frozen=True):
+class AppSpec(msgspec.Struct, frozen=True):
     """What every worker runs."""
 
     setup: str
@@ -34,7 +34,7 @@ class Application(msgspec.Struct, frozen=True):
 class Launch(msgspec.Struct, frozen=True):
     """What one worker runs."""
 
-    application: Application
+    application: AppSpec
     settings: dict[str, Any]
 
 

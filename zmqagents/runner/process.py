@@ -52,7 +52,7 @@ class WorkerProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self._writer: asyncio.StreamWriter | None = None
         self._reading: asyncio.Task[None] | None = None
-        self._heard_s = monotonic()
+        self._last_report_s = monotonic()
         self._missed_heartbeats = 0
         """Counted instead of timed, so that a runner that was itself suspended accuses nobody."""
         self._stopping_s: float | None = None
@@ -79,7 +79,7 @@ class WorkerProcess:
             return "stopping"
         if self.joined_s is None:
             return "starting"
-        if monotonic() - self._heard_s > UNRESPONSIVE_S:
+        if monotonic() - self._last_report_s > UNRESPONSIVE_S:
             return "unresponsive"
         return "unready" if self.report.problems else "ready"
 
@@ -145,7 +145,7 @@ class WorkerProcess:
     def _reason_to_kill(self) -> str | None:
         drain_s, stall_s = self._timeouts.drain_s, self._timeouts.stall_s
         if self._stopping_s is not None:  # heartbeats end before the clean-up, so only the drain time applies
-            is_stuck = monotonic() - self._stopping_s > drain_s and monotonic() - self._heard_s > UNRESPONSIVE_S
+            is_stuck = monotonic() - self._stopping_s > drain_s and monotonic() - self._last_report_s > UNRESPONSIVE_S
             return f"is unresponsive after the drain time of {drain_s:g} s" if is_stuck else None
         blocked_s = (self._missed_heartbeats - 2) * HEARTBEAT_S  # at least: checks and heartbeats aren't in phase
         if stall_s and self.joined_s is not None and blocked_s >= stall_s:
@@ -163,12 +163,12 @@ class WorkerProcess:
                 self._receive(msgspec.json.decode(line, type=Report))
 
     def _receive(self, report: Report) -> None:
-        previous, self.report, self._heard_s = self.report, report, monotonic()
+        previous, self.report, self._last_report_s = self.report, report, monotonic()
         self._missed_heartbeats = 0
         if report.phase == "stopping" and self._stopping_s is None:
-            self._stopping_s = self._heard_s
+            self._stopping_s = self._last_report_s
         if report.phase == "running" and report != previous:
-            self.joined_s = self.joined_s or self._heard_s
+            self.joined_s = self.joined_s or self._last_report_s
             if report.problems:
                 logger.warning("%s is not ready: %s", self, "; ".join(report.problems))
             else:

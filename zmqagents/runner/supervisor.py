@@ -17,7 +17,7 @@ from zmqagents._logging import get_logger
 from zmqagents._platform.children import reap_orphans
 from zmqagents._tasks import create_task
 from zmqagents.errors import ConfigError
-from zmqagents.runner.control import Application, Launch
+from zmqagents.runner.control import AppSpec, Launch
 from zmqagents.runner.process import Timeouts, WorkerProcess
 from zmqagents.runner.release import Release
 from zmqagents.runner.slots import Slots
@@ -42,7 +42,7 @@ class _Position:
 class Supervisor:
     """The workers of one ``zmqagents run``."""
 
-    def __init__(self, application: Application, release: Release, slots: Slots, timeouts: Timeouts) -> None:
+    def __init__(self, application: AppSpec, release: Release, slots: Slots, timeouts: Timeouts) -> None:
         self.slots = slots
         self._application = application
         self._release = release

@@ -9,12 +9,12 @@ from unittest import mock
 import pytest
 
 from zmqagents import ZmqAgentRuntime
-from zmqagents.admin.monitor import ClusterWatch, Look
+from zmqagents.admin.monitor import ClusterMonitor, ClusterSummary
 from zmqagents.errors import CallTimeoutError
 from zmqagents.runtime.telemetry.stats import Backlog, Queue, Row, Run, Runs, Stats, Waiting
 
 
-def figures(now_s: float, answered: int, failed: int = 0, *, process: str = "field-1", **more: Any) -> Stats:
+def stats_of(now_s: float, answered: int, failed: int = 0, *, process: str = "field-1", **more: Any) -> Stats:
     """A process that has handled so many calls of type browser, each within 2 to 5 ms."""
     rows = [
         Row("browser", "Fetch", "call", "planner", count=answered, buckets=[0, 0, 0, 0, 0, answered]),
@@ -31,18 +31,18 @@ class Cluster:
         self.runtime.peers.return_value = [
             mock.Mock(node_id=name, instance_id=name, state="up", guest=name == "guest") for name in names
         ]
-        self.watch = ClusterWatch(self.runtime)
+        self.monitor = ClusterMonitor(self.runtime)
 
-    async def look(self, *told: Stats | Exception) -> Look:
-        self.runtime.figures.side_effect = told
-        return await self.watch.look()
+    async def poll(self, *reported: Stats | Exception) -> ClusterSummary:
+        self.runtime.stats.side_effect = reported
+        return await self.monitor.poll()
 
 
 async def test_rates_are_computed_between_two_polls() -> None:
     cluster = Cluster("field-1")
-    await cluster.look(figures(10.0, answered=1_000, failed=100))
-    look = await cluster.look(figures(12.0, answered=1_080, failed=120))
-    [browser] = look.types
+    await cluster.poll(stats_of(10.0, answered=1_000, failed=100))
+    summary = await cluster.poll(stats_of(12.0, answered=1_080, failed=120))
+    [browser] = summary.types
     assert (browser.traffic.per_s, browser.traffic.failed_per_s) == (50.0, 10.0)
     assert (browser.traffic.handled, browser.traffic.failed) == (1_200, 120)
     assert 0.002 <= browser.traffic.median_s <= 0.005
@@ -51,22 +51,22 @@ async def test_rates_are_computed_between_two_polls() -> None:
 async def test_type_is_the_sum_of_its_processes() -> None:
     cluster = Cluster("field-1", "field-2")
     waiting = [Waiting("browser", "room", 7)]
-    look = await cluster.look(figures(1.0, 5), figures(1.0, 6, process="field-2", waiting=waiting))
-    [browser] = look.types
+    summary = await cluster.poll(stats_of(1.0, 5), stats_of(1.0, 6, process="field-2", waiting=waiting))
+    [browser] = summary.types
     assert (browser.agents, browser.processes, browser.traffic.handled, browser.traffic.waiting) == (4, 2, 11, 7)
 
 
 async def test_unresponsive_process_is_shown_as_blocked_without_activity() -> None:
     cluster = Cluster("field-1")
-    await cluster.look(figures(1.0, 5))
-    await cluster.look(figures(2.0, 9))
-    look = await cluster.look(CallTimeoutError("late"))
-    assert [(one.state, one.traffic.handled, one.traffic.per_s) for one in look.processes] == [("blocked", 9, 0.0)]
+    await cluster.poll(stats_of(1.0, 5))
+    await cluster.poll(stats_of(2.0, 9))
+    summary = await cluster.poll(CallTimeoutError("late"))
+    assert [(one.state, one.traffic.handled, one.traffic.per_s) for one in summary.processes] == [("blocked", 9, 0.0)]
 
 
 async def test_guests_are_left_out() -> None:
-    look = await Cluster("guest").look()
-    assert look.processes == []
+    summary = await Cluster("guest").poll()
+    assert summary.processes == []
 
 
 async def test_slow_and_failed_calls_are_remembered_for_a_minute() -> None:
@@ -76,19 +76,19 @@ async def test_slow_and_failed_calls_are_remembered_for_a_minute() -> None:
         Run("browser/2", "Fetch", "call", began_ms=1_000, taken_s=0.001, error="KeyError: 'a'", number=2),
         Run("browser/3", "Fetch", "call", began_ms=1_000, taken_s=0.001, number=3),
     ]
-    first = await cluster.look(figures(5.0, 5, runs=Runs(3, ended, [], 0)))
+    first = await cluster.poll(stats_of(5.0, 5, runs=Runs(3, ended, [], 0)))
     assert [call.run.agent for call in first.calls] == ["browser/2", "browser/1"]
-    assert cluster.runtime.figures.call_args.kwargs["runs_behind"] == 0
-    later = await cluster.look(figures(70.0, 5, runs=Runs(3, [], [], 0)))
+    assert cluster.runtime.stats.call_args.kwargs["runs_behind"] == 0
+    later = await cluster.poll(stats_of(70.0, 5, runs=Runs(3, [], [], 0)))
     assert later.calls == []
-    assert cluster.runtime.figures.call_args.kwargs["runs_behind"] == 3
+    assert cluster.runtime.stats.call_args.kwargs["runs_behind"] == 3
 
 
 async def test_failed_calls_are_not_hidden_behind_slow_ones() -> None:
     ended = [Run(f"browser/{number}", "Fetch", "call", 1_000, taken_s=3.0, number=number) for number in range(1, 900)]
     ended.insert(0, Run("browser/x", "Fetch", "call", 1_000, taken_s=0.001, error="KeyError: 'a'", number=900))
-    look = await Cluster("field-1").look(figures(5.0, 5, runs=Runs(900, ended, [], 0)))
-    assert "browser/x" in [call.run.agent for call in look.calls[:2]]
+    summary = await Cluster("field-1").poll(stats_of(5.0, 5, runs=Runs(900, ended, [], 0)))
+    assert "browser/x" in [call.run.agent for call in summary.calls[:2]]
 
 
 def called(error: str, count: int, to: str = "browser") -> Row:
@@ -98,44 +98,46 @@ def called(error: str, count: int, to: str = "browser") -> Row:
 async def test_undeliverable_calls_are_failures_of_their_type() -> None:
     cluster = Cluster("field-1")
     waiting = [Waiting("nobody", "host", 7)]
-    await cluster.look(figures(1.0, 5))
-    look = await cluster.look(figures(2.0, 5, called=[called("AgentNotFound", 3, "nobody")], waiting=waiting))
-    [nobody] = [one for one in look.types if one.type == "nobody"]
+    await cluster.poll(stats_of(1.0, 5))
+    summary = await cluster.poll(stats_of(2.0, 5, called=[called("AgentNotFound", 3, "nobody")], waiting=waiting))
+    [nobody] = [one for one in summary.types if one.type == "nobody"]
     assert (nobody.agents, nobody.traffic.waiting, nobody.traffic.failed) == (0, 7, 3)
     assert (nobody.traffic.per_s, nobody.traffic.failed_per_s) == (3.0, 3.0)
 
 
 async def test_call_that_timed_out_is_one_failure_with_its_cancelled_handler() -> None:
-    told = figures(1.0, 5, called=[called("CallTimeoutError", 4)])
-    told.handled.append(called("CancelledError", 3))
-    [browser] = (await Cluster("field-1").look(told)).types
+    reported = stats_of(1.0, 5, called=[called("CallTimeoutError", 4)])
+    reported.handled.append(called("CancelledError", 3))
+    [browser] = (await Cluster("field-1").poll(reported)).types
     assert (browser.traffic.handled, browser.traffic.failed) == (9, 4)
 
 
 @pytest.mark.parametrize("seconds", [0.0, 1.0])
 async def test_first_poll_has_no_rates(seconds: float) -> None:
-    look = await Cluster("field-1").look(figures(seconds, 5))
-    assert [one.traffic.per_s for one in look.processes] == [0.0]
-    assert not any(math.isnan(one.cpu) for one in look.processes)
+    summary = await Cluster("field-1").poll(stats_of(seconds, 5))
+    assert [one.traffic.per_s for one in summary.processes] == [0.0]
+    assert not any(math.isnan(one.cpu) for one in summary.processes)
 
 
 async def test_concurrency_queues_are_added_up_and_the_shared_job_queue_is_not():
     queue = Queue("browser", depth=10, running=4, limit=4, oldest_s=7.0, histogram_us={3_000_000: 9, 6_000_000: 1})
-    stats = figures(1.0, 5, queues=[queue], backlogs=[Backlog("browser", 30, 12.0)])
-    look = await Cluster("field-1", "field-2").look(stats, stats)
-    [shown] = look.queues
+    stats = stats_of(1.0, 5, queues=[queue], backlogs=[Backlog("browser", 30, 12.0)])
+    summary = await Cluster("field-1", "field-2").poll(stats, stats)
+    [shown] = summary.queues
     assert (shown.depth, shown.limit, shown.oldest_s, shown.median_wait_s, shown.p99_wait_s) == (20, 8, 7, 3, 6)
-    assert (shown.jobs, shown.oldest_job_s, look.types[0].traffic.waiting) == (30, 12, 20)
+    assert (shown.jobs, shown.oldest_job_s, summary.types[0].traffic.waiting) == (30, 12, 20)
 
 
 async def test_percentiles_and_failure_ratio_cover_half_a_minute():
     cluster = Cluster("field-1")
-    looks = [await cluster.look(figures(now_s, count, count)) for now_s, count in [(0, 0), (1, 5), (20, 5), (40, 5)]]
-    assert [look.types[0].traffic.most_s for look in looks] == [0, 0.002, 0.002, 0]
-    assert [look.types[0].failure_ratio for look in looks] == [0, 0.5, 0.5, 0]
+    summaries = [
+        await cluster.poll(stats_of(now_s, count, count)) for now_s, count in [(0, 0), (1, 5), (20, 5), (40, 5)]
+    ]
+    assert [summary.types[0].traffic.p99_s for summary in summaries] == [0, 0.002, 0.002, 0]
+    assert [summary.types[0].failure_ratio for summary in summaries] == [0, 0.5, 0.5, 0]
 
 
 async def test_call_that_took_minutes_is_listed_after_its_end():
     run = Run("browser/1", "Fetch", "call", began_ms=0, taken_s=120.0, number=1)
-    look = await Cluster("field-1").look(figures(121.0, 1, runs=Runs(1, [run], [], 0)))
-    assert [call.run for call in look.calls] == [run]
+    summary = await Cluster("field-1").poll(stats_of(121.0, 1, runs=Runs(1, [run], [], 0)))
+    assert [call.run for call in summary.calls] == [run]

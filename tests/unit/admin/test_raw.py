@@ -17,7 +17,7 @@ from autogen_core import (
 from tests.integration.agents import Counter, Echo, agent
 from tests.integration.clusters import eventually, instance_of, node_of, within
 from tests.unit.runtime.wired import WiredCluster
-from zmqagents.admin.raw import describe_answer, json_message, parse_agent, parse_topic
+from zmqagents.admin.raw import describe_response, json_message, parse_agent, parse_topic
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.peer_info import HostedAgents
 from zmqagents.runtime.serialization.content_types import CBOR, JSON, TAGGED_JSON
@@ -54,7 +54,7 @@ def test_message_that_is_not_json_is_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "told"),
+    ("response", "told"),
     [
         (UnknownPayload("A", JSON, b"[1]"), {"type": "A", "content_type": JSON, "reply": [1]}),
         (
@@ -70,13 +70,13 @@ def test_message_that_is_not_json_is_refused(text: str) -> None:
         (b"\x00", {"type": "bytes", "content_type": "application/octet-stream", "base64": "AA=="}),
     ],
 )
-def test_response_is_rendered_as_json(answer: Any, told: dict[str, Any]) -> None:
-    assert describe_answer(answer) == told
+def test_response_is_rendered_as_json(response: Any, told: dict[str, Any]) -> None:
+    assert describe_response(response) == told
 
 
 @pytest.mark.parametrize(("content_type", "payload"), [(JSON, b"{"), (TAGGED_JSON, b"[]"), (JSON, b"\xff")])
 def test_response_that_does_not_match_its_content_type_is_rendered_as_bytes(content_type: str, payload: bytes) -> None:
-    told = describe_answer(UnknownPayload("A", content_type, payload))
+    told = describe_response(UnknownPayload("A", content_type, payload))
     assert base64.b64decode(told["base64"]) == payload
     assert told["unreadable"]
 
@@ -98,9 +98,9 @@ class TestRegistry:
 
 async def test_call_without_classes_is_answered_without_them(wired: WiredCluster) -> None:
     _, caller = await wired.pair(Echo)
-    answer = await within(caller.send_message(json_message("Text", '{"content": "hi"}'), agent("echo")))
-    assert (answer.type_name, answer.data_content_type) == ("Text", JSON)
-    assert answer.payload == b'{"content":"hi"}'
+    response = await within(caller.send_message(json_message("Text", '{"content": "hi"}'), agent("echo")))
+    assert (response.type_name, response.data_content_type) == ("Text", JSON)
+    assert response.payload == b'{"content":"hi"}'
 
 
 async def test_event_without_a_class_reaches_the_listed_recipients(wired: WiredCluster) -> None:

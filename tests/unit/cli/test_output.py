@@ -11,7 +11,7 @@ import typer
 
 from zmqagents.cli import session
 from zmqagents.cli.output import print_json, print_table
-from zmqagents.cli.session import CommandError, Hinted
+from zmqagents.cli.session import CommandError, HintedError
 from zmqagents.errors import ConfigError, RemoteCallError
 
 
@@ -56,7 +56,7 @@ def raising(error: BaseException) -> int:
         (ConfigError("port=x"), 2, "ConfigError: port=x\n"),
         (KeyboardInterrupt(), 130, "interrupted\n"),
         (CommandError("nobody"), 1, "nobody\n"),
-        (Hinted(ValueError("no"), "try this"), 1, "ValueError: no\ntry this\n"),
+        (HintedError(ValueError("no"), "try this"), 1, "ValueError: no\ntry this\n"),
         (
             RemoteCallError("Odd", "x", remote_traceback="T"),
             1,

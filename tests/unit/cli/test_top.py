@@ -3,25 +3,25 @@
 import pytest
 from rich.console import Console
 
-from zmqagents.admin.monitor import Look, ProcessLook, QueueLook, Traffic
-from zmqagents.cli.top import _drawn
+from zmqagents.admin.monitor import ClusterSummary, ProcessSummary, QueueSummary, TrafficSummary
+from zmqagents.cli.top import _render
 
 LONG = "chat-backend-worker-deployment-7d9f8b6c5d"
 
 
-def screen(look):
+def screen(summary):
     console = Console(width=80, color_system=None)
     with console.capture() as captured:
-        console.print(_drawn(look, "shop", 80, 24))
+        console.print(_render(summary, "shop", 80, 24))
     return [" ".join(line.split()) for line in captured.get().splitlines()]
 
 
 @pytest.mark.parametrize("pattern", [LONG + "-{}", "{}-" + LONG, LONG + "-{}-" + LONG])
 def test_long_process_names_stay_distinct(pattern):
-    processes = [ProcessLook(pattern.format(number), "", "up", Traffic()) for number in range(3)]
-    assert len({line for line in screen(Look(processes, [], [])) if " up " in line}) == 3
+    processes = [ProcessSummary(pattern.format(number), "", "up", TrafficSummary()) for number in range(3)]
+    assert len({line for line in screen(ClusterSummary(processes, [], [])) if " up " in line}) == 3
 
 
 def test_queue_has_its_depth_waiting_times_and_jobs():
-    queue = QueueLook("support", 192, 8, 8, 31.0, 12.0, 29.0, 3, 40, 75.0)
-    assert "support 8/8 192 31 s 12 s 29 s 3 40 75 s" in screen(Look([], [], [], [queue]))
+    queue = QueueSummary("support", 192, 8, 8, 31.0, 12.0, 29.0, 3, 40, 75.0)
+    assert "support 8/8 192 31 s 12 s 29 s 3 40 75 s" in screen(ClusterSummary([], [], [], [queue]))

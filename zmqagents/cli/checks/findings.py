@@ -8,7 +8,7 @@ from enum import Enum
 from zmqagents._secrets import redacted
 
 
-class Status(Enum):
+class Severity(Enum):
     """``FAIL``: something will not work. ``WARN``: something may not work, or not as expected."""
 
     OK = "ok"
@@ -21,7 +21,7 @@ class Finding:
     """The result of one check."""
 
     check: str
-    status: Status
+    status: Severity
     seen: str
     advice: str = ""
     """What to do; empty if there is nothing to do."""
@@ -38,14 +38,14 @@ class Finding:
 
 def ok(check: str, seen: str) -> Finding:
     """Everything is fine."""
-    return Finding(check, Status.OK, redacted(seen))
+    return Finding(check, Severity.OK, redacted(seen))
 
 
 def warn(check: str, seen: str, advice: str) -> Finding:
     """This may or may not be intended."""
-    return Finding(check, Status.WARN, redacted(seen), redacted(advice))
+    return Finding(check, Severity.WARN, redacted(seen), redacted(advice))
 
 
 def fail(check: str, seen: str, advice: str) -> Finding:
     """Something will not work."""
-    return Finding(check, Status.FAIL, redacted(seen), redacted(advice))
+    return Finding(check, Severity.FAIL, redacted(seen), redacted(advice))

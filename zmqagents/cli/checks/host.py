@@ -27,9 +27,9 @@ def check_open_files() -> Finding:
     allowed = allow_descriptors(ENOUGH_DESCRIPTORS)
     if allowed == UNLIMITED:
         return ok(OPEN_FILES, "no limit")
-    room = max((allowed - OWN_FILES) // FILES_PER_PEER, 0)
-    seen = f"{allowed:,} allowed, enough for about {room:,} processes that are connected with each other"
-    if room >= ENOUGH_PEERS:
+    peers = max((allowed - OWN_FILES) // FILES_PER_PEER, 0)
+    seen = f"{allowed:,} allowed, enough for about {peers:,} processes that are connected with each other"
+    if peers >= ENOUGH_PEERS:
         return ok(OPEN_FILES, seen)
     return warn(OPEN_FILES, seen, "have an administrator raise the hard limit: ulimit -Hn 4096")
 
@@ -66,7 +66,7 @@ def _synchronised() -> bool | None:
     if command is None:
         return None
     try:
-        told = subprocess.run(  # noqa: S603 - a fixed command
+        reported = subprocess.run(  # noqa: S603 - a fixed command
             [command, "show", "--property=NTPSynchronized", "--value"],
             capture_output=True,
             text=True,
@@ -75,7 +75,7 @@ def _synchronised() -> bool | None:
         )
     except (OSError, subprocess.TimeoutExpired):
         return None
-    return {"yes": True, "no": False}.get(told.stdout.strip()) if told.returncode == 0 else None
+    return {"yes": True, "no": False}.get(reported.stdout.strip()) if reported.returncode == 0 else None
 
 
 def _text(time_s: float) -> str:

@@ -21,7 +21,9 @@ def check_cluster_key(target: Target) -> Finding:
         for setting, key in keys.items():
             check_key(key, setting)
     except ConfigError as error:
-        return fail(CHECK, str(error), "make one with `zmqagents keygen`, or name the file that has the cluster's key")
+        return fail(
+            CHECK, str(error), "generate one with `zmqagents keygen`, or name the file that has the cluster's key"
+        )
     if not keys:
         return ok(CHECK, "none: nothing is encrypted, and processes listen on loopback only")
     if "cluster_key" not in keys:
@@ -47,5 +49,5 @@ def check_exposure(config: RuntimeConfig) -> Finding | None:
     return warn(
         "exposure",
         f"insecure_lan is set and there is no key: whoever can connect to {addresses} can call every agent",
-        "make a key with `zmqagents keygen` and give it to all processes",
+        "generate a key with `zmqagents keygen` and give it to all processes",
     )

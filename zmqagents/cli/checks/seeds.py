@@ -20,7 +20,7 @@ SIGNATURE = b"\xff"  # the first bytes that a ZeroMQ socket sends (ZMTP 3.1, "gr
 MAX_ADDRESSES = 16  # addresses per name that are tried
 
 
-class _Tried(NamedTuple):
+class _Probe(NamedTuple):
     """An endpoint that was tried."""
 
     endpoint: str
@@ -36,7 +36,7 @@ async def check_seeds(config: RuntimeConfig, peers: Sequence[PeerInfo]) -> list[
     forwarders = await asyncio.gather(*(_try(forwarder) for forwarder in config.forwarders()))
     findings = []
     if seeds:
-        seen = [f"{one.endpoint}: {_who(one, members)}" for one in seeds]
+        seen = [f"{one.endpoint}: {_members_at(one, members)}" for one in seeds]
         findings.append(_finding(SEEDS, seen, [bool(one.reached and peers) for one in seeds], "'kept out'"))
     if forwarders:
         seen = [f"{one.endpoint}: {one.outcome}" for one in forwarders]
@@ -44,7 +44,7 @@ async def check_seeds(config: RuntimeConfig, peers: Sequence[PeerInfo]) -> list[
     return findings
 
 
-def _who(seed: _Tried, members: Mapping[str, str]) -> str:
+def _members_at(seed: _Probe, members: Mapping[str, str]) -> str:
     """The members at a seed; it may lead to one at an address that it doesn't advertise, so this may stay open."""
     if seed.reached and not members:
         return "the process that listens there is not in this cluster"
@@ -59,15 +59,15 @@ def _finding(check: str, seen: Sequence[str], good: Sequence[bool], other: str) 
     return warn(check, text, advice) if any(good) else fail(check, text, advice)
 
 
-async def _try(endpoint: str) -> _Tried:
+async def _try(endpoint: str) -> _Probe:
     host, port = parse_endpoint(endpoint)
     try:
         addresses = await asyncio.wait_for(resolve(host, port), WAIT_S)
     except (OSError, UnicodeError, asyncio.TimeoutError) as error:
-        return _Tried(endpoint, [], f"the name does not resolve ({str(error) or 'no response'})")
+        return _Probe(endpoint, [], f"the name does not resolve ({str(error) or 'no response'})")
     outcomes = await asyncio.gather(*(_connect(address, port) for address in addresses[:MAX_ADDRESSES]))
     reached = [str(Endpoint(address, port)) for address, why in zip(addresses, outcomes, strict=False) if not why]
-    return _Tried(endpoint, reached, "somebody listens there" if reached else outcomes[-1])
+    return _Probe(endpoint, reached, "somebody listens there" if reached else outcomes[-1])
 
 
 async def _connect(address: str, port: int) -> str:
@@ -80,10 +80,10 @@ async def _connect(address: str, port: int) -> str:
         return f"no response within {WAIT_S:g} s: the host is down, or a firewall drops the packets"
     except OSError as error:
         return f"it can't be reached ({error.strerror or error})"
-    said = b""
+    first_byte = b""
     with contextlib.suppress(OSError, asyncio.TimeoutError):
-        said = await asyncio.wait_for(reader.read(1), WAIT_S)
+        first_byte = await asyncio.wait_for(reader.read(1), WAIT_S)
     writer.close()
     with contextlib.suppress(OSError):
         await writer.wait_closed()
-    return "" if said == SIGNATURE else "another program listens there, or a process that is stopped"
+    return "" if first_byte == SIGNATURE else "another program listens there, or a process that is stopped"

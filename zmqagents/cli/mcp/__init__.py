@@ -11,8 +11,8 @@ from zmqagents.cli.target import Target
 async def serve(target: Target, agents: Sequence[str], *, timeout_s: float, wait_s: float) -> None:
     """Serve until the standard input ends. Raises ImportError if the SDK is missing."""
     with importing_extra("mcp"):
-        from zmqagents.cli.mcp.catalog import ToolCatalog, Visitor  # noqa: PLC0415 - an extra
+        from zmqagents.cli.mcp.catalog import SchemaClient, ToolCatalog  # noqa: PLC0415 - an extra
         from zmqagents.cli.mcp.server import ToolServer  # noqa: PLC0415
 
-    async with Visitor(**target.guest_settings()) as runtime:
+    async with SchemaClient(**target.guest_settings()) as runtime:
         await ToolServer(ToolCatalog(runtime, agents, timeout_s=timeout_s, wait_s=wait_s)).run()

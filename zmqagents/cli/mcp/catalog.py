@@ -19,7 +19,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime.peer_info import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
-DESCRIBED_S = 10.0  # a host that takes longer is busy or stuck; the other agents are listed without it
+DESCRIBE_TIMEOUT_S = 10.0  # a host that takes longer is busy or stuck; the other agents are listed without it
 POLL_S = 0.5  # of the local membership table, which costs the cluster nothing
 RETRY_S = 60.0  # for an agent that could not be described; each attempt may log an error at its host
 
@@ -28,7 +28,7 @@ class UnknownToolError(LookupError):
     """No agent offers the tool. To MCP this is a protocol error, not a failed tool call."""
 
 
-class Visitor(ZmqAgentRuntime):
+class SchemaClient(ZmqAgentRuntime):
     """A runtime that knows no message class, and asks for their schemas instead."""
 
     async def message_schemas(self, agent: str) -> dict[str, dict[str, Any]]:
@@ -39,7 +39,7 @@ class Visitor(ZmqAgentRuntime):
 class ToolCatalog:
     """Lists and calls tools. Results are in the protocol's JSON form."""
 
-    def __init__(self, runtime: Visitor, agents: Sequence[str], *, timeout_s: float, wait_s: float) -> None:
+    def __init__(self, runtime: SchemaClient, agents: Sequence[str], *, timeout_s: float, wait_s: float) -> None:
         self._runtime = runtime
         self._only = set(agents)
         self._timeout_s = timeout_s
@@ -127,8 +127,8 @@ class ToolCatalog:
     async def _describe(self, agent: str) -> tuple[str, dict[str, dict[str, Any]]] | None:
         """The agent's description and schemas; None, with the reason on the standard error, if that fails."""
         try:
-            schemas = await asyncio.wait_for(self._runtime.message_schemas(agent), DESCRIBED_S)
-            metadata = await asyncio.wait_for(self._runtime.agent_metadata(parse_agent(agent)), DESCRIBED_S)
+            schemas = await asyncio.wait_for(self._runtime.message_schemas(agent), DESCRIBE_TIMEOUT_S)
+            metadata = await asyncio.wait_for(self._runtime.agent_metadata(parse_agent(agent)), DESCRIBE_TIMEOUT_S)
         except BaseException as error:  # noqa: BLE001 - creating the agent may raise anything
             raise_if_interrupted(error)
             print_note(printable(f"could not list the tools of {agent}: {type(error).__name__}: {error}"))

@@ -7,7 +7,7 @@ import json
 import re
 from typing import Any
 
-from zmqagents.admin.raw import describe_answer
+from zmqagents.admin.raw import describe_response
 
 _DATA_URI = re.compile(r"\Adata:image/[\w.+-]+;base64,")
 _SIGNATURES = re.compile(
@@ -17,13 +17,13 @@ _SIGNATURES = re.compile(
 
 def result_of(response: Any) -> dict[str, Any]:
     """Images become image content, and a placeholder in the text: base64 would only fill the model's context."""
-    shown = describe_answer(response)
+    shown = describe_response(response)
     if "reply" not in shown:
         text = f"the response is a {shown['type']} as {shown['content_type']}, in base64: {shown['base64']}"
         return {"content": [_image(shown["base64"]) or _text(text)], "isError": False}
     images: list[dict[str, str]] = []
-    reply = _without_images(shown["reply"], images)
-    block = _text(reply if isinstance(reply, str) else json.dumps(reply, ensure_ascii=False))
+    value = _without_images(shown["reply"], images)
+    block = _text(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False))
     result = {"content": [block, *images], "isError": False}
     if isinstance(shown["reply"], dict):
         result["structuredContent"] = json.loads(_encodable(json.dumps(shown["reply"], ensure_ascii=False)))

@@ -7,11 +7,11 @@ export function count(value) {
 
 // A distinct label for each name. Names are shortened in the middle; those that would then look alike lose their
 // common prefix instead.
-export function labels(names, most) {
-  const head = Math.floor(most / 3);
+export function labels(names, maxChars) {
+  const head = Math.floor(maxChars / 3);
   const alike = new Map();
   for (const name of new Set(names)) {
-    const label = name.length > most ? `${name.slice(0, head)}…${name.slice(head + 1 - most)}` : name;
+    const label = name.length > maxChars ? `${name.slice(0, head)}…${name.slice(head + 1 - maxChars)}` : name;
     alike.set(label, [...(alike.get(label) ?? []), name]);
   }
   return new Map([...alike].flatMap(([label, group]) => {
@@ -19,7 +19,7 @@ export function labels(names, most) {
     let start = 0;
     while (group.every((name) => name[start] === group[0][start])) start++;
     if (!start) return group.map((name) => [name, name]);
-    const rests = labels(group.map((name) => name.slice(start)), most - 1);
+    const rests = labels(group.map((name) => name.slice(start)), maxChars - 1);
     return group.map((name) => [name, `…${rests.get(name.slice(start))}`]);
   }));
 }

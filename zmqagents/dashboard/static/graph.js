@@ -1,4 +1,4 @@
-// Who talks to whom. The layout is computed again only when somebody new talks, so that nothing jumps.
+// The traffic between agent types. The layout is recomputed only for a new node or edge, so that nothing jumps.
 
 import { layout, Graph } from "./vendor/dagre.esm.js";
 import { html, svg } from "./vendor/lit-html.js";
@@ -8,9 +8,9 @@ import { percentile } from "./histogram.js";
 
 const WIDTH = 128;
 const HEIGHT = 46;
-const MOST = 24; // types; those with most messages
-const FEW = 8; // types with room between them
-const SEEN = 460; // pixels that the page shows without scrolling
+const MAX_TYPES = 24; // those with the most messages
+const FEW_TYPES = 8; // up to this many get wide spacing
+const VISIBLE_HEIGHT = 460; // pixels that the page shows without scrolling
 const OUTSIDE = ""; // programs that send without an agent
 
 let placed = { signature: "", nodes: new Map(), edges: new Map(), width: 0, height: 0 };
@@ -20,16 +20,16 @@ function shown(cluster) {
   for (const edge of cluster.edges.values()) {
     for (const end of [edge.sender, edge.to]) traffic.set(end, (traffic.get(end) ?? 0) + edge.rate);
   }
-  const names = [...traffic].sort((a, b) => (placed.nodes.has(b[0]) - placed.nodes.has(a[0])) || b[1] - a[1]).slice(0, MOST).map(([name]) => name);
-  const kept = new Set(names);
-  return { names: names.sort(), edges: [...cluster.edges].filter(([, edge]) => kept.has(edge.sender) && kept.has(edge.to)) };
+  const names = [...traffic].sort((a, b) => (placed.nodes.has(b[0]) - placed.nodes.has(a[0])) || b[1] - a[1]).slice(0, MAX_TYPES).map(([name]) => name);
+  const included = new Set(names);
+  return { names: names.sort(), edges: [...cluster.edges].filter(([, edge]) => included.has(edge.sender) && included.has(edge.to)) };
 }
 
 function place({ names, edges }) {
   const signature = JSON.stringify([names, edges.map(([key]) => key).sort()]);
   if (signature === placed.signature) return;
   const graph = new Graph({ multigraph: true });
-  graph.setGraph({ rankdir: "LR", ranksep: 22, nodesep: names.length > FEW ? 14 : 34, edgesep: 16, marginx: 2, marginy: 10 });
+  graph.setGraph({ rankdir: "LR", ranksep: 22, nodesep: names.length > FEW_TYPES ? 14 : 34, edgesep: 16, marginx: 2, marginy: 10 });
   graph.setDefaultEdgeLabel(() => ({}));
   for (const name of names) graph.setNode(name || "·", { width: WIDTH, height: HEIGHT });
   for (const [key, edge] of edges) if (edge.sender !== edge.to) graph.setEdge(edge.sender || "·", edge.to, { width: 28, height: 14, labelpos: "c" }, key);
@@ -55,7 +55,7 @@ function line(points) {
   return rest.length === 1 ? `${path}L${rest[0].x} ${rest[0].y}` : path;
 }
 
-function drawnEdge(edge, at) {
+function drawEdge(edge, at) {
   const failing = edge.count && edge.failed / edge.count >= 0.01;
   const width = 1 + Math.min(Math.log10(1 + edge.rate), 4);
   return svg`<g class="edge ${edge.kind} ${failing ? "failing" : ""} ${edge.rate ? "" : "still"}">
@@ -65,7 +65,7 @@ function drawnEdge(edge, at) {
   </g>`;
 }
 
-function drawnNode(name, short, at, type) {
+function drawNode(name, short, at, type) {
   const median = type ? percentile(type.latencies, 50) : null;
   const failing = type && type.count && type.failed / type.count >= 0.01;
   const x = at.x - WIDTH / 2;
@@ -86,13 +86,13 @@ export function graph(cluster) {
   if (!seen.names.length) return html`<p class="empty">No messages yet.</p>`;
   const edges = seen.edges.filter(([key]) => placed.edges.has(key)).sort((a, b) => a[1].failed - b[1].failed);
   const short = labels(seen.names, 14);
-  const size = Math.min(Math.max(SEEN / placed.height, 0.7), 1.25);
+  const size = Math.min(Math.max(VISIBLE_HEIGHT / placed.height, 0.7), 1.25);
   return html`<div class="scroll"><svg class="graph" viewBox="0 0 ${placed.width} ${placed.height}" style="min-width:${0.7 * placed.width}px;max-width:${size * placed.width}px">
     <defs>
       <marker id="tip" viewBox="0 0 6 6" refX="5" refY="3" markerWidth="9" markerHeight="9" markerUnits="userSpaceOnUse" orient="auto"><path d="M0 0 6 3 0 6Z"></path></marker>
       <marker id="bad" viewBox="0 0 6 6" refX="5" refY="3" markerWidth="9" markerHeight="9" markerUnits="userSpaceOnUse" orient="auto"><path class="bad" d="M0 0 6 3 0 6Z"></path></marker>
     </defs>
-    ${edges.map(([key, edge]) => drawnEdge(edge, placed.edges.get(key)))}
-    ${seen.names.map((name) => drawnNode(name, short.get(name), placed.nodes.get(name), cluster.types.get(name)))}
+    ${edges.map(([key, edge]) => drawEdge(edge, placed.edges.get(key)))}
+    ${seen.names.map((name) => drawNode(name, short.get(name), placed.nodes.get(name), cluster.types.get(name)))}
   </svg></div>`;
 }

@@ -1,4 +1,4 @@
-// Reads the stream of looks at the cluster, and draws the page after each.
+// Reads the stream of samples of the cluster, and draws the page after each.
 
 import { render } from "./vendor/lit-html.js";
 import { Cluster } from "./model.js";
@@ -10,7 +10,7 @@ const page = new Page(cluster, () => draw(), (path) => fetch(`${path}&token=${en
 
 function draw() {
   render(page.body(), document.body);
-  page.drawn();
+  page.drawCharts();
 }
 
 let waiting = false;
@@ -18,34 +18,34 @@ function show({ data }) {
   cluster.update(JSON.parse(data));
   page.isLive = true;
   if (waiting || page.isPaused) return;
-  waiting = true; // several looks come at once in the beginning; a page in the background draws nothing
+  waiting = true; // several samples arrive at once after connecting; a page in the background draws nothing
   requestAnimationFrame(() => {
     waiting = false;
     draw();
   });
 }
 
-let looks;
+let samples;
 function follow() {
-  looks = new EventSource(`looks?token=${encodeURIComponent(token)}`);
-  looks.onmessage = show;
-  looks.onerror = () => {
+  samples = new EventSource(`looks?token=${encodeURIComponent(token)}`);
+  samples.onmessage = show;
+  samples.onerror = () => {
     page.isLive = false;
-    page.isOver = looks.readyState === EventSource.CLOSED; // a dashboard that has started anew refuses the old token
+    page.isExpired = samples.readyState === EventSource.CLOSED; // a dashboard that has restarted refuses the old token
     draw();
   };
 }
 
-// A page that nobody has seen for a while costs the cluster nothing.
-const UNSEEN_MS = 300_000;
-let rest;
-function restUnseen() {
-  clearTimeout(rest);
-  if (document.hidden) rest = setTimeout(() => looks.close(), UNSEEN_MS);
-  else if (looks.readyState === EventSource.CLOSED && !page.isOver) follow();
+// A page that has been hidden for a while costs the cluster nothing.
+const HIDDEN_MS = 300_000;
+let timer;
+function pauseWhileHidden() {
+  clearTimeout(timer);
+  if (document.hidden) timer = setTimeout(() => samples.close(), HIDDEN_MS);
+  else if (samples.readyState === EventSource.CLOSED && !page.isExpired) follow();
 }
 
-document.addEventListener("visibilitychange", restUnseen);
+document.addEventListener("visibilitychange", pauseWhileHidden);
 follow();
-restUnseen(); // it may have been opened in the background
+pauseWhileHidden(); // it may have been opened in the background
 draw();

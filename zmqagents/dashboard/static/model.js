@@ -6,24 +6,24 @@ import { alertsOf, queuesOf } from "./queues.js";
 
 const RATE_MS = 5_000; // steady to read, and a change shows at once
 const WINDOW_MS = 30_000; // of times and failures, so that a few a second are enough to judge by
-const REMEMBERED_MS = 60_000;
-const MOST_RUNS = 20_000;
-const MOST_NEW_RUNS = 600; // of one look, of all processes together: more than there is room for on the screen
+const RETAINED_MS = 60_000;
+const MAX_RUNS = 20_000;
+const MAX_NEW_RUNS = 600; // of one sample, of all processes together: more than fit on the screen
 const CURVES_S = 120;
 const LABEL_CHARS = 22;
 const LATE_S = 0.5; // of an event loop: everybody who waits for that process notices
-const CALLERS_SEE = new Set(["CallTimeoutError", "PeerLost", "UndeliverableException", "AgentNotFound", "BackpressureError"]);
+const CALLER_ERRORS = new Set(["CallTimeoutError", "PeerLost", "UndeliverableException", "AgentNotFound", "BackpressureError"]);
 
 const CANCELLED = "CancelledError"; // as when a reader leaves a stream: not a failure
 
 const isFailure = (error) => Boolean(error) && error.split(":", 1)[0] !== CANCELLED;
 const keyOf = (row) => `${row.kind}|${row.sender ?? ""}|${row.to}|${row.message}|${row.error ?? ""}`;
 
-const more = (counts, name, count) => counts.set(name, (counts.get(name) ?? 0) + count);
+const add = (counts, name, count) => counts.set(name, (counts.get(name) ?? 0) + count);
 
 const byKey = (rows) => new Map((rows ?? []).map((row) => [keyOf(row), row]));
 
-// The rows of one list: what has been counted since an earlier look, and the rate since a recent one.
+// The rows of one list: what has been counted since an earlier sample, and the rate since a recent one.
 function changes(before, recent, now, list) {
   const seconds = (now.now_ms - recent.now_ms) / 1_000;
   const [old, young] = [byKey(before[list]), byKey(recent[list])];
@@ -37,34 +37,34 @@ function changes(before, recent, now, list) {
 }
 
 class Process {
-  constructor(seen) {
-    this.node = seen.node;
-    this.looks = [];
+  constructor(reported) {
+    this.node = reported.node;
+    this.samples = [];
     this.handled = [];
     this.called = [];
     this.cpu = 0;
     this.presentLagS = 0;
   }
 
-  update(seen, atMs) {
-    Object.assign(this, { name: seen.process, state: seen.state, lateS: seen.late_s ?? 0, seenMs: atMs });
-    const now = seen.figures;
+  update(reported, atMs) {
+    Object.assign(this, { name: reported.process, state: reported.state, lateS: reported.late_s ?? 0, seenMs: atMs });
+    const now = reported.figures;
     if (!now) {
       this.fade(atMs);
       return [];
     }
-    const isLagging = this.figures && percentile(since(this.figures.lag, now.lag), 100) >= LATE_S;
+    const isLagging = this.stats && percentile(since(this.stats.lag, now.lag), 100) >= LATE_S;
     this.presentLagS = isLagging ? now.lag.longest_s : 0;
-    while (this.looks.length > 1 && now.now_ms - this.looks[1].now_ms >= WINDOW_MS) this.looks.shift();
-    const before = this.looks[0];
-    const recent = this.looks.findLast((look) => now.now_ms - look.now_ms >= RATE_MS) ?? before;
-    this.looks.push(now);
-    this.figures = now;
+    while (this.samples.length > 1 && now.now_ms - this.samples[1].now_ms >= WINDOW_MS) this.samples.shift();
+    const before = this.samples[0];
+    const recent = this.samples.findLast((sample) => now.now_ms - sample.now_ms >= RATE_MS) ?? before;
+    this.samples.push(now);
+    this.stats = now;
     if (before && now.now_ms > recent.now_ms) {
       this.handled = changes(before, recent, now, "handled");
       this.called = changes(before, recent, now, "called");
       this.cpu = (1_000 * (now.cpu_s - recent.cpu_s)) / (now.now_ms - recent.now_ms);
-      this.answered = { handled: this.handled, called: this.called };
+      this.lastRows = { handled: this.handled, called: this.called };
     }
     const offset = atMs - now.now_ms; // clocks differ between machines
     const placed = (run) => ({ ...run, failed: isFailure(run.error), process: this.name, node: this.node, from: run.began_ms + offset, seconds: run.taken_s });
@@ -72,11 +72,11 @@ class Process {
     return (now.runs?.ended ?? []).map(placed);
   }
 
-  // While a process does not answer, it does nothing: its rates, those of the last seconds, fall, and its handlers go on.
+  // While a process does not respond, it does nothing: its recent rates decay, and its handlers keep running.
   fade(atMs) {
     this.running = (this.running ?? []).map((run) => ({ ...run, seconds: (atMs - run.from) / 1_000 }));
     const left = Math.max(0, 1 - (1_000 * this.lateS) / RATE_MS);
-    for (const [list, rows] of Object.entries(this.answered ?? {})) this[list] = rows.map((row) => ({ ...row, rate: row.rate * left }));
+    for (const [list, rows] of Object.entries(this.lastRows ?? {})) this[list] = rows.map((row) => ({ ...row, rate: row.rate * left }));
   }
 
   get isLate() {
@@ -84,7 +84,7 @@ class Process {
   }
 
   get lagS() {
-    return Math.max(this.lateS, this.figures?.lag?.longest_s ?? 0);
+    return Math.max(this.lateS, this.stats?.lag?.longest_s ?? 0);
   }
 
   get isBusy() {
@@ -92,19 +92,19 @@ class Process {
   }
 
   get agents() {
-    return Object.values(this.figures?.agents ?? {}).reduce((sum, count) => sum + count, 0);
+    return Object.values(this.stats?.agents ?? {}).reduce((sum, count) => sum + count, 0);
   }
 
   get runningCount() {
-    const told = (this.figures?.handled ?? []).reduce((sum, row) => sum + (row.running ?? 0), 0);
-    return Math.max(told, this.isLate && this.agents ? 1 : 0); // the handler that keeps it from answering
+    const reported = (this.stats?.handled ?? []).reduce((sum, row) => sum + (row.running ?? 0), 0);
+    return Math.max(reported, this.isLate && this.agents ? 1 : 0); // the handler that keeps it from responding
   }
 
-  // See Cluster.judge.
-  judge() {
+  // See Cluster.diagnose.
+  diagnose() {
     const found = [];
     const warn = (kind, weight, title, text) => found.push({ level: "warn", kind, weight, title, text });
-    const held = (this.figures?.held ?? []).filter((one) => this.figures.now_ms - one.last_ms < REMEMBERED_MS).sort((a, b) => b.last_ms - a.last_ms);
+    const held = (this.stats?.held ?? []).filter((one) => this.stats.now_ms - one.last_ms < RETAINED_MS).sort((a, b) => b.last_ms - a.last_ms);
     if (this.isBusy) {
       const lateS = Math.max(this.lateS, this.presentLagS);
       const late = lateS > LATE_S ? `its event loop lags by ${duration(lateS)}, so all its agents wait` : "it has missed heartbeats";
@@ -113,7 +113,7 @@ class Process {
       warn("busy", lateS, `${this.name} is blocked:`, `${late}.${why}`);
     }
     for (const one of held) warn("held", one.longest_s, `${one.handler} blocked the event loop of ${this.name} for ${duration(one.longest_s)}:`, `at ${one.place}. Use an async API or a thread.`);
-    for (const one of this.figures?.waiting ?? []) {
+    for (const one of this.stats?.waiting ?? []) {
       if (one.why === "host" && one.to) warn("host", one.count, `${count(one.count)} messages wait for ${one.to}:`, `no process hosts it now, or it is migrating. They are queued on ${this.name}.`);
       if (one.why === "room" && one.count > 100) warn("room", one.count, `${count(one.count)} messages wait for ${one.process}:`, `it is at capacity. They are queued on ${this.name}.`);
     }
@@ -137,32 +137,32 @@ export class Cluster {
     this.curves = { at: [], calls: [], events: [], median: [], high: [], failures: [], running: [], waiting: [] };
   }
 
-  update(look) {
-    if (look.at_ms <= this.atMs) return; // a new connection brings the last minute again
-    this.name = look.cluster;
-    this.atMs = look.at_ms;
+  update(sample) {
+    if (sample.at_ms <= this.atMs) return; // a new connection brings the last minute again
+    this.name = sample.cluster;
+    this.atMs = sample.at_ms;
     const here = new Set();
-    for (const seen of look.processes) {
-      here.add(seen.node);
-      if (!this.processes.has(seen.node)) this.processes.set(seen.node, new Process(seen));
-      const runs = this.processes.get(seen.node).update(seen, look.at_ms);
-      const most = Math.ceil(MOST_NEW_RUNS / look.processes.length);
-      if (runs.length > most) runs.sort((a, b) => b.failed - a.failed || b.seconds - a.seconds).splice(most);
+    for (const reported of sample.processes) {
+      here.add(reported.node);
+      if (!this.processes.has(reported.node)) this.processes.set(reported.node, new Process(reported));
+      const runs = this.processes.get(reported.node).update(reported, sample.at_ms);
+      const quota = Math.ceil(MAX_NEW_RUNS / sample.processes.length);
+      if (runs.length > quota) runs.sort((a, b) => b.failed - a.failed || b.seconds - a.seconds).splice(quota);
       this.runs.push(...runs);
     }
     for (const [node, process] of this.processes) {
       if (here.has(node)) continue;
       this.processes.delete(node);
-      this.gone.push({ name: process.name, atMs: look.at_ms });
+      this.gone.push({ name: process.name, atMs: sample.at_ms });
     }
     const names = new Set([...this.processes.values()].map((process) => process.name));
-    this.gone = this.gone.filter((one) => (!names.size || look.at_ms - one.atMs < REMEMBERED_MS) && !names.has(one.name));
-    this.runs = this.runs.filter((run) => run.from + 1_000 * run.seconds > look.at_ms - REMEMBERED_MS).slice(-MOST_RUNS);
+    this.gone = this.gone.filter((one) => (!names.size || sample.at_ms - one.atMs < RETAINED_MS) && !names.has(one.name));
+    this.runs = this.runs.filter((run) => run.from + 1_000 * run.seconds > sample.at_ms - RETAINED_MS).slice(-MAX_RUNS);
     this.labels = labels([...names, ...this.gone.map((one) => one.name)], LABEL_CHARS);
     this.sum();
-    this.draw();
-    this.findings = this.judge();
-    this.notable = this.choose();
+    this.extendCurves();
+    this.findings = this.diagnose();
+    this.notable = this.notableRuns();
   }
 
   sum() {
@@ -174,16 +174,16 @@ export class Cluster {
       }
       return this.types.get(name);
     };
-    const total = { calls: 0, events: 0, callCount: 0, failed: 0, running: 0, waiting: 0, latencies: new Map(), answers: new Map() };
+    const total = { calls: 0, events: 0, callCount: 0, failed: 0, running: 0, waiting: 0, latencies: new Map(), callerLatencies: new Map() };
     const fail = (of, row, process) => {
       of.failed += row.count;
-      more(of.errors, row.error, row.count);
-      more(of.failedOn, process.name, row.count);
+      add(of.errors, row.error, row.count);
+      add(of.failedOn, process.name, row.count);
       if (row.kind === "call") total.failed += row.count;
     };
     for (const process of this.processes.values()) {
       total.running += process.runningCount;
-      for (const [name, count] of Object.entries(process.figures?.agents ?? {})) {
+      for (const [name, count] of Object.entries(process.stats?.agents ?? {})) {
         const of = type(name);
         of.agents += count;
         of.processes.add(process.node);
@@ -199,7 +199,7 @@ export class Cluster {
         if (row.kind === "call") {
           total.callCount += row.count;
           merge(total.latencies, row.latencies);
-          more(of.calls, row.error, row.count);
+          add(of.calls, row.error, row.count);
         }
         if (isFailure(row.error) && row.count) fail(of, row, process);
         const key = `${row.sender}|${row.to}|${row.kind}`;
@@ -209,8 +209,8 @@ export class Cluster {
         if (isFailure(row.error)) edge.failed += row.count;
         edges.set(key, edge);
       }
-      for (const row of process.called) merge(total.answers, row.latencies);
-      for (const one of process.figures?.waiting ?? []) {
+      for (const row of process.called) merge(total.callerLatencies, row.latencies);
+      for (const one of process.stats?.waiting ?? []) {
         total.waiting += one.count;
         if (one.to) type(one.to).waiting += one.count;
       }
@@ -224,12 +224,12 @@ export class Cluster {
     for (const [key, edge] of edges) {
       if (edge.rate > 0) edge.atMs = this.atMs;
       else edge.atMs = this.edges.get(key)?.atMs ?? 0;
-      if (this.atMs - edge.atMs > REMEMBERED_MS) edges.delete(key);
+      if (this.atMs - edge.atMs > RETAINED_MS) edges.delete(key);
     }
     this.edges = edges;
-    const isAnswers = total.answers.size > 0; // else all calls stay within their processes
-    const times = isAnswers ? total.answers : total.latencies;
-    this.total = { ...total, isAnswers, failures: total.callCount ? total.failed / total.callCount : 0, median: percentile(times, 50), high: percentile(times, 99) };
+    const hasLatencies = total.callerLatencies.size > 0; // else all calls stay within their processes
+    const times = hasLatencies ? total.callerLatencies : total.latencies;
+    this.total = { ...total, hasLatencies, failures: total.callCount ? total.failed / total.callCount : 0, median: percentile(times, 50), high: percentile(times, 99) };
   }
 
   // Calls that failed for their callers, but in no handler. A handler may raise the same exception that its caller sees,
@@ -237,11 +237,11 @@ export class Cluster {
   addUnhandled(type, fail, total) {
     for (const process of this.processes.values()) {
       for (const row of process.called) {
-        if (!CALLERS_SEE.has(row.error) || !row.count) continue;
+        if (!CALLER_ERRORS.has(row.error) || !row.count) continue;
         const of = type(row.to);
-        const match = (error, most) => {
-          const both = Math.min(most, of.calls.get(error) ?? 0);
-          more(of.calls, error, -both);
+        const match = (error, max) => {
+          const both = Math.min(max, of.calls.get(error) ?? 0);
+          add(of.calls, error, -both);
           return both;
         };
         const count = row.count - match(row.error, row.count);
@@ -255,7 +255,7 @@ export class Cluster {
     }
   }
 
-  draw() {
+  extendCurves() {
     const { total, curves } = this;
     const point = { at: this.atMs / 1_000, calls: total.calls, events: total.events, median: total.median, high: total.high, failures: 100 * total.failures, running: total.running, waiting: total.waiting };
     for (const [name, value] of Object.entries(point)) curves[name].push(value);
@@ -267,29 +267,29 @@ export class Cluster {
   }
 
   get hosts() {
-    return new Set([...this.processes.values()].map((process) => process.figures?.host).filter(Boolean)).size;
+    return new Set([...this.processes.values()].map((process) => process.stats?.host).filter(Boolean)).size;
   }
 
   // What a person should know, most urgent first: {level, kind, weight, title, text}. The first of each kind comes
   // before the second of any, so that many alike don't hide another.
-  judge() {
+  diagnose() {
     const found = [];
-    const most = (counts) => [...counts].sort((a, b) => b[1] - a[1])[0];
+    const commonest = (counts) => [...counts].sort((a, b) => b[1] - a[1])[0];
     const failing = [...this.types.values()].filter((type) => type.failed >= 3 && type.failed / type.count >= 0.01);
-    const causes = new Map(failing.map((type) => [type, failing.filter((other) => other !== type && this.edges.get(`${type.name}|${other.name}|call`)?.failed && most(other.errors)[0] === most(type.errors)[0])]));
+    const causes = new Map(failing.map((type) => [type, failing.filter((other) => other !== type && this.edges.get(`${type.name}|${other.name}|call`)?.failed && commonest(other.errors)[0] === commonest(type.errors)[0])]));
     for (const type of failing) {
       if (causes.get(type).length) continue; // it passes on what others fail with
       const part = type.failed / type.count;
       const callers = new Set([type]);
       for (const one of callers) for (const [caller, of] of causes) if (of.includes(one)) callers.add(caller);
       const also = [...callers].slice(1).map((one) => one.name);
-      const [error, times] = most(type.errors);
-      const [process, there] = most(type.failedOn);
+      const [error, times] = commonest(type.errors);
+      const [process, there] = commonest(type.failedOn);
       const nearly = there / type.failed > 0.8 && type.processes.size > 1 ? `, nearly all on ${process}` : "";
       const mostly = times / type.failed < 0.8 ? "mostly " : "";
       found.push({ level: "bad", kind: "fails", weight: part, title: `${type.name} fails ${percent(part)} of its messages:`, text: `${mostly}${error}${nearly}.${also.length ? ` Affected callers: ${also.join(", ")}.` : ""}` });
     }
-    for (const process of this.processes.values()) found.push(...process.judge());
+    for (const process of this.processes.values()) found.push(...process.diagnose());
     found.push(...this.queues.flatMap(alertsOf));
     for (const one of this.gone) {
       const seconds = Math.round((this.atMs - one.atMs) / 1_000);
@@ -297,15 +297,15 @@ export class Cluster {
     }
     const lost = new Map();
     for (const process of this.processes.values()) {
-      for (const [topic, letters] of Object.entries(process.figures?.dead_letters ?? {})) {
-        const before = process.looks[0]?.dead_letters?.[topic] ?? 0;
+      for (const [topic, letters] of Object.entries(process.stats?.dead_letters ?? {})) {
+        const before = process.samples[0]?.dead_letters?.[topic] ?? 0;
         if (letters > before) lost.set(topic, (lost.get(topic) ?? 0) + letters - before);
       }
     }
     for (const [topic, letters] of lost) found.push({ level: "warn", kind: "lost", weight: letters, title: `Events of topic ${topic} are undeliverable:`, text: `${count(letters)} in the last ${WINDOW_MS / 1_000} s.` });
     const kinds = new Map();
     for (const one of found.sort((a, b) => b.weight - a.weight)) {
-      more(kinds, one.kind, 1);
+      add(kinds, one.kind, 1);
       one.place = kinds.get(one.kind);
     }
     const order = { bad: 0, warn: 1, info: 2 };
@@ -313,13 +313,13 @@ export class Cluster {
   }
 
   // The slowest and the failed handlers of the last minute.
-  choose() {
-    const slowest = (runs, most) => {
+  notableRuns() {
+    const slowest = (runs, max) => {
       const found = [];
       for (const run of runs) {
-        if (found.length === most && run.seconds <= found[most - 1].seconds) continue;
+        if (found.length === max && run.seconds <= found[max - 1].seconds) continue;
         found.push(run);
-        found.sort((a, b) => b.seconds - a.seconds).splice(most);
+        found.sort((a, b) => b.seconds - a.seconds).splice(max);
       }
       return found;
     };
@@ -328,7 +328,7 @@ export class Cluster {
   }
 
   // What a handler and its calls led to, through all processes, as a tree in order: [{run, depth}].
-  way(chosen) {
+  trace(chosen) {
     const all = [...this.runs, ...[...this.processes.values()].flatMap((process) => process.running ?? [])];
     const chain = chosen.chain ? all.filter((run) => run.chain === chosen.chain) : [chosen];
     chain.sort((a, b) => a.from - b.from);

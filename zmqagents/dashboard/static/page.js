@@ -8,7 +8,7 @@ import { count, duration, percent, size } from "./format.js";
 import { distribution, percentile } from "./histogram.js";
 import { Timeline } from "./timeline.js";
 
-const SHOWN = 4; // findings, before one asks for all
+const SHOWN_FINDINGS = 4; // until the viewer asks for all
 
 const typeCell = (name) => html`<td class="name" title=${name}><i class="dot" style="background:${colourOf(name)}"></i>${name}</td>`;
 
@@ -53,7 +53,7 @@ class Curve {
 
 export class Page {
   constructor(cluster, redraw, ask) {
-    Object.assign(this, { cluster, redraw, ask, isLive: false, isOver: false, isPaused: false, isOpen: false, chosen: null, found: "" });
+    Object.assign(this, { cluster, redraw, ask, isLive: false, isExpired: false, isPaused: false, isOpen: false, chosen: null, found: "" });
     this.timeline = new Timeline((run) => this.choose(run));
     const curve = (names, colour) => new Curve(names, colour, () => requestAnimationFrame(redraw));
     this.curves = {
@@ -68,7 +68,7 @@ export class Page {
     this.redraw();
   }
 
-  drawn() {
+  drawCharts() {
     if (!this.cluster.atMs) return;
     for (const curve of Object.values(this.curves)) curve.draw(this.cluster.curves);
     this.timeline.draw(this.cluster);
@@ -98,7 +98,7 @@ export class Page {
           <section class="full"><h2>Timeline <small>one bar per handler, coloured by agent type; red failed, grey was cancelled</small></h2>
             <div>${this.timeline.canvas}</div></section>
           <section class="wide"><h2>Agent types <small>in the last 30 seconds</small></h2>${this.types()}${this.queues()}</section>
-          <section class="narrow"><h2>Slowest and failed <small>in the last minute</small></h2>${this.notable()}${this.way()}</section>
+          <section class="narrow"><h2>Slowest and failed <small>in the last minute</small></h2>${this.notable()}${this.trace()}</section>
         </main>` : html`${cluster.findings.length ? this.findings() : ""}
         <p class="empty start">${cluster.atMs ? html`No processes in cluster <b>${cluster.name}</b>. They appear here as soon as they start.` : "Connecting to the cluster…"}</p>`}`;
   }
@@ -114,15 +114,15 @@ export class Page {
       <span class="sub">${plural(cluster.processes.size, "process")}${hosts} · ${plural(agents, "agent")} of ${plural([...cluster.types.values()].filter((type) => type.agents).length, "type")}</span>
       <form @submit=${(event) => this.find(event)}><input name="id" placeholder="Find agent: planner/trip-8841" aria-label="Find agent" autocomplete="off" spellcheck="false"></form>
       ${this.found ? html`<output>${this.found}</output>` : ""}
-      <span class="live ${this.isLive && !this.isPaused ? "" : "off"}">${this.isOver ? "token expired: open the dashboard's new URL" : this.isPaused ? "paused" : this.isLive ? "live" : "reconnecting"}</span>
+      <span class="live ${this.isLive && !this.isPaused ? "" : "off"}">${this.isExpired ? "token expired: open the dashboard's new URL" : this.isPaused ? "paused" : this.isLive ? "live" : "reconnecting"}</span>
       <button @click=${() => { this.isPaused = !this.isPaused; this.redraw(); }}>${this.isPaused ? "Resume" : "Pause"}</button>
     </header>`;
   }
 
   findings() {
     const found = this.cluster.findings;
-    const all = found.length > SHOWN || this.isOpen ? html`<button aria-expanded=${this.isOpen} @click=${() => { this.isOpen = !this.isOpen; this.redraw(); }}>${this.isOpen ? "Show less" : `Show all ${found.length}`}</button>` : "";
-    return html`<div class="findings ${this.isOpen ? "open" : ""}"><div role="status">${found.length ? found.slice(0, this.isOpen ? undefined : SHOWN).map((one) => html`<p class=${one.level} title="${one.title} ${one.text}"><span><b>${one.title}</b> ${one.text}</span></p>`) : html`<p class="calm">Nothing needs attention.</p>`}</div>${all}</div>`;
+    const all = found.length > SHOWN_FINDINGS || this.isOpen ? html`<button aria-expanded=${this.isOpen} @click=${() => { this.isOpen = !this.isOpen; this.redraw(); }}>${this.isOpen ? "Show less" : `Show all ${found.length}`}</button>` : "";
+    return html`<div class="findings ${this.isOpen ? "open" : ""}"><div role="status">${found.length ? found.slice(0, this.isOpen ? undefined : SHOWN_FINDINGS).map((one) => html`<p class=${one.level} title="${one.title} ${one.text}"><span><b>${one.title}</b> ${one.text}</span></p>`) : html`<p class="calm">Nothing needs attention.</p>`}</div>${all}</div>`;
   }
 
   tiles() {
@@ -132,7 +132,7 @@ export class Page {
     return html`<div class="tiles">
       ${tile("calls", "Calls", count(value("calls")), "per second")}
       ${tile("events", "Events", count(value("events")), "handled per second")}
-      ${tile("times", this.cluster.total?.isAnswers ? "Median latency, with queueing" : "Median handler time", duration(value("times", "median")), `p99 ${duration(value("times", "high"))}`)}
+      ${tile("times", this.cluster.total?.hasLatencies ? "Median latency, with queueing" : "Median handler time", duration(value("times", "median")), `p99 ${duration(value("times", "high"))}`)}
       ${tile("failures", "Failures", percent(value("failures") / 100), "of calls")}
       ${tile("running", "Handlers running", count(value("running")), "at once")}
       ${tile("waiting", "Queued", count(value("waiting")), "messages")}
@@ -141,16 +141,16 @@ export class Page {
 
   processes() {
     const all = [...this.cluster.processes.values()].sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-    const most = Math.max(...all.map((process) => process.agents), 1);
+    const max = Math.max(...all.map((process) => process.agents), 1);
     return html`<div class="scroll"><table class="processes"><thead><tr><th>Process</th><th>state</th><th>agents</th><th>CPU</th><th class="n">memory</th><th class="n">lag</th><th class="n">running</th></tr></thead>
       <tbody>${all.map((process) => {
         const state = process.isBusy ? "busy" : process.state;
-        const types = Object.entries(process.figures?.agents ?? {}).sort();
-        return html`<tr title=${process.figures ? `${process.name} on ${process.figures.host}, pid ${process.figures.pid}, ${process.figures.version}` : `${process.name} reports no statistics`}>
+        const types = Object.entries(process.stats?.agents ?? {}).sort();
+        return html`<tr title=${process.stats ? `${process.name} on ${process.stats.host}, pid ${process.stats.pid}, ${process.stats.version}` : `${process.name} reports no statistics`}>
           <td class="process">${this.cluster.label(process.name)}</td><td><span class="state ${state}">${state}</span></td>
-          <td><span class="bar agents" style="width:${Math.max(2, 74 * Math.sqrt(process.agents / most))}px">${types.map(([type, number]) => html`<i title="${type}: ${number}" style="flex:${number};background:${colourOf(type)}"></i>`)}</span> <small>${count(process.agents)}</small></td>
+          <td><span class="bar agents" style="width:${Math.max(2, 74 * Math.sqrt(process.agents / max))}px">${types.map(([type, number]) => html`<i title="${type}: ${number}" style="flex:${number};background:${colourOf(type)}"></i>`)}</span> <small>${count(process.agents)}</small></td>
           <td><span class="bar cpu" title=${percent(process.cpu)}><i class=${process.cpu > 0.9 ? "hot" : ""} style="width:${Math.min(100, 100 * process.cpu)}%"></i></span></td>
-          <td class="n">${size(process.figures?.memory_bytes)}</td><td class="n ${process.lagS > 0.2 ? "hot" : ""}">${process.figures || process.lateS ? duration(process.lagS) : "–"}</td>
+          <td class="n">${size(process.stats?.memory_bytes)}</td><td class="n ${process.lagS > 0.2 ? "hot" : ""}">${process.stats || process.lateS ? duration(process.lagS) : "–"}</td>
           <td class="n">${count(process.runningCount)}</td></tr>`;
       })}</tbody></table></div>`;
   }
@@ -183,8 +183,8 @@ export class Page {
 
   spread(type) {
     const cells = distribution(type.latencies);
-    const most = Math.max(...cells, 1);
-    return html`<span class="spread">${cells.map((number) => html`<i style=${number ? `background:${colourOf(type.name)};opacity:${0.2 + (0.8 * number) / most}` : ""}></i>`)}</span>`;
+    const max = Math.max(...cells, 1);
+    return html`<span class="spread">${cells.map((number) => html`<i style=${number ? `background:${colourOf(type.name)};opacity:${0.2 + (0.8 * number) / max}` : ""}></i>`)}</span>`;
   }
 
   notable() {
@@ -201,15 +201,15 @@ export class Page {
     return this.chosen ?? all.find((run) => run.failed) ?? all[0];
   }
 
-  way() {
+  trace() {
     const chosen = this.shown;
     if (!chosen) return "";
-    const steps = this.cluster.way(chosen).slice(0, 12);
+    const steps = this.cluster.trace(chosen).slice(0, 12);
     const from = Math.min(...steps.map(({ run }) => run.from));
     const span = Math.max(...steps.map(({ run }) => run.from + 1_000 * run.seconds)) - from || 1;
     const processes = new Set(steps.map(({ run }) => run.process)).size;
     return html`<h2><span class="name" title=${chosen.agent}>Trace of ${chosen.agent}</span> <small>through ${processes === 1 ? "one process" : `${processes} processes`}</small></h2>
-      <div class="way">${steps.map(({ run, depth }) => html`<div title=${`${run.message}${run.error ? `: ${run.error}` : ""}`}><span style="padding-left:${12 * Math.min(depth, 6)}px"><i class="dot" style="background:${colourOf(typeOf(run.agent))}"></i>${typeOf(run.agent)} <small>${this.cluster.label(run.process)}</small></span>
+      <div class="trace">${steps.map(({ run, depth }) => html`<div title=${`${run.message}${run.error ? `: ${run.error}` : ""}`}><span style="padding-left:${12 * Math.min(depth, 6)}px"><i class="dot" style="background:${colourOf(typeOf(run.agent))}"></i>${typeOf(run.agent)} <small>${this.cluster.label(run.process)}</small></span>
         <span class="track"><i style="left:${(100 * (run.from - from)) / span}%;width:${Math.max(0.4, (100_000 * run.seconds) / span)}%;background:${run.failed ? "var(--bad)" : colourOf(typeOf(run.agent))}"></i></span>
         <span class="n">${duration(run.seconds)}</span></div>`)}</div>`;
   }

@@ -13,8 +13,8 @@ export function queuesOf(processes) {
     return queues.get(name);
   };
   for (const process of processes) {
-    for (const now of process.figures?.queues ?? []) {
-      const before = process.looks[0].queues?.find((one) => one.to === now.to);
+    for (const now of process.stats?.queues ?? []) {
+      const before = process.samples[0].queues?.find((one) => one.to === now.to);
       const sum = queue(now.to);
       sum.depth += now.depth;
       sum.running += now.running;
@@ -23,7 +23,7 @@ export function queuesOf(processes) {
       sum.refused += now.refused - (before?.refused ?? 0);
       merge(sum.waits, since(before, now));
     }
-    for (const backlog of process.figures?.backlogs ?? []) {
+    for (const backlog of process.stats?.backlogs ?? []) {
       if (!backlog.depth) continue;
       const sum = queue(backlog.to); // every host reports the same stored queue
       sum.jobs = Math.max(sum.jobs, backlog.depth);
@@ -33,7 +33,7 @@ export function queuesOf(processes) {
   return [...queues.values()].sort((a, b) => a.name.localeCompare(b.name));
 }
 
-// See Cluster.judge.
+// See Cluster.diagnose.
 export function alertsOf({ name, depth, oldestS, refused, jobs, oldestJobS }) {
   const alerts = [];
   const warn = (kind, weight, title, text) => alerts.push({ level: "warn", kind, weight, title, text });

@@ -6,7 +6,7 @@ import { count, duration } from "./format.js";
 const SHORT_SPAN_S = 20;
 const LONG_SPAN_S = 60; // once a handler takes half of the short span
 const LABEL = 150;
-const LEAST = 15; // pixels for a process
+const MIN_ROW_HEIGHT = 15; // pixels for a process
 const LANE = 6; // pixels at most
 const LANES_HEIGHT = 180; // shared by all lanes
 const CROWDED = 60; // lanes, above which they share twice that height
@@ -30,7 +30,7 @@ export class Timeline {
     this.canvas = document.createElement("canvas");
     this.canvas.className = "timeline";
     this.canvas.setAttribute("role", "img");
-    this.canvas.addEventListener("mousemove", (event) => (this.canvas.title = this.words(this.at(event))));
+    this.canvas.addEventListener("mousemove", (event) => (this.canvas.title = this.tooltip(this.at(event))));
     this.canvas.addEventListener("click", (event) => {
       const bar = this.at(event);
       if (bar) choose(bar.run);
@@ -44,7 +44,7 @@ export class Timeline {
     return this.bars.findLast((bar) => x >= bar.x - 1 && x <= bar.x + bar.width + 1 && y >= bar.y && y <= bar.y + bar.pitch);
   }
 
-  words(bar) {
+  tooltip(bar) {
     if (!bar) return "";
     const { run } = bar;
     return `${run.agent} on ${run.process}: ${run.message}, ${duration(run.seconds)}${run.error ? `\n${run.error}` : ""}`;
@@ -62,7 +62,7 @@ export class Timeline {
     const rows = processes.map((process) => ({ process, ...inLanes(runs.get(process.node), x) }));
     const lanes = rows.reduce((sum, row) => sum + row.lanes + 1, 0);
     const shared = lanes > CROWDED ? 2 * LANES_HEIGHT : LANES_HEIGHT;
-    const height = shared + LEAST * rows.length + 20;
+    const height = shared + MIN_ROW_HEIGHT * rows.length + 20;
     const scale = window.devicePixelRatio || 1;
     this.canvas.width = width * scale;
     this.canvas.height = height * scale;
@@ -79,8 +79,8 @@ export class Timeline {
     this.bars = [];
     let top = 0;
     for (const row of rows) {
-      const rowHeight = LEAST + (shared * (row.lanes + 1)) / lanes;
-      const hasCount = rowHeight >= 2 * LEAST;
+      const rowHeight = MIN_ROW_HEIGHT + (shared * (row.lanes + 1)) / lanes;
+      const hasCount = rowHeight >= 2 * MIN_ROW_HEIGHT;
       draw.fillStyle = ground;
       draw.fillRect(LABEL, top + 1, width - LABEL, rowHeight - 2);
       draw.textAlign = "left";

@@ -1,7 +1,7 @@
-"""Counts the messages of one process, always: by agent type and message, with the time that handlers take.
+"""Counts the messages of one process by agent type and message class, with their durations. It is always on.
 
-It has to cost next to nothing, so a message adds to a few numbers of its row, and nothing else is done until somebody
-asks. *Rejected:* OpenTelemetry's histograms, which take ten times as long for each record.
+It has to cost next to nothing, so a message adds to a few numbers of its row, and nothing else is done until a
+poll. *Rejected:* OpenTelemetry's histograms, which take ten times as long for each record.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from zmqagents.runtime.telemetry.runs import Runs
 from zmqagents.runtime.telemetry.stats import Lag, Row
 from zmqagents.runtime.telemetry.watchdog import Watchdog
 
-MAX_ROWS = 1_000  # in each table, and as many topic types; what comes then is counted in one row for all others
-MAX_KEYS = 10_000  # of names as they came, with their UUIDs
+MAX_ROWS = 1_000  # in each table, and as many topic types; the rest share one row
+MAX_KEYS = 10_000  # of raw names, which may contain UUIDs
 MAX_ERRORS = 20  # classes of exceptions in each row
 OTHERS = "(others)"
 LAG_S = 5.0  # for how long the longest lag is reported, at least
@@ -29,13 +29,13 @@ whether it is a call."""
 
 
 class Tally:
-    """The messages of one row that ended alike: how many, and how long they took."""
+    """The messages of one row with the same outcome: their number and durations."""
 
     __slots__ = ("begun", "count", "errors", "histogram_us", "total_s")
 
     def __init__(self) -> None:
         self.begun = 0
-        """How many have begun, including those that ended with an exception."""
+        """How many have started, including those that ended with an exception."""
         self.total_s = 0.0
         self.count = 0
         self.histogram_us: defaultdict[int, int] = defaultdict(int)
@@ -43,7 +43,7 @@ class Tally:
         """Those that ended with an exception, by the name of its class."""
 
     def add(self, taken_s: float) -> None:
-        """One has ended."""
+        """Record the duration of one that has ended."""
         self.total_s += taken_s
         self.count += 1
         self.histogram_us[BINS_US[bisect_right(BIN_ENDS_S, taken_s)]] += 1
@@ -75,8 +75,8 @@ class Tally:
         return found
 
 
-class Table(dict[Key, Tally]):
-    """The tallies of one kind, by names as they come. ``table[key]`` makes what is missing."""
+class TallyTable(dict[Key, Tally]):
+    """The tallies of one kind, by raw names. ``table[key]`` creates a missing one."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -97,7 +97,7 @@ class Table(dict[Key, Tally]):
         return not any(tally.running for tally in list(self._rows.values()))
 
     def rows(self) -> list[Row]:
-        """What was counted, as others read it."""
+        """The tallies as rows of ``Stats``."""
         found = []
         for (sender, place, message, is_call), tally in list(self._rows.items()):
             kind = "call" if is_call else "event"
@@ -114,7 +114,7 @@ def _row(row: Row, tally: Tally) -> Row:
 
 
 class LagMeter:
-    """How late the event loop calls a timer that is always there."""
+    """Measures how late the event loop runs a periodic timer."""
 
     def __init__(self) -> None:
         self._tally = Tally()
@@ -122,35 +122,35 @@ class LagMeter:
         self._longest_s = self._before_s = 0.0
 
     def add(self, late_s: float) -> None:
-        """The timer was called so late."""
+        """Record the delay of one tick."""
         late_s = max(late_s, 0.0)
         self._tally.add(late_s)
-        self._turn()
+        self._rotate()
         self._longest_s = max(self._longest_s, late_s)
 
-    def _turn(self) -> None:
+    def _rotate(self) -> None:
         now_s = monotonic()
         if now_s - self._since_s >= LAG_S:
             self._before_s = self._longest_s if now_s - self._since_s < 2 * LAG_S else 0.0
             self._since_s, self._longest_s = now_s, 0.0
 
     def lag(self) -> Lag:
-        """What was measured."""
-        self._turn()
+        """The lag for ``Stats``."""
+        self._rotate()
         buckets = self._tally.buckets
         longest_s = max(self._longest_s, self._before_s)
         return Lag(round(longest_s, 6), sum(buckets), round(self._tally.total_s, 6), buckets)
 
 
 class Counts:
-    """All that one runtime counts; it goes on when the runtime stops and starts again."""
+    """All counters of one runtime. They survive a stop and restart."""
 
     def __init__(self) -> None:
-        self.handled = Table()
+        self.handled = TallyTable()
         """What the agents of this process have handled."""
-        self.called = Table()
+        self.called = TallyTable()
         """Calls to other processes, and those that reached nobody, as their callers saw them."""
-        self.published = Table()
+        self.published = TallyTable()
         """Events, by topic type. Only their number counts."""
         self.lag = LagMeter()
         self.runs = Runs()
@@ -161,7 +161,7 @@ class Counts:
         """By topic type."""
 
     def loop_turned(self, late_s: float) -> None:
-        """The event loop has called a timer so late."""
+        """Record a tick of the event loop's periodic timer, and its delay."""
         self.held.turned()
         self.lag.add(late_s)
 

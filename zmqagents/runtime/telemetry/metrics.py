@@ -2,7 +2,7 @@
 
 Names, units and attributes are those of OpenTelemetry's semantic conventions where these have one:
 https://opentelemetry.io/docs/specs/semconv/rpc/ and https://opentelemetry.io/docs/specs/semconv/messaging/. The rest
-begins with ``zmqagents.``.
+start with ``zmqagents.``.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ AGENT, MESSAGE, SENDER = "zmqagents.agent.type", "zmqagents.message.type", "zmqa
 Attributes: TypeAlias = "tuple[tuple[str, str], ...]"
 
 
-class Kind(Enum):
+class MetricKind(Enum):
     """What a metric's values are."""
 
     COUNTER = auto()  # it only grows
@@ -30,19 +30,21 @@ class Kind(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Times:
-    """How long things took."""
+class Durations:
+    """A histogram of durations."""
 
     count: int
     total_s: float
     buckets: list[int]
     """One for each of ``BOUNDS_S``, and one above."""
 
-    def __add__(self, other: Times) -> Times:
-        return Times(self.count + other.count, self.total_s + other.total_s, [*map(add, self.buckets, other.buckets)])
+    def __add__(self, other: Durations) -> Durations:
+        return Durations(
+            self.count + other.count, self.total_s + other.total_s, [*map(add, self.buckets, other.buckets)]
+        )
 
 
-ValueT = TypeVar("ValueT", int, Times)
+ValueT = TypeVar("ValueT", int, Durations)
 
 
 class Metric(NamedTuple):
@@ -51,9 +53,9 @@ class Metric(NamedTuple):
     name: str
     unit: str
     """As UCUM writes it: ``s``, ``By``, ``{call}``."""
-    kind: Kind
+    kind: MetricKind
     text: str
-    values: Mapping[Attributes, float | Times]
+    values: Mapping[Attributes, float | Durations]
 
 
 def metrics_of(stats: Stats) -> list[Metric]:
@@ -78,18 +80,18 @@ def metrics_of(stats: Stats) -> list[Metric]:
         Metric(
             "zmqagents.dead_letters",
             "{event}",
-            Kind.COUNTER,
+            MetricKind.COUNTER,
             "Undeliverable events.",
             _by("messaging.destination.name", stats.dead_letters),
         ),
         Metric(
             "zmqagents.event_loop.lag",
             "s",
-            Kind.HISTOGRAM,
+            MetricKind.HISTOGRAM,
             "Delay of the event loop's timers.",
-            {(): _as_times(lag)},
+            {(): _as_durations(lag)},
         ),
-        Metric("process.cpu.time", "s", Kind.COUNTER, "CPU time.", {(): stats.cpu_s}),
+        Metric("process.cpu.time", "s", MetricKind.COUNTER, "CPU time.", {(): stats.cpu_s}),
         _gauge("process.memory.usage", "By", "Memory in use.", {(): stats.memory_bytes}),
     ]
 
@@ -98,12 +100,14 @@ def _queues(queues: list[Queue]) -> list[Metric]:
     depths = _by(AGENT, {queue.to: queue.depth for queue in queues})
     ages: dict[Attributes, float] = {((AGENT, queue.to),): queue.oldest_s for queue in queues}
     refused = _by(AGENT, {queue.to: queue.refused for queue in queues})
-    waits = _sums((((AGENT, queue.to),), _as_times(queue)) for queue in queues)
+    waits = _sums((((AGENT, queue.to),), _as_durations(queue)) for queue in queues)
     return [
         _gauge("zmqagents.queue.depth", "{message}", "Messages that wait for a concurrency limit.", depths),
         _gauge("zmqagents.queue.oldest_age", "s", "How long the oldest queued message has waited.", ages),
-        Metric("zmqagents.queue.wait.duration", "s", Kind.HISTOGRAM, "Time waited for a concurrency limit.", waits),
-        Metric("zmqagents.queue.refused", "{call}", Kind.COUNTER, "Calls that a full queue refused.", refused),
+        Metric(
+            "zmqagents.queue.wait.duration", "s", MetricKind.HISTOGRAM, "Time waited for a concurrency limit.", waits
+        ),
+        Metric("zmqagents.queue.refused", "{call}", MetricKind.COUNTER, "Calls that a full queue refused.", refused),
     ]
 
 
@@ -139,16 +143,18 @@ def _failed(row: Row, *attributes: tuple[str, str]) -> Attributes:
 
 
 def _times(name: str, text: str, rows: Iterable[Row], attributes: Callable[[Row], Attributes]) -> Metric:
-    times = _sums((attributes(row), _as_times(row)) for row in rows if row.count)
-    return Metric(name, "s", Kind.HISTOGRAM, text, times)
+    times = _sums((attributes(row), _as_durations(row)) for row in rows if row.count)
+    return Metric(name, "s", MetricKind.HISTOGRAM, text, times)
 
 
-def _as_times(row: Row | Lag | Queue) -> Times:
-    return Times(row.count, row.total_s, row.buckets + [0] * (len(BOUNDS_S) + 1 - len(row.buckets)))
+def _as_durations(row: Row | Lag | Queue) -> Durations:
+    return Durations(row.count, row.total_s, row.buckets + [0] * (len(BOUNDS_S) + 1 - len(row.buckets)))
 
 
 def _count(name: str, unit: str, text: str, rows: Iterable[Row], attributes: Callable[[Row], Attributes]) -> Metric:
-    return Metric(name, unit, Kind.COUNTER, text, _sums((attributes(row), row.count) for row in rows if row.count))
+    return Metric(
+        name, unit, MetricKind.COUNTER, text, _sums((attributes(row), row.count) for row in rows if row.count)
+    )
 
 
 def _sums(values: Iterable[tuple[Attributes, ValueT]]) -> dict[Attributes, ValueT]:
@@ -159,8 +165,8 @@ def _sums(values: Iterable[tuple[Attributes, ValueT]]) -> dict[Attributes, Value
     return found
 
 
-def _gauge(name: str, unit: str, text: str, values: Mapping[Attributes, float | Times]) -> Metric:
-    return Metric(name, unit, Kind.GAUGE, text, values)
+def _gauge(name: str, unit: str, text: str, values: Mapping[Attributes, float | Durations]) -> Metric:
+    return Metric(name, unit, MetricKind.GAUGE, text, values)
 
 
 def _by(attribute: str, counts: Mapping[str, int]) -> dict[Attributes, int]:

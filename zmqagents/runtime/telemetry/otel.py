@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 
 from zmqagents._extras import importing_extra
 from zmqagents._version import __version__
-from zmqagents.runtime.telemetry.metrics import Kind, Metric, Times, metrics_of
+from zmqagents.runtime.telemetry.metrics import Durations, Metric, MetricKind, metrics_of
 from zmqagents.runtime.telemetry.stats import BOUNDS_S, Stats
 
 with importing_extra("otel"):
@@ -19,10 +19,10 @@ _CUMULATIVE = sdk.AggregationTemporality.CUMULATIVE
 
 
 class StatsProducer(MetricProducer):
-    """Asks for the statistics whenever a reader collects; before the runtime is started, ``take`` gives None."""
+    """Samples the statistics whenever a reader collects. ``take`` returns None before the runtime starts."""
 
     def __init__(self, take: Callable[[float], Stats | None]) -> None:
-        """``take`` may be called from any thread, and raises TimeoutError after so many seconds."""
+        """``take`` may be called from any thread, and raises TimeoutError after the given seconds."""
         self._take = take
 
     def produce(self, timeout_millis: float = 10_000) -> Iterable[sdk.ScopeMetrics]:
@@ -37,21 +37,21 @@ class StatsProducer(MetricProducer):
 
 def _metric(metric: Metric, times: tuple[int, int]) -> sdk.Metric:
     data: sdk.Sum | sdk.Gauge | sdk.Histogram
-    if metric.kind is Kind.HISTOGRAM:
+    if metric.kind is MetricKind.HISTOGRAM:
         data = sdk.Histogram([*_histograms(metric, times)], _CUMULATIVE)
     else:
         points = [
             sdk.NumberDataPoint(dict(attributes), *times, value)
             for attributes, value in metric.values.items()
-            if not isinstance(value, Times)
+            if not isinstance(value, Durations)
         ]
-        data = sdk.Gauge(points) if metric.kind is Kind.GAUGE else sdk.Sum(points, _CUMULATIVE, is_monotonic=True)
+        data = sdk.Gauge(points) if metric.kind is MetricKind.GAUGE else sdk.Sum(points, _CUMULATIVE, is_monotonic=True)
     return sdk.Metric(metric.name, metric.text, metric.unit, data)
 
 
 def _histograms(metric: Metric, times: tuple[int, int]) -> Iterable[sdk.HistogramDataPoint]:
     for attributes, value in metric.values.items():
-        if isinstance(value, Times):
+        if isinstance(value, Durations):
             yield sdk.HistogramDataPoint(
                 dict(attributes),
                 *times,

@@ -6,9 +6,10 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from zmqagents._extras import install_hint
 from zmqagents._platform.forking import close_in_children, tcp_sockets
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.telemetry.metrics import Kind, Metric, Times, metrics_of
+from zmqagents.runtime.telemetry.metrics import Durations, Metric, MetricKind, metrics_of
 from zmqagents.runtime.telemetry.stats import BOUNDS_S, Stats
 
 logger = logging.getLogger("zmqagents")
@@ -20,17 +21,17 @@ class PrometheusPage:
     """Serves the metrics until ``close``. ``take`` is called in a thread, and raises TimeoutError if it takes long."""
 
     def __init__(self, address: str, take: Callable[[], Stats]) -> None:
-        """Raises ConfigError if prometheus_client is missing. A port that is taken is logged: agents work without."""
+        """Raises ConfigError if prometheus_client is missing. A port in use is only logged, so agents still run."""
         try:
             from prometheus_client import CollectorRegistry, start_http_server  # noqa: PLC0415 - an extra
         except ImportError:
             raise ConfigError(
-                f"metrics={address!r} needs the package prometheus_client: pip install 'zmqagents[prometheus]'"
+                f"metrics={address!r} needs the package prometheus_client; {install_hint('prometheus')}"
             ) from None
         self._take = take
         self._server: Any = None
         self.url = ""
-        """Where it is; empty if the port was taken."""
+        """Empty if the port was in use."""
         registry = CollectorRegistry(auto_describe=False)
         registry.register(self)
         host, _, port = address.rpartition(":")
@@ -55,7 +56,7 @@ class PrometheusPage:
         return [] if self._server is None else tcp_sockets([self._server.server_address])
 
     def collect(self) -> Iterator[Any]:
-        """See prometheus_client's Collector. While the event loop is blocked, there is nothing but that it is."""
+        """See prometheus_client's Collector. While the event loop is blocked, only that fact is reported."""
         from prometheus_client.core import GaugeMetricFamily  # noqa: PLC0415 - an extra
 
         try:
@@ -80,9 +81,9 @@ def _family(metric: Metric) -> Any:
     )
 
     families = {
-        Kind.COUNTER: CounterMetricFamily,
-        Kind.GAUGE: GaugeMetricFamily,
-        Kind.HISTOGRAM: HistogramMetricFamily,
+        MetricKind.COUNTER: CounterMetricFamily,
+        MetricKind.GAUGE: GaugeMetricFamily,
+        MetricKind.HISTOGRAM: HistogramMetricFamily,
     }
     names = list(dict.fromkeys(name for attributes in metric.values for name, _ in attributes))
     unit = _UNITS.get(metric.unit, "")
@@ -90,7 +91,7 @@ def _family(metric: Metric) -> Any:
     for attributes, value in metric.values.items():
         given = dict(attributes)
         labels = [given.get(name, "") for name in names]
-        if isinstance(value, Times):
+        if isinstance(value, Durations):
             family.add_metric(labels, buckets=_cumulative(value), sum_value=value.total_s)
         else:
             family.add_metric(labels, value)
@@ -101,7 +102,7 @@ def _plain(name: str) -> str:
     return name.replace(".", "_")
 
 
-def _cumulative(times: Times) -> list[tuple[str, int]]:
+def _cumulative(times: Durations) -> list[tuple[str, int]]:
     found = []
     count = 0
     for bound, more in zip([*map(str, BOUNDS_S), "+Inf"], times.buckets, strict=True):

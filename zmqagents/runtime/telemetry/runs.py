@@ -23,24 +23,24 @@ WATCHED_S = 10.0  # after the last poll, recording ends
 MAX_ENDED = 2_000  # some 400 KB as JSON, if a viewer has not polled for long
 MAX_RUNNING = 500  # reported at a time, the oldest first
 SLOT_S = 0.1
-MAX_IN_SLOT = 20  # of each sort that end within SLOT_S
+MAX_IN_SLOT = 20  # of each category that end within SLOT_S
 SLOW_S = 0.05
 LONG_S = 1.0  # viewers have seen such a handler running, so they get its end too, up to MAX_RUNNING a slot
 MAX_ERROR_CHARS = 200
 
 
-Begun: TypeAlias = tuple[AgentKey, type, MessageContext, float]
-"""Agent, message class, context and start time of a running handler. A plain tuple: one is made for every message."""
+Started: TypeAlias = tuple[AgentKey, type, MessageContext, float]
+"""Agent, message class, context and start time of a running handler. A plain tuple, as every message needs one."""
 
 
 class Runs:
-    """The runs of one process. Each is known by an object of its own, which is any."""
+    """The runs of one process. Each is identified by its handler object."""
 
     def __init__(self) -> None:
         self.watched = False
         """Whether ended runs are to be recorded."""
         self._until_s = 0.0
-        self._running: dict[object, Begun] = {}
+        self._running: dict[object, Started] = {}
         self._ended: deque[document.Run] = deque(maxlen=MAX_ENDED)
         self._last = 0
         self._left_out = 0
@@ -48,19 +48,19 @@ class Runs:
         self._in_slot: Counter[str] = Counter()
 
     def begin(self, handler: object, agent: AgentKey, message: Any, context: MessageContext) -> float:
-        """A handler begins. Returns the time."""
+        """Record the start of a handler. Returns the time."""
         began_s = monotonic()
         self._running[handler] = agent, type(message), context, began_s
         return began_s
 
     def end(self, handler: object, error: BaseException | None, chain: ChainId | None) -> None:
-        """It has ended; ``chain`` is that of its calls."""
+        """Record its end; ``chain`` is that of its calls."""
         run = self._running.pop(handler, None)
         if run is None or not self.watched:
             return
         now_s = monotonic()
         if now_s > self._until_s:
-            self._stop_if_alone(now_s)
+            self._stop_if_unwatched(now_s)
             return
         if not self._is_sampled(now_s, now_s - run[-1], error):
             self._left_out += 1
@@ -78,26 +78,26 @@ class Runs:
         if slot != self._slot:
             self._slot, self._in_slot = slot, Counter()
         speed = "long" if taken_s >= LONG_S else "slow" if taken_s >= SLOW_S else "fast"
-        sort = speed if error is None or isinstance(error, CancelledError) else "failed"
-        self._in_slot[sort] += 1
-        return self._in_slot[sort] <= (MAX_RUNNING if speed == "long" else MAX_IN_SLOT)
+        category = speed if error is None or isinstance(error, CancelledError) else "failed"
+        self._in_slot[category] += 1
+        return self._in_slot[category] <= (MAX_RUNNING if speed == "long" else MAX_IN_SLOT)
 
-    def _stop_if_alone(self, now_s: float) -> None:
+    def _stop_if_unwatched(self, now_s: float) -> None:
         if self.watched and now_s > self._until_s:
             self.watched = False
             self._ended.clear()
 
     def since(self, last: int) -> document.Runs:
-        """The runs that ended after that of number ``last``, and those under way. Recording goes on for a while."""
+        """The runs that ended after number ``last``, and those still running. Recording continues for a while."""
         now_s = monotonic()
-        self._stop_if_alone(now_s)
+        self._stop_if_unwatched(now_s)
         self.watched, self._until_s = True, now_s + WATCHED_S
         ended = [run for run in self._ended if run.number > last]
         running = [self._report(run, now_s) for run, _ in zip(self._running.values(), range(MAX_RUNNING), strict=False)]
         return document.Runs(self._last, ended, running, self._left_out)
 
     @staticmethod
-    def _report(run: Begun, now_s: float) -> document.Run:
+    def _report(run: Started, now_s: float) -> document.Run:
         agent, message_class, context, began_s = run
         taken_s = now_s - began_s
         began_ms = round((time.time() - taken_s) * 1_000, 1)

@@ -18,7 +18,7 @@ from opentelemetry.context import Context
 from opentelemetry.trace import Span, SpanKind, Status, StatusCode
 
 from zmqagents.runtime.identities import without_uuids
-from zmqagents.runtime.telemetry.trace_parent import PassedOn
+from zmqagents.runtime.telemetry.trace_parent import UnsampledParent
 
 SYSTEM = "zmqagents"
 
@@ -29,7 +29,7 @@ _PARENT_BASED = re.compile(
 )
 
 
-class Ending(AbstractContextManager[None]):
+class EndingSpan(AbstractContextManager[None]):
     """Ends a span as the ``with`` block ends."""
 
     __slots__ = ("_span",)
@@ -52,8 +52,8 @@ class Ending(AbstractContextManager[None]):
         span.end()
 
 
-class Current(Ending):
-    """The same, and its context is the current one in the block."""
+class CurrentSpan(EndingSpan):
+    """Also makes the span current within the block."""
 
     __slots__ = ("_context", "_token")
 
@@ -94,7 +94,7 @@ class Spans:
             return _NOTHING
         attributes = {"messaging.operation.name": "publish", "messaging.operation.type": "send"}
         attributes["messaging.destination.name"] = topic.type
-        return Current(self._start(SpanKind.PRODUCER, topic.type, message, here, attributes), here)
+        return CurrentSpan(self._start(SpanKind.PRODUCER, topic.type, message, here, attributes), here)
 
     def handling(
         self, agent: AgentId, message: object, context: MessageContext, origin: Context | None, body: str | None
@@ -102,22 +102,24 @@ class Spans:
         """Around a handler; ``origin`` is the sender's context if it came from another process."""
         started_in = contexts.get_current() if origin is None else origin
         if self.skips_unsampled and _is_unsampled(started_in):
-            return Current(trace.get_current_span(started_in), started_in)
+            return CurrentSpan(trace.get_current_span(started_in), started_in)
         attributes = {"zmqagents.agent": str(agent)}
         if context.sender is not None:
             attributes["zmqagents.sender"] = str(context.sender)
         if body is not None:
             attributes["zmqagents.message.body"] = body
         if context.is_rpc:
-            return Current(self._start(SpanKind.SERVER, agent.type, message, started_in, attributes), started_in)
+            return CurrentSpan(self._start(SpanKind.SERVER, agent.type, message, started_in, attributes), started_in)
         attributes["messaging.operation.name"] = attributes["messaging.operation.type"] = "process"
         attributes["messaging.consumer.group.name"] = agent.type
         if context.topic_id is not None:
             attributes["messaging.destination.name"] = context.topic_id.type
-        return Current(self._start(SpanKind.CONSUMER, agent.type, message, started_in, attributes), started_in)
+        return CurrentSpan(self._start(SpanKind.CONSUMER, agent.type, message, started_in, attributes), started_in)
 
-    def _start(self, kind: SpanKind, place: str, message: object, context: Context, attributes: dict[str, str]) -> Span:
-        name = f"{without_uuids(place)}/{type(message).__name__}"
+    def _start(
+        self, kind: SpanKind, destination: str, message: object, context: Context, attributes: dict[str, str]
+    ) -> Span:
+        name = f"{without_uuids(destination)}/{type(message).__name__}"
         attributes["service.instance.id"] = self._instance_id
         if kind in _CALLS:
             attributes["rpc.system.name"], attributes["rpc.method"] = SYSTEM, name
@@ -134,11 +136,11 @@ def _drops_unsampled(sampler: Any) -> bool:
 
 
 def _is_unsampled(context: Context) -> bool:
-    """Whether the context belongs to a trace of which nothing is recorded."""
+    """Whether the context's span is valid and not sampled."""
     if not context:
         return False
     span = trace.get_current_span(context)
-    if type(span) is PassedOn:
+    if type(span) is UnsampledParent:
         return True
     parent = span.get_span_context()
     return parent.is_valid and not parent.trace_flags.sampled

@@ -40,7 +40,7 @@ class Row(Struct, omit_defaults=True):
     error: str = ""
     """The class of the exception that they ended with; empty for those that succeeded."""
     running: int = 0
-    """How many have not ended; only where ``error`` is empty."""
+    """How many are still running; only where ``error`` is empty."""
     count: int = 0
     """How many have ended."""
     total_s: float = 0.0
@@ -183,7 +183,7 @@ class Stats(Struct):
     now_ms: int = 0
     """When the sample was taken, by its own clock, in milliseconds since 1970."""
     cpu_s: float = 0.0
-    """The CPU time that the process has taken so far."""
+    """The CPU time that the process has used so far."""
     memory_bytes: int = 0
     """Resident memory; 0 if unknown."""
     lag: Lag = field(default_factory=Lag)

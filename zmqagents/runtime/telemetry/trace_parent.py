@@ -1,7 +1,7 @@
 """``traceparent`` of W3C Trace Context, by hand where nothing else travels with a message.
 
 OpenTelemetry's propagators take three times as long, which each message pays twice, also if its trace isn't sampled.
-Of such a trace, the text goes on as it came (``PassedOn``), and is read only if somebody asks for its ids.
+The header of such a trace is propagated unchanged (``UnsampledParent``), and parsed only if its ids are needed.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 _PARENT = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})")
 _UNSAMPLED = tuple("02468ace")  # the last digit of its flags, whose first bit says that it is sampled
-_USUAL = {TraceContextTextMapPropagator, W3CBaggagePropagator}
+_DEFAULT_PROPAGATORS = {TraceContextTextMapPropagator, W3CBaggagePropagator}
 
 
-def is_usual(propagator: TextMapPropagator) -> bool:
+def is_default_propagator(propagator: TextMapPropagator) -> bool:
     """Whether it is OpenTelemetry's default: W3C Trace Context and Baggage."""
     parts = getattr(propagator, "_propagators", ()) if isinstance(propagator, CompositePropagator) else ()
-    return {type(part) for part in parts} == _USUAL
+    return {type(part) for part in parts} == _DEFAULT_PROPAGATORS
 
 
-class PassedOn(trace.NonRecordingSpan):
+class UnsampledParent(trace.NonRecordingSpan):
     """The span of a sender whose trace isn't sampled."""
 
     def __init__(self, carrier: dict[str, str]) -> None:
@@ -39,17 +39,17 @@ class PassedOn(trace.NonRecordingSpan):
         return _read(self.carrier) or trace.INVALID_SPAN_CONTEXT
 
     def __repr__(self) -> str:
-        return f"PassedOn({self.get_span_context()!r})"
+        return f"UnsampledParent({self.get_span_context()!r})"
 
 
 def is_unsampled(carrier: Mapping[str, str]) -> bool:
-    """Whether there is nothing in it but a ``traceparent`` of a trace that isn't sampled."""
+    """Whether it holds only the ``traceparent`` of a trace that isn't sampled."""
     return len(carrier) == 1 and carrier.get("traceparent", "").endswith(_UNSAMPLED)
 
 
 def parent_of(span: trace.Span) -> dict[str, str] | None:
-    """The span as a carrier; None if it isn't valid, or if it has more than fits there."""
-    if type(span) is PassedOn:
+    """The span as a carrier; None if it isn't valid, or has a trace state."""
+    if type(span) is UnsampledParent:
         return span.carrier
     trace_id, span_id, _, flags, state, is_valid = span.get_span_context()
     if not is_valid or state:

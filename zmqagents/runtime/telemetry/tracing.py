@@ -21,8 +21,14 @@ from opentelemetry.context import Context, attach, detach, get_current
 from opentelemetry.propagate import extract, get_global_textmap, inject
 from opentelemetry.trace import Link, NoOpTracerProvider, ProxyTracerProvider, SpanKind, TracerProvider
 
-from zmqagents.runtime.telemetry.spans import Current, Ending, Spans
-from zmqagents.runtime.telemetry.trace_parent import PassedOn, is_unsampled, is_usual, origin_of, parent_of
+from zmqagents.runtime.telemetry.spans import CurrentSpan, EndingSpan, Spans
+from zmqagents.runtime.telemetry.trace_parent import (
+    UnsampledParent,
+    is_default_propagator,
+    is_unsampled,
+    origin_of,
+    parent_of,
+)
 
 Operation: TypeAlias = Literal["create", "send", "publish", "intercept", "process", "ack"]
 Destination: TypeAlias = AgentId | TopicId | str | None
@@ -43,14 +49,14 @@ class Telemetry:
         self._as_autogen = style == "autogen"
         self._with_messages = style == "with_messages"
         self._tracer: trace.Tracer = trace.NoOpTracer()
-        self._is_usual = False
+        self._has_default_propagator = False
         self.enabled = self.acknowledges = False
         self.refresh("")
 
     def refresh(self, instance_id: str) -> None:
         """Check whether the process has a tracer provider by now; called when the runtime starts."""
         if os.environ.get("AUTOGEN_DISABLE_RUNTIME_TRACING") != "true":
-            self._is_usual = is_usual(get_global_textmap())
+            self._has_default_propagator = is_default_propagator(get_global_textmap())
             provider = self._provider or trace.get_tracer_provider()
             self.enabled = not isinstance(provider, (NoOpTracerProvider, ProxyTracerProvider))
             self.acknowledges = self.enabled and self._as_autogen
@@ -93,23 +99,23 @@ class Telemetry:
         )
 
     def calling(self, recipient: AgentId, message: object, *, is_here: bool) -> AbstractContextManager[Any]:
-        """Around a call, until it is answered. Within this process, the handler's own span says it all."""
+        """Around a call, until its response. Within this process, the handler's span suffices."""
         if self._as_autogen:
             return self.span("create", recipient, message=message)
         span = None if is_here else self._spans.calling(recipient, message)
-        return _NOTHING if span is None else Current(span)
+        return _NOTHING if span is None else CurrentSpan(span)
 
     def waiting(self, recipient: AgentId, message: object) -> tuple[AbstractContextManager[Any], dict[str, str] | None]:
         """As ``calling``, for a call that goes to another process at once, and its trace context for the wire.
 
-        Nothing else has a span before the answer, so this one does not become the current one, which takes time.
+        No other span starts before the response, so this one is not made current, which saves time.
         """
         if self._as_autogen:
             return self.span("create", recipient, message=message), None
         span = self._spans.calling(recipient, message)
         if span is None:
             return _NOTHING, None
-        return Ending(span) if span.is_recording() else _NOTHING, self.carrier(span)
+        return EndingSpan(span) if span.is_recording() else _NOTHING, self.carrier(span)
 
     def publishing(self, topic: TopicId, message: object) -> AbstractContextManager[Any]:
         """Around the sending of an event."""
@@ -118,7 +124,7 @@ class Telemetry:
         )
 
     def answered(self, sender: AgentId | None) -> AbstractContextManager[Any]:
-        """When a call was answered, if this ``acknowledges``: AutoGen has a span for that."""
+        """When a response arrives, if this ``acknowledges``: AutoGen has a span for that."""
         return self.span("ack", sender)
 
     def intercepting(self, handler: object) -> AbstractContextManager[Any]:
@@ -130,7 +136,7 @@ class Telemetry:
         """Whether a message needs no span, as its trace isn't sampled. If so, that trace becomes the current one."""
         if self._as_autogen or not (carrier and self._spans.skips_unsampled and is_unsampled(carrier)):
             return False
-        attach(trace.set_span_in_context(PassedOn(carrier), Context()))
+        attach(trace.set_span_in_context(UnsampledParent(carrier), Context()))
         return True
 
     def handling(
@@ -142,7 +148,7 @@ class Telemetry:
         carrier: dict[str, str] | None,
         text_of: Callable[[Any], str],
     ) -> AbstractContextManager[Any]:
-        """Around a message handler; ``text_of`` gives a message's body."""
+        """Around a message handler; ``text_of`` returns a message's body."""
         if self._as_autogen:
             return self._handling_as_autogen(agent, identity, context, carrier, text_of(message))
         body = text_of(message) if self._with_messages else None
@@ -177,7 +183,7 @@ class Telemetry:
         if not self.enabled:
             return None
         carrier: dict[str, str] = {}
-        if self._is_usual and not (get_current() and get_all()):  # an empty context has no baggage
+        if self._has_default_propagator and not (get_current() and get_all()):  # an empty context has no baggage
             traceparent = parent_of(trace.get_current_span() if span is None else span)
             if traceparent is not None:
                 return traceparent
@@ -188,7 +194,7 @@ class Telemetry:
 
 @contextmanager
 def outside_of_spans() -> Iterator[None]:
-    """What is begun in this block belongs to no trace: incoming messages would be in that of ``start`` for ever."""
+    """Tasks started in this block belong to no trace. Otherwise all incoming messages would join that of ``start``."""
     token = attach(Context())
     try:
         yield

@@ -1,7 +1,7 @@
 """Names the handler that blocks the event loop, and the line where it is.
 
-A handler that computes, or calls what blocks, keeps everything else in its process from going on. The loop can't tell
-that itself, so a thread looks whether it turns, and reads the stack of the loop's thread if it doesn't. The thread
+A handler that computes, or makes a blocking call, stalls everything else in its process. The loop can't report that
+itself, so a thread checks whether it ticks, and reads the stack of the loop's thread if it doesn't. The thread
 sleeps while no handler runs, so an idle process doesn't wake for it.
 """
 
@@ -26,10 +26,10 @@ from zmqagents.runtime.telemetry.stats import Held
 
 logger = logging.getLogger("zmqagents")
 
-HELD_S = 1.0
-REPORT_S = 10.0  # a handler that goes on is reported then, and others when they let go
+BLOCKED_S = 1.0
+REPORT_S = 10.0  # a handler that still blocks is reported then, and others when they return
 POLL_S = 0.25
-REST_S = 5.0  # without a handler; then the thread ends, also if nobody has stopped the runtime
+IDLE_S = 5.0  # without a handler; then the thread ends, also if the runtime was never stopped
 JOIN_S = 1.0  # it takes a fraction of a millisecond
 MAX_PLACES = 100
 
@@ -42,15 +42,15 @@ class Watchdog:
     """Watches the event loop of the thread that calls ``turned``."""
 
     def __init__(self, is_idle: Callable[[], bool]) -> None:
-        """``is_idle`` tells, in the watching thread, whether no handler runs."""
+        """``is_idle`` is called in the watching thread, and returns whether no handler runs."""
         self.wants_wake = True
-        """Whether ``wake`` has to be called when a handler begins."""
+        """Whether ``wake`` has to be called when a handler starts."""
         self._is_idle = is_idle
         self._found: dict[tuple[str, str], Held] = {}
         self._loop: Callable[[], asyncio.AbstractEventLoop | None] = lambda: None
-        """A weak reference: a loop that has ended is to be collected while the thread still looks."""
+        """A weak reference: a loop that has ended is to be collected while the thread still polls."""
         self._loop_thread = 0
-        self._turned_s = monotonic()
+        self._ticked_s = monotonic()
         self._awake = Event()
         self._thread: Thread | None = None
         self._lock = Lock()
@@ -58,19 +58,19 @@ class Watchdog:
         self._closing = Event()
 
     def turned(self) -> None:
-        """The event loop turns; to be called from it, several times a second."""
-        self._turned_s = monotonic()
+        """Record a tick. The event loop must call this several times a second."""
+        self._ticked_s = monotonic()
 
     def wake(self) -> None:
-        """A handler begins."""
+        """A handler starts."""
         self.wants_wake = False
         with self._lock:
             if not self._awake.is_set():
-                self._turned_s = monotonic()
+                self._ticked_s = monotonic()
                 self._awake.set()
             if self._thread is None or not self._thread.is_alive():
                 self._loop, self._loop_thread = weakref.ref(asyncio.get_running_loop()), get_ident()
-                self._closing, self._turned_s = Event(), monotonic()
+                self._closing, self._ticked_s = Event(), monotonic()
                 self._thread = Thread(target=self._watch, name="zmqagents-held-loop", daemon=True)
                 self._thread.start()
 
@@ -83,17 +83,17 @@ class Watchdog:
         self.wants_wake = True
 
     def found(self) -> list[Held]:
-        """Who has held the loop so far."""
+        """The handlers that have blocked the loop so far."""
         return list(self._found.values())
 
     def _watch(self) -> None:
         closing = self._closing
         while not closing.wait(POLL_S) and self._is_running():
-            if monotonic() - self._turned_s >= HELD_S:
-                self._held()
-            elif self.wants_wake and self._is_idle():  # nothing has begun since the last look
+            if monotonic() - self._ticked_s >= BLOCKED_S:
+                self._on_blocked()
+            elif self.wants_wake and self._is_idle():  # no handler has started since the last check
                 self._awake.clear()
-                if self._may_sleep() and not self._awake.wait(REST_S) and self._ends():
+                if self._may_sleep() and not self._awake.wait(IDLE_S) and self._ends():
                     return
             self.wants_wake = True
 
@@ -103,7 +103,7 @@ class Watchdog:
         return loop is not None and loop.is_running()
 
     def _ends(self) -> bool:
-        """Whether nothing has begun: then the next ``wake`` starts another thread."""
+        """Whether no handler has started: then the next ``wake`` starts another thread."""
         with self._lock:
             if not self._awake.is_set():
                 self._thread = None
@@ -112,26 +112,26 @@ class Watchdog:
     def _may_sleep(self) -> bool:
         return self.wants_wake and not self._closing.is_set()
 
-    def _held(self) -> None:
-        """The loop doesn't turn: find out who holds it, and for how long."""
-        since_s = self._turned_s
+    def _on_blocked(self) -> None:
+        """Find out which handler blocks the loop, and for how long."""
+        since_s = self._ticked_s
         frame = sys._current_frames().get(self._loop_thread)  # noqa: SLF001 - there is no other way
-        held = None if frame is None else _holder(frame)
+        held = None if frame is None else _blocker(frame)
         if held is None:
             return
         reported = False
-        while self._turned_s == since_s and self._is_running() and not self._closing.wait(POLL_S / 5):
+        while self._ticked_s == since_s and self._is_running() and not self._closing.wait(POLL_S / 5):
             if not reported and monotonic() - since_s >= REPORT_S:
                 reported = True
-                held = self._note(held, monotonic() - since_s)
-        held_s = (monotonic() if self._turned_s == since_s else self._turned_s) - since_s
+                held = self._record(held, monotonic() - since_s)
+        blocked_s = (monotonic() if self._ticked_s == since_s else self._ticked_s) - since_s
         if reported:
-            held.longest_s = max(held.longest_s, round(held_s, 1))
+            held.longest_s = max(held.longest_s, round(blocked_s, 1))
         else:
-            self._note(held, held_s)
+            self._record(held, blocked_s)
 
-    def _note(self, held: Held, held_s: float) -> Held:
-        """Count it, and log it the first time. Returns what stands for it."""
+    def _record(self, held: Held, blocked_s: float) -> Held:
+        """Count it, and log it the first time. Returns the entry for its place."""
         known = self._found.get((held.handler, held.place))
         if known is None:
             if len(self._found) >= MAX_PLACES:
@@ -143,32 +143,32 @@ class Watchdog:
                 held.handler,
                 held.to or "no agent",
                 held.message or "no message",
-                held_s,
+                blocked_s,
                 held.place,
             )
         known.count += 1
-        known.longest_s = max(known.longest_s, round(held_s, 1))
+        known.longest_s = max(known.longest_s, round(blocked_s, 1))
         known.last_ms = int(time.time() * 1_000)
         return known
 
 
-def _holder(innermost: FrameType) -> Held | None:
-    """Who runs there. None if that is the runtime itself, or the event loop, which just wakes up."""
-    theirs: list[FrameType] = []
+def _blocker(innermost: FrameType) -> Held | None:
+    """The handler on this stack. None if it is in the runtime itself, or in an event loop that is just waking up."""
+    user_frames: list[FrameType] = []
     for frame in _outwards(innermost):
         file = frame.f_code.co_filename
         if file.startswith(_OURS):
-            if not theirs:
+            if not user_frames:
                 return None
             known = frame.f_locals
             identity, message = known.get("identity"), known.get("message")
             if isinstance(identity, autogen_core.AgentId) and message is not None:
                 agent_type, agent = without_uuids(identity.type), known.get("agent")
-                return _held_by(theirs, agent_type, type(message).__name__, type(agent).__name__)
+                return _blocked_by(user_frames, agent_type, type(message).__name__, type(agent).__name__)
         elif not file.startswith(_AUTOGEN):
-            theirs.append(frame)
-    theirs = [frame for frame in theirs if not frame.f_code.co_filename.startswith(_INSTALLED)]
-    return _held_by(theirs, "", "", "") if theirs else None
+            user_frames.append(frame)
+    user_frames = [frame for frame in user_frames if not frame.f_code.co_filename.startswith(_INSTALLED)]
+    return _blocked_by(user_frames, "", "", "") if user_frames else None
 
 
 def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
@@ -177,7 +177,7 @@ def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def _held_by(frames: list[FrameType], agent_type: str, message: str, class_name: str) -> Held:
+def _blocked_by(frames: list[FrameType], agent_type: str, message: str, class_name: str) -> Held:
     """``frames`` are those of the handler and what it has called, the innermost first."""
     own = [frame for frame in frames if not frame.f_code.co_filename.startswith(_INSTALLED)] or frames
     where, handler = own[0], own[-1].f_code.co_name

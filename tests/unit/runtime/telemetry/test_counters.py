@@ -10,7 +10,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from zmqagents.runtime.identities import without_uuids
-from zmqagents.runtime.telemetry.counters import MAX_ERRORS, MAX_KEYS, MAX_ROWS, OTHERS, Counts, Table, Tally
+from zmqagents.runtime.telemetry.counters import MAX_ERRORS, MAX_KEYS, MAX_ROWS, OTHERS, Counts, Tally, TallyTable
 from zmqagents.runtime.telemetry.histogram import percentile_s
 from zmqagents.runtime.telemetry.stats import BOUNDS_S, Row
 
@@ -22,7 +22,7 @@ class Ask:
     """A message."""
 
 
-def handle(table: Table, agent_type: str, taken_s: float = 0.001, error: BaseException | None = None) -> None:
+def handle(table: TallyTable, agent_type: str, taken_s: float = 0.001, error: BaseException | None = None) -> None:
     tally = table["planner", agent_type, Ask, True]
     tally.begun += 1
     (tally if error is None else tally.failed(error)).add(taken_s)
@@ -43,7 +43,7 @@ def test_names_are_reported_without_uuids_and_control_characters(name: str, show
 
 
 def test_row_records_caller_callee_count_and_duration() -> None:
-    table = Table()
+    table = TallyTable()
     handle(table, "writer", 0.0015)
     handle(table, f"writer_{TEAM}", 0.0015)
     assert table.rows() == [
@@ -54,7 +54,7 @@ def test_row_records_caller_callee_count_and_duration() -> None:
 
 
 def test_failures_have_rows_of_their_own_by_exception() -> None:
-    table = Table()
+    table = TallyTable()
     handle(table, "writer")
     handle(table, "writer", error=KeyError("a"))
     handle(table, "writer", error=TimeoutError())
@@ -62,14 +62,14 @@ def test_failures_have_rows_of_their_own_by_exception() -> None:
 
 
 def test_handler_that_has_not_ended_is_running() -> None:
-    table = Table()
+    table = TallyTable()
     handle(table, "writer", error=KeyError("a"))
     table["planner", "writer", Ask, True].begun += 1
     assert [(row.running, row.count) for row in table.rows() if not row.error] == [(1, 0)]
 
 
 def test_rows_are_bounded_and_overflow_is_counted_together() -> None:
-    table = Table()
+    table = TallyTable()
     for number in range(MAX_ROWS + 50):
         handle(table, f"type{number}")
     rows = {row.to: row.count for row in table.rows()}
@@ -78,7 +78,7 @@ def test_rows_are_bounded_and_overflow_is_counted_together() -> None:
 
 
 def test_names_with_new_uuids_use_bounded_memory() -> None:
-    table = Table()
+    table = TallyTable()
     for number in range(MAX_KEYS + 50):
         handle(table, f"writer_{number:08x}{TEAM[8:]}")
     assert len(table) <= MAX_KEYS

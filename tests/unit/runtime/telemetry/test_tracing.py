@@ -68,5 +68,5 @@ def test_what_a_propagator_gives_that_is_no_header_is_left_out(monkeypatch: pyte
     monkeypatch.setattr("zmqagents.runtime.telemetry.tracing.inject", lambda carrier, _: carrier.update(odd))
     telemetry = Telemetry(TracerProvider())
     with telemetry.span("create", "worker"):
-        monkeypatch.setattr(telemetry, "_is_usual", False)
+        monkeypatch.setattr(telemetry, "_has_default_propagator", False)
         assert telemetry.carrier() == {"a": "1"}

@@ -1,8 +1,7 @@
-"""The page's HTTP server: the page itself, its files, and a stream of what is seen of the cluster.
+"""The page's HTTP server: the page itself, its files, and a stream of samples of the cluster.
 
-Whoever can open the page sees the names of agents and the texts of exceptions. So it answers only requests that name
-the token of its address, and whose Host is the one that it was opened with: another site's page can't reach it by a
-name of its own that leads here (DNS rebinding).
+Whoever can open the page sees the names of agents and the texts of exceptions. So a request must carry the token of
+the printed URL, and a known Host header, which defeats DNS rebinding.
 """
 
 from __future__ import annotations
@@ -27,11 +26,11 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.types import ASGIApp, Receive, Scope, Send
 
-    from zmqagents.dashboard.watching import Watch
+    from zmqagents.dashboard.feed import SampleFeed
 
 STATIC = Path(__file__).with_name("static")
 LOOPBACK = ("127.0.0.1", "localhost", "[::1]")
-GOODBYE_S = 2  # for answers that are under way when the server ends
+SHUTDOWN_S = 2  # for responses in flight when the server stops
 
 _HEADERS = [
     (b"content-security-policy", b"default-src 'self'; style-src 'self' 'unsafe-inline'; frame-ancestors 'none'"),
@@ -42,7 +41,7 @@ _HEADERS = [
 
 
 class _Guard:
-    """Refuses what is no GET, names another host, or asks for more than the page's files without the token."""
+    """Refuses other methods than GET, unknown hosts, and requests for anything but static files without the token."""
 
     def __init__(self, app: ASGIApp, hosts: Collection[str], token: str) -> None:
         self._app = app
@@ -81,29 +80,29 @@ class _Guard:
 
 
 def _name_of(host: str) -> str:
-    """A Host header without its port, in small letters."""
+    """A Host header without its port, in lower case."""
     name, _, port = host.lower().rpartition(":")
     return name if name and port.isdigit() else host.lower()
 
 
-def make_app(watch: Watch, hosts: Collection[str], token: str) -> Starlette:
+def create_app(feed: SampleFeed, hosts: Collection[str], token: str) -> Starlette:
     """The server's ASGI application, for requests to these hosts."""
 
     async def page(request: Request) -> Response:
         del request
         return Response((STATIC / "index.html").read_bytes(), media_type="text/html")
 
-    async def looks(request: Request) -> Response:
+    async def samples(request: Request) -> Response:
         del request
-        return StreamingResponse(_events(watch), media_type="text/event-stream")
+        return StreamingResponse(_events(feed), media_type="text/event-stream")
 
     async def agent(request: Request) -> Response:
-        return PlainTextResponse(await watch.place_of(request.query_params.get("id", "")))
+        return PlainTextResponse(await feed.place_of(request.query_params.get("id", "")))
 
     return Starlette(
         routes=[
             Route("/", page),
-            Route("/looks", looks),
+            Route("/looks", samples),
             Route("/agent", agent),
             Mount("/static", StaticFiles(directory=STATIC)),
         ],
@@ -111,10 +110,10 @@ def make_app(watch: Watch, hosts: Collection[str], token: str) -> Starlette:
     )
 
 
-async def _events(watch: Watch) -> AsyncIterator[bytes]:
-    async with aclosing(watch.looks()) as looks:  # type: ignore[type-var]  # an async generator
-        async for look in looks:
-            yield b"data: " + look + b"\n\n"
+async def _events(feed: SampleFeed) -> AsyncIterator[bytes]:
+    async with aclosing(feed.samples()) as samples:  # type: ignore[type-var]  # an async generator
+        async for sample in samples:
+            yield b"data: " + sample + b"\n\n"
 
 
 class _Server(uvicorn.Server):
@@ -125,17 +124,17 @@ class _Server(uvicorn.Server):
         yield
 
 
-async def serve(watch: Watch, on: socket.socket, hosts: Collection[str], token: str) -> None:
+async def serve(feed: SampleFeed, listener: socket.socket, hosts: Collection[str], token: str) -> None:
     """Serve the page on this socket until the task is cancelled."""
     mimetypes.add_type("text/javascript", ".js")  # the Windows registry may say text/plain, which browsers won't run
     config = uvicorn.Config(
-        make_app(watch, hosts, token), log_level="warning", timeout_graceful_shutdown=GOODBYE_S, lifespan="off"
+        create_app(feed, hosts, token), log_level="warning", timeout_graceful_shutdown=SHUTDOWN_S, lifespan="off"
     )
     server = _Server(config)
-    serving = asyncio.create_task(server.serve([on]))
+    serving = asyncio.create_task(server.serve([listener]))
     try:
         await asyncio.shield(serving)
     finally:
-        await watch.close()
+        await feed.close()
         server.should_exit = True
         await serving

@@ -1,0 +1,194 @@
+"""Polls the statistics of all processes of a cluster, while the page has viewers.
+
+All viewers share one poll each second, or every other second while no agent handles anything and no member changes:
+then the polls are all that the processes do. Viewers get the raw statistics: the page computes rates from
+what has changed since, so viewers don't disturb each other, and one that comes late sees the last minute.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import deque
+from collections.abc import AsyncIterator
+
+import msgspec
+from msgspec import Struct
+
+from zmqagents._tasks import create_task
+from zmqagents.admin.monitor import POLL_ERRORS
+from zmqagents.runtime.peer_info import PeerInfo
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.telemetry.stats import Stats
+
+INTERVAL_S = 1.0
+IDLE_INTERVAL_S = 2.0
+MEMBERSHIP_CHECK_S = 0.2  # of the local membership table, which costs the cluster nothing
+HISTORY = 60  # samples that a new viewer gets at once
+LATE_S = 0.8  # a process that takes longer is shown as busy, and not polled again until it responds
+POLL_TIMEOUT_S = 60.0  # a blocked process responds when it is unblocked
+
+
+class ProcessSample(Struct, omit_defaults=True):
+    """One process in one sample."""
+
+    process: str
+    node: str
+    state: str
+    path: str
+    late_s: float = 0.0
+    """For how long its response is overdue; 0 if it has responded."""
+    stats: Stats | None = msgspec.field(default=None, name="figures")
+
+
+class ClusterSample(Struct):
+    """The cluster at one moment."""
+
+    cluster: str
+    at_ms: float
+    """Milliseconds since 1970, by the clock of the dashboard."""
+    processes: list[ProcessSample]
+
+
+class SampleFeed:
+    """Samples the cluster in which ``runtime`` is a guest."""
+
+    def __init__(self, runtime: ZmqAgentRuntime, cluster: str) -> None:
+        self._runtime = runtime
+        self._cluster = cluster
+        self._viewers = 0
+        self._polling: asyncio.Task[None] | None = None
+        self._history: deque[tuple[int, bytes]] = deque(maxlen=HISTORY)
+        self._updated = asyncio.Condition()
+        self._pending: dict[str, tuple[float, asyncio.Task[Stats | None]]] = {}
+        """By node id: when the poll started, and its task."""
+        self._last_run: dict[str, int] = {}
+        self._closed = False
+
+    async def close(self) -> None:
+        """End the streams of all viewers."""
+        async with self._updated:
+            self._closed = True
+            self._updated.notify_all()
+
+    async def samples(self) -> AsyncIterator[bytes]:
+        """Each sample as JSON, for one viewer: those of the last minute first. One that is too slow misses some."""
+        self._viewers += 1
+        if self._polling is None:
+            self._polling = create_task(self._poll_forever())
+        sent = 0
+        try:
+            while not self._closed:
+                for number, sample in list(self._history):
+                    if number > sent:
+                        sent = number
+                        yield sample
+                async with self._updated:
+                    while self._newest <= sent and not self._closed:
+                        await self._updated.wait()
+        finally:
+            self._viewers -= 1
+            if not self._viewers:
+                self._stop_polling()
+
+    @property
+    def _newest(self) -> int:
+        return self._history[-1][0] if self._history else 0
+
+    def _stop_polling(self) -> None:
+        """Not async: the server cancels the task of a viewer that leaves, which would end at the first ``await``."""
+        if self._polling is not None:
+            self._polling.cancel()
+            self._polling = None
+        for _, task in self._pending.values():
+            task.cancel()
+        self._pending.clear()
+        self._history.clear()
+
+    async def _poll_forever(self) -> None:
+        while True:
+            started_s = asyncio.get_running_loop().time()
+            sample = await self._poll()
+            self._history.append((self._newest + 1, msgspec.json.encode(sample)))
+            async with self._updated:
+                self._updated.notify_all()
+            await self._until_due(sample, started_s)
+
+    async def _until_due(self, sample: ClusterSample, started_s: float) -> None:
+        """Return when it is time for the sample after this one."""
+        loop = asyncio.get_running_loop()
+        pause_s = IDLE_INTERVAL_S if _is_idle(sample) else INTERVAL_S
+        await asyncio.sleep(max(0.0, started_s + min(pause_s, INTERVAL_S) - loop.time()))
+        states = {(one.node, one.state) for one in sample.processes}
+        while loop.time() < started_s + pause_s:
+            if states != {(peer.node_id, peer.state) for peer in self._others()}:
+                return
+            await asyncio.sleep(MEMBERSHIP_CHECK_S)
+
+    def _others(self) -> list[PeerInfo]:
+        return [peer for peer in self._runtime.peers() if not peer.guest]
+
+    async def _poll(self) -> ClusterSample:
+        now_s = asyncio.get_running_loop().time()
+        peers = sorted(self._others(), key=lambda peer: peer.instance_id)
+        for peer in peers:
+            if peer.node_id not in self._pending:
+                self._pending[peer.node_id] = now_s, create_task(self._stats_of(peer))
+        if self._pending:
+            await asyncio.wait([task for _, task in self._pending.values()], timeout=LATE_S)
+        processes = [self._sample_of(peer) for peer in peers]
+        for node_id in self._pending.keys() - {peer.node_id for peer in peers}:  # it has gone
+            self._pending.pop(node_id)[1].cancel()
+        return ClusterSample(self._cluster, time.time() * 1_000, processes)
+
+    def _sample_of(self, peer: PeerInfo) -> ProcessSample:
+        process = ProcessSample(peer.instance_id, peer.node_id, peer.state, peer.path)
+        since_s, task = self._pending[peer.node_id]
+        if task.done():
+            del self._pending[peer.node_id]
+            process.stats = task.result()
+        else:
+            process.late_s = asyncio.get_running_loop().time() - since_s
+        return process
+
+    async def place_of(self, agent: str) -> str:
+        """Where an agent lives, in words. Asking doesn't create it."""
+        agent = agent if "/" in agent else f"{agent}/default"
+        agent_type = agent.partition("/")[0]
+        hosts = [peer for peer in self._runtime.peers() if agent_type in peer.agent_types]
+        if not hosts:
+            return f"no process hosts agents of type {agent_type}"
+        answers = await asyncio.gather(*(self._has(peer, agent) for peer in hosts))
+        places = [peer.instance_id for peer, has in zip(hosts, answers, strict=True) if has]
+        if places:
+            return f"{agent} is active on {' and '.join(places)}"
+        silent = [peer.instance_id for peer, has in zip(hosts, answers, strict=True) if has is None]
+        unsure = f"; {', '.join(silent)} did not respond" if silent else ""
+        return f"{agent} is not active: its next message activates it{unsure}"
+
+    async def _has(self, peer: PeerInfo, agent: str) -> bool | None:
+        """Whether the process has the agent; None if it doesn't say."""
+        try:
+            return (await self._runtime.stats(peer, agent=agent)).has_agent
+        except POLL_ERRORS:
+            return None
+
+    async def _stats_of(self, peer: PeerInfo) -> Stats | None:
+        """None for a process that can't report: it has just left, or is of another version or language."""
+        stats = None
+        with contextlib.suppress(*POLL_ERRORS):
+            stats = await self._runtime.stats(
+                peer, runs_behind=self._last_run.get(peer.node_id, 0), timeout_s=POLL_TIMEOUT_S
+            )
+        if stats is not None and stats.runs is not None:
+            self._last_run[peer.node_id] = stats.runs.last
+        return stats
+
+
+def _is_idle(sample: ClusterSample) -> bool:
+    """Whether all processes respond, and no handler has run since the last sample."""
+    runs = [process.stats.runs for process in sample.processes if process.stats is not None]
+    return not any(process.late_s for process in sample.processes) and not any(
+        run and (run.ended or run.running) for run in runs
+    )
