@@ -33,11 +33,11 @@ EXAMPLES = """examples:
   tools/bench scale --sizes 2,5,10,20,40            what one process costs as the cluster grows
   tools/bench profile                               where a call's microseconds go
 
-The peers need: pip install 'zmqagents[bench]', and for NATS: apt install nats-server. Who isn't installed is shown
-as such. Nothing is written but the files that you name.
+The peers need: pip install 'zmqagents[bench]', and for NATS: apt install nats-server. A peer that isn't installed is
+shown as such. Only the files that you name are written.
 
-exit status: 0 if everything was measured, reached or not; 1 if something could not be; 2 for wrong arguments;
-130 after Ctrl-C
+exit status: 0 if everything was measured, even if a goal was missed; 1 if a measurement failed;
+2 for wrong arguments; 130 after Ctrl-C
 """
 
 Work: TypeAlias = Callable[[Workers], Awaitable[None]]
@@ -62,11 +62,9 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--rounds", type=positive(int), metavar="N", help="default: 3")
     parser.add_argument("--seconds", type=positive(float), metavar="S", help="of each measurement (default: 3)")
+    parser.add_argument("--nodes", type=positive(int), metavar="N", help="processes in the idle cluster (default: 20)")
     parser.add_argument(
-        "--nodes", type=positive(int), metavar="N", help="processes of the cluster that idles (default: 20)"
-    )
-    parser.add_argument(
-        "--agents", type=positive(int), metavar="N", help="agents that live in one process (default: 100,000)"
+        "--agents", type=positive(int), metavar="N", help="live agents in one process (default: 100,000)"
     )
     parser.add_argument("--require-all", action="store_true", help="a peer that isn't installed is an error")
     add_outputs(parser)

@@ -9,9 +9,9 @@ die() {
   exit 1
 }
 
-# Forget what the caller's shell has set that would change what is installed, imported or run: what stays is how to
-# reach a package index (a proxy, a mirror, a certificate) and what the scripts document. PYTHONDONTWRITEBYTECODE, which
-# images for containers set, would have each of a thousand processes compile the package again.
+# Unset the caller's variables that would change what is installed, imported or run. Those for reaching a package
+# index (a proxy, a mirror, a certificate) and those that the scripts document stay. PYTHONDONTWRITEBYTECODE, which
+# container images set, would have each of a thousand processes compile the package again.
 clean_environment() {
   local name
   while IFS= read -r name; do
@@ -30,7 +30,7 @@ clean_environment() {
 }
 
 JOB_PID=""
-INTERRUPTED="" # exit status of the signal that came, empty while none did
+INTERRUPTED="" # exit status for the signal received, empty until then
 
 # A first signal asks the running job and its children to end as Ctrl-C does, a second one kills them.
 _on_signal() {
@@ -40,14 +40,14 @@ _on_signal() {
   [[ -z $JOB_PID ]] || kill -s "$signal" -- "-$JOB_PID" 2>/dev/null || true
 }
 
-# From here on SIGINT and SIGTERM end the running job, whether they came to the whole group or to this script alone.
+# From here on SIGINT and SIGTERM end the running job, whether they were sent to the whole group or only to this script.
 handle_signals() {
   trap '_on_signal 130' INT
   trap '_on_signal 143' TERM
 }
 
-# _end_group ID: returns when the process group has no process left: those that outlive its first one, which was asked
-# to end like all of them, get two seconds and are killed then.
+# _end_group ID: returns when the process group is empty. All its processes were asked to stop; those that outlive
+# the leader get two seconds and are then killed.
 _end_group() {
   for _ in {1..20}; do
     kill -0 -- "-$1" 2>/dev/null || return 0
@@ -56,10 +56,10 @@ _end_group() {
   kill -s KILL -- "-$1" 2>/dev/null || true
 }
 
-# run_job COMMAND...: runs it in a process group of its own, with nothing to read, and returns its status. Exits when a
-# signal came meanwhile, once the command has ended. (Bash runs a trap only after the command in the foreground has
-# ended, hence the background; there Python would find SIGINT ignored, hence job control. Of a signal that comes in the
-# instant in which bash begins to wait it takes note only when the next one comes: bash 5.2, once in 3,000 tries.)
+# run_job COMMAND...: runs it in its own process group, without input, and returns its status. If a signal arrived
+# meanwhile, exits once the command has ended. (Bash runs a trap only after the foreground command has ended, hence the
+# background; there Python would find SIGINT ignored, hence job control. Bash notices a signal that arrives just as it
+# starts to wait only when the next one arrives: bash 5.2, once in 3,000 tries.)
 run_job() {
   local status=0
   [[ -z $INTERRUPTED ]] || exit "$INTERRUPTED"
@@ -86,7 +86,7 @@ run_job() {
 run_quietly() {
   local output status=0
   output=$(mktemp)
-  # shellcheck disable=SC2064  # the name is wanted as it is now
+  # shellcheck disable=SC2064  # the name must expand now
   trap "rm -f -- '$output'" EXIT
   run_job "$@" >"$output" 2>&1 || status=$?
   if ((status != 0)); then

@@ -5,8 +5,8 @@
 # shellcheck disable=SC2034 # read by the scripts that source this
 BASE_PACKAGES=(python3 python3-venv)
 
-# What some tests need besides; without them those tests are skipped, and fail under ZMQAGENTS_REQUIRE_ALL=1. Where
-# Debian starts the servers among them, they listen on loopback only, and the tests don't use them but start their own.
+# Needed by some tests, which are otherwise skipped, or fail under ZMQAGENTS_REQUIRE_ALL=1. If Debian starts the
+# servers among them, they listen on loopback only; the tests don't use those, but start their own.
 # shellcheck disable=SC2034 # read by .ci/run
 TEST_PACKAGES=(chromium iproute2 libzmq5 mono-mcs nats-server nftables openssl pgbouncer postgresql redis-server shellcheck)
 TEST_PACKAGES+=(binutils-mingw-w64-x86-64 wine wine64) # for tests/windows
@@ -16,7 +16,7 @@ have() { command -v "$1" >/dev/null 2>&1; }
 # can_install: whether this user may install Debian packages here.
 can_install() { ((EUID == 0)) && have apt-get; }
 
-# missing_packages NAME...: prints those that dpkg doesn't have, one a line.
+# missing_packages NAME...: prints those that dpkg doesn't have, one per line.
 missing_packages() {
   local name
   for name in "$@"; do
@@ -27,8 +27,8 @@ missing_packages() {
 # Debian asks this program whether a service may start.
 SERVICE_POLICY=/usr/sbin/policy-rc.d
 
-# apt_install NAME...: starts no service that comes along, as the tests start servers of their own. A policy that the
-# machine has already is left alone.
+# apt_install NAME...: starts none of the packages' services, as the tests start their own servers. The machine's
+# existing policy, if any, is left alone.
 apt_install() (
   if [[ ! -e $SERVICE_POLICY ]]; then
     trap 'rm -f -- "$SERVICE_POLICY"' EXIT
@@ -38,7 +38,7 @@ apt_install() (
   apt-get install --yes --no-install-recommends "$@"
 )
 
-# install_packages NAME...: installs what is missing of them; asks apt nothing when all are there.
+# install_packages NAME...: installs the missing ones; doesn't call apt if all are installed.
 install_packages() {
   local name missing=()
   while IFS= read -r name; do missing+=("$name"); done < <(missing_packages "$@")
@@ -57,7 +57,7 @@ provide_dotnet() {
   if [[ ! -d $folder ]]; then
     have micromamba || return 0
     say "installing the .NET SDK from conda-forge into $folder"
-    rm -rf -- "$folder.new" # of a run that was interrupted
+    rm -rf -- "$folder.new" # left by an interrupted run
     run_quietly micromamba create --yes --prefix "$folder.new" --override-channels --channel conda-forge \
       'dotnet-sdk=10.*' || return
     mv -- "$folder.new" "$folder"

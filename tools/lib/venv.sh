@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # Sourced after run.sh and system.sh: the project's own virtual environment, .venv in the tree.
 #
-# An environment is good as long as the files that define it have the hash noted in it; otherwise it is built anew, so
-# that a dependency that was taken out of setup.cfg can't stay importable. One environment serves all commands: whatever
+# An environment is valid as long as the files that define it have the hash recorded in it; otherwise it is rebuilt, so
+# that a dependency that was removed from setup.cfg can't stay importable. One environment serves all commands: whatever
 # one of them has installed includes what ./tools/demo needs.
 
 PYTHON_MINIMUM="3.10"
@@ -34,7 +34,7 @@ provide_python() {
   fi
 }
 
-# definition_hash PYTHON: what the environment is made of. Not the path of PYTHON: an activated environment, or a shim
+# definition_hash PYTHON: hashes the environment's inputs. Not the path of PYTHON: an activated environment, or a shim
 # such as pyenv's, has another path and is the same Python.
 definition_hash() {
   local files=(setup.cfg pyproject.toml zmqagents/_version.py)
@@ -42,7 +42,7 @@ definition_hash() {
     { if have sha256sum; then sha256sum; else shasum -a 256; fi; } | cut -d ' ' -f 1)
 }
 
-# venv_has EXTRA HASH: whether .venv is good and has what EXTRA names ("test", "bench", or "" for the package alone).
+# venv_has EXTRA HASH: whether .venv is valid and has what EXTRA names ("test", "bench", or "" for the package alone).
 venv_has() {
   local stamp stamps=("$VENV/.installed-$1")
   [[ -n $1 ]] || stamps=("$VENV"/.installed-*)
@@ -53,7 +53,7 @@ venv_has() {
   return 1
 }
 
-# build_venv PYTHON EXTRA HASH: makes or completes .venv. Its stamp is written last, so a broken build is built again.
+# build_venv PYTHON EXTRA HASH: creates or completes .venv. Its stamp is written last, so a broken build is built again.
 build_venv() {
   local python=$1 extra=$2 hash=$3
   if ! venv_has "" "$hash"; then
@@ -64,7 +64,7 @@ build_venv() {
   say "$hash" >"$VENV/.installed-$extra"
 }
 
-# ensure_venv EXTRA: leaves a good environment in $VENV; dies with what to do if it can't.
+# ensure_venv EXTRA: leaves a valid environment in $VENV; exits with advice if it can't.
 ensure_venv() {
   local extra=$1 python hash
   provide_python || die "apt-get could not install ${BASE_PACKAGES[*]}; its output is above."

@@ -20,19 +20,19 @@ EXAMPLES = """topologies:
 {topologies}
 
 examples:
-  tools/netlab up nat                                    make it, and list its hosts with their addresses
+  tools/netlab up nat                                    create it, and list its hosts with their addresses
   tools/netlab exec nat out1 python worker.py            run a command on one of its hosts
   tools/netlab exec nat left1 bash                       or look around there
-  tools/netlab cut flat a b                              from now on nothing of a arrives at b; back it goes
+  tools/netlab cut flat a b                              drop packets from a to b, but not from b to a
   tools/netlab cut flat b a                              now nothing passes
   tools/netlab heal flat a b                             undo the first
-  tools/netlab list                                      which labs there are, those of tests too
-  tools/netlab down nat                                  end what runs in it, and remove it
+  tools/netlab list                                      the existing labs, including those of tests
+  tools/netlab down nat                                  stop what runs in it, and remove it
   tools/netlab down --all                                remove all of them
   tools/netlab run flat --hosts 5 -- ./try.sh            up, the command, and down again, however it ends; the
                                                          command finds the topology's name in $NETLAB
 
-Needs root, iproute2 and nftables. Nothing of this machine's own network is touched: everything is in network
+Needs root, iproute2 and nftables. This machine's own network is not touched: everything is in network
 namespaces whose names begin with {prefix}.
 
 exit status: 0, 1 if something could not be done, 2 for wrong arguments, 130 after Ctrl-C; of exec and run, that of the
@@ -68,8 +68,8 @@ def make_parser() -> argparse.ArgumentParser:
     command = commands.add_parser("down", help="end what runs in a lab, and remove it")
     which = command.add_mutually_exclusive_group(required=True)
     which.add_argument("topology", choices=NAMES, nargs="?")
-    which.add_argument("--all", action="store_true", help="all labs, those that killed tests have left behind too")
-    commands.add_parser("list", help="show the labs that there are")
+    which.add_argument("--all", action="store_true", help="all labs, including those left by killed tests")
+    commands.add_parser("list", help="list the existing labs")
     return parser
 
 
