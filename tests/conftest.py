@@ -1,4 +1,4 @@
-"""In which order the files of tests are begun, what all of them share, and what makes them run anywhere."""
+"""The order of test files, shared fixtures, and isolation from the environment."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ FIRST = ("tests/network/", "tests/simulation/test_soak", "tests/simulation/test_
 # Container images set this. Every process that a test starts would compile the package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
-# States that programs keep by default: of each run by itself, and gone with it.
+# The default state directory: private to each run, and deleted with it.
 _states = tempfile.TemporaryDirectory(prefix="zmqagents-states-")
 os.environ["XDG_STATE_HOME"] = _states.name
 
@@ -80,14 +80,14 @@ def earlier(request, source_of):
 
 @pytest.fixture(scope="session")
 def single_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The forwarder as one executable file, built once for all processes that run tests beside each other."""
+    """The forwarder as one executable file, built once and shared by parallel test processes."""
     folder = tmp_path_factory.getbasetemp()
     return built_in(folder.parent if "PYTEST_XDIST_WORKER" in os.environ else folder)
 
 
 @pytest.fixture(scope="session")
 def redis_server() -> Iterator[RedisServer]:
-    """Redis, for all tests of this process. Who kills it starts it again."""
+    """Redis, shared by all tests of this process. A test that kills it must restart it."""
     from tests.databases import RedisServer, running
 
     with running(RedisServer()) as server:
@@ -96,7 +96,7 @@ def redis_server() -> Iterator[RedisServer]:
 
 @pytest.fixture(scope="session")
 def postgresql_server() -> Iterator[PostgresqlServer]:
-    """PostgreSQL, for all tests of this process. Who kills it starts it again."""
+    """PostgreSQL, shared by all tests of this process. A test that kills it must restart it."""
     from tests.databases import PostgresqlServer, running
 
     with running(PostgresqlServer()) as server:

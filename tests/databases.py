@@ -41,18 +41,18 @@ class Server(ABC):
 
     @abstractmethod
     def fresh_url(self) -> str:
-        """A URL of data that nobody has used yet."""
+        """The URL of an unused, empty database."""
 
     @abstractmethod
     def command(self) -> list[str]:
-        """What runs the server in the foreground."""
+        """The command that runs the server in the foreground."""
 
     @abstractmethod
     def answers(self) -> bool:
-        """Whether it can be used by now."""
+        """Whether it is ready."""
 
     def start(self) -> None:
-        """Return once it can be used."""
+        """Return once it is ready."""
         until = time.monotonic() + DEADLINE_S
         with (self.folder / "log").open("ab") as log:
             self._process = subprocess.Popen([*self._prefix, *self.command()], stdout=log, stderr=log)
@@ -62,14 +62,14 @@ class Server(ABC):
             time.sleep(0.01)
 
     def processes(self) -> list[psutil.Process]:
-        """All of the server."""
+        """All processes of the server."""
         if self._process is None:
             return []
         server = psutil.Process(self._process.pid)
         return [server, *server.children(recursive=True)]
 
     def kill(self) -> None:
-        """SIGKILL all of it."""
+        """SIGKILL all its processes."""
         if self._process is not None:
             processes = self.processes()
             for process in processes:
@@ -80,7 +80,7 @@ class Server(ABC):
 
     @asynccontextmanager
     async def down(self) -> AsyncIterator[None]:
-        """Killed, until the block is left. The event loop goes on meanwhile, and sees connections end."""
+        """Kill it until the block ends. The event loop keeps running, and sees the connections close."""
         await asyncio.to_thread(self.kill)
         try:
             yield

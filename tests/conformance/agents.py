@@ -11,7 +11,7 @@ from .messages import Number, Received, Text
 
 
 class Echo(RoutedAgent):
-    """Answers with its own id before the text."""
+    """Responds with the text, prefixed by its own id."""
 
     def __init__(self) -> None:
         super().__init__("an echo")
@@ -22,7 +22,7 @@ class Echo(RoutedAgent):
 
 
 class Recorder(RoutedAgent):
-    """Writes down every Text and Number that reaches it."""
+    """Records every Text and Number that it receives."""
 
     def __init__(self, log: list[Received]) -> None:
         super().__init__("a recorder")
@@ -34,7 +34,7 @@ class Recorder(RoutedAgent):
 
 
 class Failing(RoutedAgent):
-    """Raises what it was made with."""
+    """Raises the exception that it was created with."""
 
     def __init__(self, error: BaseException) -> None:
         super().__init__("always fails")
@@ -46,7 +46,7 @@ class Failing(RoutedAgent):
 
 
 class Relay(RoutedAgent):
-    """Passes a Text on to another agent and its answer back."""
+    """Forwards a Text to another agent, and returns its response."""
 
     def __init__(self, target: AgentId) -> None:
         super().__init__("a relay")
@@ -59,7 +59,7 @@ class Relay(RoutedAgent):
 
 
 class Counter(RoutedAgent):
-    """Adds up Numbers, answers with the sum, and can be saved."""
+    """Adds up Numbers, responds with the sum, and can be saved."""
 
     def __init__(self) -> None:
         super().__init__("a counter")

@@ -28,7 +28,7 @@ from tests.timeouts import DEADLINE_S
 
 Kind = Literal["autogen", "single", "pair"]
 LOCAL: tuple[Kind, ...] = ("autogen", "single")  # where the caller and the agent share a process
-OURS: tuple[Kind, ...] = ("single", "pair")  # where AutoGen's runtime is known not to keep its own documentation
+OURS: tuple[Kind, ...] = ("single", "pair")  # where AutoGen's runtime is known to contradict its own documentation
 REMOTE: tuple[Kind, ...] = ("pair",)
 
 # A call to a type that nobody hosts should fail soon; in a pair it must still outlast the meeting of the two.
@@ -82,7 +82,7 @@ class Bench:
 
     @property
     def is_remote(self) -> bool:
-        """Whether the caller is another process's runtime than the host."""
+        """Whether the caller and the host are different runtimes."""
         return self.host is not self.caller
 
     async def start(self, *types: str) -> None:
@@ -135,12 +135,12 @@ class Bench:
         )
 
     async def idle(self) -> None:
-        """Stop when everything that was sent has taken effect: who publishes first, then who handles."""
+        """Stop once everything sent has taken effect: first the publisher, then the handlers' runtime."""
         for runtime in reversed(self.runtimes):
             await within(runtime.stop_when_idle())
 
     async def close(self) -> None:
-        """End whatever still runs, each runtime whatever happened to the others."""
+        """Stop each runtime that still runs, even if stopping another fails."""
         async with contextlib.AsyncExitStack() as stack:
             for runtime in self.runtimes:
                 stack.push_async_callback(within, runtime.close())

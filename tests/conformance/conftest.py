@@ -12,7 +12,7 @@ from .messages import Received
 
 
 class NewBench(Protocol):
-    """Makes a bench; options go to its runtimes."""
+    """Creates a bench; options go to its runtimes."""
 
     def __call__(self, **options: Any) -> Bench: ...
 
@@ -26,7 +26,7 @@ def kind(request: pytest.FixtureRequest) -> Kind:
 
 @pytest.fixture
 async def new_bench(kind: Kind) -> AsyncIterator[NewBench]:
-    """Makes benches of the test's kind."""
+    """Creates benches of the test's kind."""
     made: list[Bench] = []
 
     def make(**options: Any) -> Bench:

@@ -34,7 +34,7 @@ class Order(BaseModel):
 
 @dataclass
 class Received:
-    """What a handler saw, kept for the test; it never travels."""
+    """What a handler saw, recorded for the test; never sent as a message."""
 
     agent: AgentId
     message: Any

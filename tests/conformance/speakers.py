@@ -31,7 +31,7 @@ Say = Callable[["Speaker"], BaseChatMessage]
 
 
 class Speaker(BaseChatAgent):
-    """Says ``name`` and how often it has spoken, or what ``say`` makes; remembers what it has heard."""
+    """Says ``name`` and its turn count, or the result of ``say``; records the messages that it receives."""
 
     def __init__(self, name: str, say: Say | None = None) -> None:
         super().__init__(name, f"the one called {name}")

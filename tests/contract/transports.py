@@ -29,7 +29,7 @@ class LockedTransport(ZeroMqTransport):
 
 
 class Recorder(TransportEvents):
-    """Keeps every callback as a tuple: its name and its arguments. ``then`` is called with it."""
+    """Records every callback as a tuple of its name and arguments, and passes that to ``then``."""
 
     def __init__(self) -> None:
         self.events: list[Event] = []
@@ -137,7 +137,7 @@ class Node:
         await self.seen.saw("up", path)
 
     async def follow(self, publisher: Node) -> None:
-        """Subscribe to another node, and publish there until it is heard: a subscription takes a moment to arrive."""
+        """Subscribe to another node, and publish there until a message arrives: subscribing takes a moment."""
         self.transport.subscribe(publisher.gossip_endpoint)
         await self.seen.saw("gossip up", publisher.gossip_endpoint)
         hello = [b"zmqagents/1", b"hello " + self.id]
@@ -153,7 +153,7 @@ class Node:
 
 
 def at_ports_of(bound: Bound, options: TransportOptions = FAST) -> TransportOptions:
-    """Options with which a node takes the place of another."""
+    """Options with which a node replaces another."""
     return replace(options, port=port_of(bound.endpoints[0]), gossip_port=port_of(bound.gossip_endpoints[0]))
 
 
@@ -162,7 +162,7 @@ def port_of(endpoint: str) -> int:
 
 
 async def eventually(condition: Callable[[], bool], what: str, *, deadline_s: float = DEADLINE_S) -> None:
-    """Wait until a condition holds that no callback announces, looking at it every few milliseconds."""
+    """Poll every few milliseconds for a condition that no callback announces."""
     loop = asyncio.get_running_loop()
     until = loop.time() + deadline_s
     while not condition():

@@ -26,7 +26,7 @@ _PORT = re.compile(r":(\d+)(?=$|[,/'])")
 
 @dataclass(frozen=True)
 class Image:
-    """What the last stage of a Dockerfile says."""
+    """The instructions of a Dockerfile's last stage."""
 
     file: Path
     instructions: tuple[tuple[str, str], ...]
@@ -41,7 +41,7 @@ class Image:
         return json.loads(self.last("ENTRYPOINT")), json.loads(self.last("CMD"))
 
     def runs(self) -> tuple[str, ...]:
-        """The command of a container that says nothing else."""
+        """The command of a container that doesn't override it."""
         entrypoint, rest = self.command()
         return (*entrypoint, *rest)
 
@@ -63,7 +63,7 @@ class Image:
 
 @dataclass(frozen=True)
 class Probe:
-    """A question that is asked again and again: an HTTP path at a port, or a command."""
+    """A health probe: an HTTP path at a port, or a command."""
 
     path: str = ""
     port: int = 0
@@ -156,13 +156,13 @@ def compose_containers() -> Iterator[Container]:
 
 
 def pod_template(item: Mapping[str, Any]) -> dict[str, Any] | None:
-    """The pods that an object makes; None if it makes none."""
+    """The pods that an object creates; None if it creates none."""
     template: dict[str, Any] | None = item["spec"].get("template")
     return template
 
 
 def runs_our_image(item: Mapping[str, Any]) -> bool:
-    """Whether an object makes pods, and these run an image of ours."""
+    """Whether an object creates pods that run one of our images."""
     template = pod_template(item)
     return template is not None and template["spec"]["containers"][0]["image"].startswith("zmqagents-")
 

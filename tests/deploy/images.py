@@ -104,7 +104,7 @@ def make_files(image: Image, folder: Path, context: Path) -> Path:
 
 @functools.cache
 def made() -> Place:
-    """Both images, made once in a run of the tests."""
+    """Both images, built once per test run."""
     folder = Path(tempfile.mkdtemp(prefix="zmqagents-images-"))
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     context = make_context(folder / "context")

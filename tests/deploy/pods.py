@@ -32,7 +32,7 @@ SomeSite = TypeVar("SomeSite", bound="Site")
 STATE_PORT = 6379
 
 _PROBE_S = 5.0
-_EVERY_S = 0.1  # between two asks of a probe
+_EVERY_S = 0.1  # between two runs of a probe
 
 
 class TextProgram(Program):
@@ -62,7 +62,7 @@ class Pod:
         return await self._site.get(self.address, probe)
 
     async def passes(self, probe: Probe) -> bool:
-        """Whether the probe is content."""
+        """Whether the probe passes."""
         if probe.command:
             process = await self._site.run(self.container, probe.command, self.address, self.container.name)
             await asyncio.wait_for(process.communicate(), DEADLINE_S)
@@ -144,7 +144,7 @@ class Site:
             await asyncio.sleep(_EVERY_S)
 
     def inside(self, address: str) -> list[str]:
-        """The command before one that runs on the host with that address."""
+        """The prefix that runs a command on the host with that address."""
         return []
 
     async def start(self, container: Container, address: str, name: str) -> Pod:
@@ -182,7 +182,7 @@ class Site:
         )
 
     def prefix(self, container: Container, address: str) -> list[str]:
-        """The command before each command."""
+        """The prefix of each command."""
         return []
 
     def environment(self, container: Container, address: str, name: str) -> dict[str, str]:
@@ -228,7 +228,7 @@ class Site:
 
 @contextlib.asynccontextmanager
 async def new_site(site: SomeSite) -> AsyncIterator[SomeSite]:
-    """The site, of which nothing runs any more when the block is left."""
+    """The site; all its processes end with the block."""
     try:
         yield site
     finally:

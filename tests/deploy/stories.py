@@ -28,7 +28,7 @@ async def start_ready(site: Site, container: Container, addresses: Sequence[str]
 
 
 async def answers(site: Site, container: Container, times: int = 1) -> set[str]:
-    """Run the caller for the so-manieth time, and return who has answered."""
+    """Run the caller for the nth time, and return who responded."""
     [address] = site.names.get("caller") or site.give("caller", 1)
     *lines, last = await site.finish(container, address, "caller-0")
     assert last == f"caller: customer 39 has asked {times} times by now"

@@ -1,4 +1,4 @@
-"""The commands of examples/deploy do their work, with the arguments and environments that its files give."""
+"""The commands of examples/deploy work with the arguments and environments in its files."""
 
 from __future__ import annotations
 

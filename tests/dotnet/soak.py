@@ -34,13 +34,13 @@ from zmqagents import ZmqAgentRuntime
 CALL_S = 20.0
 HUNG_S = 60.0
 FROZEN_S = (0.2, 4.0)
-REST_S = 6.0  # a frozen process is taken for dead after five seconds, and has to say that it isn't
+REST_S = 6.0  # a frozen process is declared dead after five seconds, and has to refute that
 EVENT_EVERY_S = 0.02
 
 
 @dataclass
 class Findings:
-    """What has happened, and what must not have."""
+    """The history of a run, and its invariants."""
 
     outcomes: dict[str, str] = field(default_factory=dict)
     """How each call ended, by its text."""
@@ -57,7 +57,7 @@ class Findings:
     )
 
     def broken(self) -> list[str]:
-        """The broken promises."""
+        """The violated invariants."""
         found = [f"{text} ran {times} times" for text, times in self.ran.items() if times > 1]
         found += [f"calls ended as {outcome}" for outcome in {*self.outcomes.values()} - self.EXPECTED]
         for text, outcome in self.outcomes.items():
@@ -91,7 +91,7 @@ class Host:
         self.past: list[Program] = []
 
     async def start(self) -> None:
-        """Start it. A line leads from a C# process to this one, and to a Python process from all others."""
+        """Start it. A proxy leads from a C# process to this one, and to a Python process from all others."""
         soak, name = self._soak, f"{self._kind}-{self._number}"
         assert self.line is not None
         if self._kind == "sharp":
@@ -130,7 +130,7 @@ class Host:
 
 
 class Soak:
-    """The cluster, and who works in it without being killed: this process, and a C# one."""
+    """The cluster, and its clients that are never killed: this process, and a C# one."""
 
     def __init__(self, runtime: ZmqAgentRuntime, name: str, launch: Launch, start_actor: StartActor, seed: int) -> None:
         self.runtime = runtime
@@ -143,7 +143,7 @@ class Soak:
         self.hosts = [Host(self, kind, number) for kind in ("sharp", "counted") for number in (1, 2)]
 
     async def run(self, seconds: float) -> Findings:
-        """Work under faults, rest, and see whether all is well again."""
+        """Work under faults, rest, and check that the cluster has recovered."""
         running = self.runtime._lifecycle.running
         assert running is not None
         self.seed = running.node.record.endpoints[0]

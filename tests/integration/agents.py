@@ -12,7 +12,7 @@ from tests.integration.messages import Number, Text
 
 
 class Echo(RoutedAgent):
-    """Answers with what it was sent."""
+    """Echoes each request."""
 
     def __init__(self) -> None:
         super().__init__("an echo")
@@ -23,7 +23,7 @@ class Echo(RoutedAgent):
 
 
 class Patient(RoutedAgent):
-    """Answers once it is let go, or never; shows its token, and how its handler ended."""
+    """Responds once it is released, or never; exposes its token, and how its handler ended."""
 
     def __init__(self) -> None:
         super().__init__("waits")
@@ -44,7 +44,7 @@ class Patient(RoutedAgent):
 
 
 class Counter(RoutedAgent):
-    """Adds up Numbers, answers with the sum, and can be saved."""
+    """Adds up Numbers, responds with the sum, and can be saved."""
 
     def __init__(self) -> None:
         super().__init__("a counter")

@@ -19,7 +19,7 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.cluster import _warn_of_local_users
 
-_warn_of_local_users()  # said once for each process: so it stands in no test's log, whoever else uses this machine
+_warn_of_local_users()  # logged once per process: this keeps it out of the tests' logs, whoever else uses this machine
 
 T = TypeVar("T")
 
@@ -39,7 +39,7 @@ async def eventually(condition: Callable[[], object], deadline_s: float = DEADLI
 
 
 def new_name() -> str:
-    """A name for a cluster that nobody else has."""
+    """A unique cluster name."""
     return f"test-{uuid.uuid4().hex[:16]}"
 
 
@@ -91,7 +91,7 @@ async def other_program() -> AsyncIterator[str]:
 
 
 class Cluster:
-    """One cluster; whatever was made in it is closed with it."""
+    """One cluster; closing it closes everything that was created in it."""
 
     def __init__(self) -> None:
         self.name = new_name()
@@ -109,7 +109,7 @@ class Cluster:
         return made
 
     def endpoints(self) -> list[str]:
-        """Where those that run can be found."""
+        """The endpoints of the running nodes."""
         return [endpoint_of(one) for one in self._made if one._lifecycle.running is not None]
 
     async def host(self, *classes: type[RoutedAgent], **settings: Any) -> ZmqAgentRuntime:

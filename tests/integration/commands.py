@@ -31,7 +31,7 @@ class Ended:
 
 @contextlib.asynccontextmanager
 async def command(*arguments: str, **environment: str) -> AsyncIterator[asyncio.subprocess.Process]:
-    """The command while it runs; killed if it still does when the block is left."""
+    """The running command; killed if it outlasts the block."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("ZMQAGENTS_")}
     process = await asyncio.create_subprocess_exec(
         sys.executable,
@@ -53,7 +53,7 @@ async def command(*arguments: str, **environment: str) -> AsyncIterator[asyncio.
 
 
 async def ended(process: asyncio.subprocess.Process, text: str = "") -> Ended:
-    """How it ends, given a text on its standard input. TimeoutError if it goes on."""
+    """Its result for a text on its standard input. TimeoutError if it keeps running."""
     stdout, stderr = await asyncio.wait_for(process.communicate(text.encode()), DEADLINE_S)
     assert process.returncode is not None
     return Ended(process.returncode, stdout.decode(), stderr.decode())

@@ -16,7 +16,7 @@ from tests import timeouts
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# For all of a test, and under pytest's own limit, so that a test that hangs tells what its programs printed.
+# For a whole test, and below pytest's own limit, so that a hanging test shows what its programs printed.
 DEADLINE_S = 2 * timeouts.DEADLINE_S
 
 
@@ -82,7 +82,7 @@ class Program:
 
 
 class Stage:
-    """Where one example plays: a cluster of its own, and a folder to work in."""
+    """Where one example runs: its own cluster and working folder."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder

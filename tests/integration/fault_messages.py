@@ -14,7 +14,7 @@ class Add:
 
 @dataclass
 class Added:
-    """Where the call was handled, and how many the agent has handled with it, here or before it moved here."""
+    """Where the call was handled, and how many calls the agent has handled in total, across migrations."""
 
     pid: int
     total: int

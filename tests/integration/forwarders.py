@@ -33,7 +33,7 @@ _HEALTH = re.compile(r"health at http://(\S+)/healthz")
 
 
 class RawNode:
-    """A DEALER that speaks to a forwarder, and what it has heard."""
+    """A DEALER that talks to a forwarder, and the messages that it has received."""
 
     def __init__(
         self, context: zmq.Context[zmq.Socket[bytes]], endpoint: str, cluster: str, *, key: str | None = None
@@ -60,7 +60,7 @@ class RawNode:
         self.socket.send_multipart(encode_envelope(f.Envelope(self.node_id, to, 0, 0, 0, 0, list(frames))))
 
     async def attach(self, deadline_s: float = DEADLINE_S) -> None:
-        """Attach, and know who else is."""
+        """Attach, and learn who else is attached."""
         self.tell(f.Attach(1, 1, self.cluster, 7))
         await self.until(lambda: any(roster.token == 7 and roster.last for roster in self.rosters), deadline_s)
 
@@ -74,13 +74,13 @@ class RawNode:
         return parts
 
     def hear(self) -> None:
-        """Take what has come."""
+        """Read the pending messages."""
         with contextlib.suppress(zmq.Again):
             while True:
                 self._sort(self.socket.recv_multipart(zmq.NOBLOCK))
 
     async def until(self, condition: Callable[[], object], deadline_s: float = DEADLINE_S) -> None:
-        """Return once the condition holds of what has been heard. AssertionError past the deadline."""
+        """Return once the condition holds for the received messages. AssertionError past the deadline."""
 
         def holds() -> object:
             self.hear()
@@ -118,7 +118,7 @@ class ForwarderProgram(Program):
 
 
 class Lab:
-    """Makes forwarders and raw nodes of one cluster."""
+    """Creates forwarders and raw nodes of one cluster."""
 
     def __init__(self) -> None:
         self.name = new_name()
@@ -165,7 +165,7 @@ class Lab:
         place: int = 0,
         via: Line | None = None,
     ) -> RawNode:
-        """A node that is about to attach, at the first or another of the forwarder's endpoints, or by a line to it."""
+        """An unattached node, connected to the first or another of the forwarder's endpoints, or through a proxy."""
         endpoint = forwarder.endpoints[place] if isinstance(forwarder, Forwarder) else forwarder.endpoint
         if via is not None:
             endpoint = f"tcp://127.0.0.1:{via.port}"
@@ -203,7 +203,7 @@ def clean_environment() -> dict[str, str]:
 
 
 async def get(address: str, path: str, method: str = "GET") -> tuple[int, str]:
-    """Status and body of an HTTP answer."""
+    """Status and body of an HTTP response."""
 
     def fetch() -> tuple[int, str]:
         request = urllib.request.Request(f"http://{address}{path}", method=method)
@@ -218,7 +218,7 @@ async def get(address: str, path: str, method: str = "GET") -> tuple[int, str]:
 
 
 async def metrics(address: str) -> dict[str, float]:
-    """What the page of a forwarder says, by name without prefix, with labels."""
+    """A forwarder's metrics, by name without prefix, with labels."""
     _, page = await get(address, "/metrics")
     return dict(_samples(page))
 

@@ -24,7 +24,7 @@ async def make_worker(address: str, *classes: type[RoutedAgent], **settings: Any
     """A started worker that hosts each class under its name in lower case."""
     worker = GrpcWorkerAgentRuntime(address, **settings)
     await within(worker.start())
-    for message in (Text, Number):  # else it can't write answers, nor read those that it gets
+    for message in (Text, Number):  # or it can neither write nor read responses
         worker.add_message_serializer(try_get_known_serializers_for_type(message))
     for cls in classes:
         await within(cls.register(worker, cls.__name__.lower(), cls))

@@ -86,7 +86,7 @@ class DotnetClient(Client):
         await self.ask("AddSubscription", pb2.AddSubscriptionRequest(subscription=subscription))
 
     async def call(self, agent_type: str, text: str) -> str:
-        """Call an agent with a text, and return the text that it answers with."""
+        """Call an agent with a text, and return the text of its response."""
         request_id = await self.start_call(agent_type, text)
         response = (await self.read()).response
         assert response.request_id == request_id

@@ -11,7 +11,7 @@ CHUNK_BYTES = 16_384
 
 
 class Line:
-    """Passes on what comes for ``port`` on 127.0.0.1 to ``target``, and back; at a pace, if there is one."""
+    """Proxies ``port`` on 127.0.0.1 to ``target`` in both directions, optionally at a limited rate."""
 
     def __init__(self, bytes_per_s: float | None = None) -> None:
         self.target = 0
@@ -31,7 +31,7 @@ class Line:
             await self._server.wait_closed()
 
     def cut(self) -> int:
-        """Break the connections that there are, and return how many; new ones can be made."""
+        """Break the open connections, and return how many; new ones are still accepted."""
         writers, self._writers = self._writers, set()
         for writer in writers:
             writer.transport.abort()
@@ -55,16 +55,16 @@ class Line:
                 writer.write(data)
                 await writer.drain()
                 if self._bytes_per_s is not None:
-                    await asyncio.sleep(len(data) / self._bytes_per_s)  # the pace of the line
+                    await asyncio.sleep(len(data) / self._bytes_per_s)  # the rate limit
         except ConnectionError:
-            pass  # an end has closed it: so does the line
+            pass  # one end has closed, so the proxy does too
         finally:
             writer.close()
 
 
 @contextlib.asynccontextmanager
 async def new_line(bytes_per_s: float | None = None) -> AsyncIterator[Line]:
-    """A line that ends with the block."""
+    """A proxy that ends with the block."""
     line = Line(bytes_per_s)
     await line.open()
     try:

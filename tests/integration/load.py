@@ -16,7 +16,7 @@ BURSTS_A_SECOND = 50  # an event loop's sleep is no finer under load
 
 
 class Load:
-    """What was called while it was on, and what became of it."""
+    """The calls made while the load ran, and their outcomes."""
 
     def __init__(self, runtime: ZmqAgentRuntime, keys: Sequence[str], *, retrying: bool = False) -> None:
         self._runtime = runtime
@@ -27,7 +27,7 @@ class Load:
         self.answered: Counter[str] = Counter()
         """Calls by key."""
         self.highest: dict[str, int] = {}
-        """The greatest count that the tally of a key has answered with."""
+        """The highest count that the tally of a key has returned."""
         self.places: dict[str, set[int]] = {key: set() for key in keys}
         """The processes that have answered, by key."""
         self.failures: list[BaseException] = []
@@ -35,7 +35,7 @@ class Load:
 
     @contextlib.asynccontextmanager
     async def on(self, calls_a_second: int, deadline_s: float = DEADLINE_S) -> AsyncIterator[Load]:
-        """Calls go out while the block runs, answered or not; when it is left every call has ended."""
+        """Send calls while the block runs, without waiting for responses; when it is left, every call has ended."""
         calling = asyncio.create_task(self._keep_calling(calls_a_second))
         try:
             yield self
@@ -60,7 +60,7 @@ class Load:
             await asyncio.sleep(1 / BURSTS_A_SECOND)
 
     async def call(self, key: str, number: int) -> None:
-        """One call, which is made again while its target is lost if we are ``retrying``."""
+        """One call; if ``retrying``, it is retried while its target is lost."""
         began_s = self._now_s()
         added: Added | None = None
         while added is None:
@@ -77,6 +77,6 @@ class Load:
 
 
 async def places(runtime: ZmqAgentRuntime, keys: Sequence[str]) -> dict[str, int]:
-    """The process in which the tally of each key is, by its own word."""
+    """The process that hosts the tally of each key, as the tally reports it."""
     answers = await asyncio.gather(*(runtime.send_message(Add(-1), agent("tally", key)) for key in keys))
     return {key: answer.pid for key, answer in zip(keys, answers, strict=True)}

@@ -34,7 +34,7 @@ class Mallory:
         self._gossip = self._context.socket(zmq.XPUB)
         self._gossip.set(zmq.LINGER, 0)
         self._gossip.set(zmq.SNDHWM, 0)  # else it drops what its I/O thread is too slow for
-        self._gossip.set(zmq.XPUB_VERBOSE, 1)  # tell of every subscriber, not of the first alone
+        self._gossip.set(zmq.XPUB_VERBOSE, 1)  # report every subscriber, not only the first
         self._gossip_port = self._gossip.bind_to_random_port("tcp://127.0.0.1")
         self.sent = 0
 

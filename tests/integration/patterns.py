@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, message_handler
 
 MODEL_S = 0.05
-ATTACHMENT = "x" * 1_400_000  # travels in pieces, so that small messages can overtake it
+ATTACHMENT = "x" * 1_400_000  # is fragmented, so that small messages can overtake it
 
 
 @dataclass

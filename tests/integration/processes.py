@@ -41,11 +41,11 @@ class Program:
         self._reader = asyncio.create_task(self._read())
 
     async def report(self, what: str, deadline_s: float = DEADLINE_S) -> Report:
-        """The oldest report of that kind which was not asked for yet. AssertionError if none comes."""
+        """The oldest unread report of that kind. AssertionError if none arrives."""
         return (await self.all_reports(what, 1, deadline_s))[0]
 
     async def all_reports(self, what: str, count: int, deadline_s: float = DEADLINE_S) -> list[Report]:
-        """The ``count`` oldest reports of that kind which were not asked for yet. AssertionError if fewer come."""
+        """The ``count`` oldest unread reports of that kind. AssertionError if fewer arrive."""
 
         async def collected() -> list[Report]:
             while True:
@@ -85,7 +85,7 @@ class Program:
             self._process.kill()
 
     async def exit_code(self, deadline_s: float = DEADLINE_S) -> int:
-        """How it ended. AssertionError if it goes on."""
+        """Its exit status. AssertionError if it keeps running."""
         try:
             await asyncio.wait_for(asyncio.shield(self._reader), deadline_s)
         except asyncio.TimeoutError:
@@ -99,7 +99,7 @@ class Program:
         assert code == 0, f"{self} ended with {code}{self._so_far()}"
 
     async def log(self, text: str, deadline_s: float = DEADLINE_S) -> None:
-        """Return once that text stands on its standard error. AssertionError if it doesn't come."""
+        """Return once that text appears on its standard error. AssertionError if it doesn't."""
         loop = asyncio.get_running_loop()
         until = loop.time() + deadline_s
         while text not in self.stderr:
@@ -108,7 +108,7 @@ class Program:
 
     @property
     def stderr(self) -> str:
-        """What it has written to its standard error, the end of it."""
+        """The tail of its standard error."""
         return "".join(self._stderr)
 
     def __str__(self) -> str:

@@ -25,7 +25,7 @@ _AGAIN = (PeerLost, StateError, UndeliverableException, BackpressureError)
 
 
 class Load:
-    """Callers that add to tallies, each call with a message id of its own, which it keeps until it is answered."""
+    """Callers that add to tallies; each call has its own message id, and is retried with it until it succeeds."""
 
     def __init__(self, runtime: ZmqAgentRuntime) -> None:
         self._runtime = runtime
@@ -70,7 +70,7 @@ async def count_through_faults(
     seed: int = 0,
     frozen_s: float = 2.0,
 ) -> Load:
-    """Let hosts, and the store's server, die or freeze, one after the other; check that each call has counted once."""
+    """Kill or freeze hosts and the store's server in turn; check that each call has counted once."""
     random_ = random.Random(seed)
     settings: dict[str, Any] = {"kinds": {"tally": "tally"}, "state": url}
     hosts: list[Program] = await start(launch, cluster.name, "one", "two", **settings)

@@ -1,4 +1,4 @@
-"""Networks of a test's own, made by tools/netlab_program: gone when the block is left.
+"""Private networks for a test, built by tools/netlab_program and removed when the block ends.
 
 What a killed test run has left behind is removed by the next one.
 """

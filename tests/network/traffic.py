@@ -18,7 +18,7 @@ EVENTS_A_SECOND = 50
 _TOPIC = "news"
 _KEYS = [f"key-{number}" for number in range(8)]
 _MOST_S = NEVER_S
-"""Nobody goes on longer."""
+"""The upper limit on the duration of the traffic."""
 
 
 def agents_of(name: str) -> dict[str, Any]:
@@ -77,7 +77,7 @@ def _numbers(heard: list[tuple[str, str]], agent: str) -> Iterator[int]:
 
 
 async def until_path(actor: Program, *kinds: str, by: str = "", within_s: float = DEADLINE_S) -> str:
-    """Return once the one peer of the actor is reached so, and by that forwarder if one is named; by which one."""
+    """Return once the actor's only peer is reached by that path, and that forwarder if named; returns the forwarder."""
     until_s = asyncio.get_running_loop().time() + within_s
     while True:
         [peer] = await ask(actor, "peers")

@@ -24,7 +24,7 @@ from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.context import RunningHandler
 
 SLOW, STUCK = "slow", "stuck"
-"""Texts that begin so are handled for up to SLOW_S, or until they are cancelled or their time is up."""
+"""Texts with this prefix are handled for up to SLOW_S, or until they are cancelled or time out."""
 SLOW_S = 0.6
 NESTING = "nesting"
 """A handler of a text that begins so calls the first agent that the text names, with the rest of it, after LATE_S at
@@ -38,7 +38,7 @@ SAVE_S = 0.02  # an agent's state is saved or loaded within this
 
 
 class Seen(NamedTuple):
-    """A change of a member that the node told of, and at which version the member is buried, if it is."""
+    """A membership change that the node reported, and the version at which the member was declared dead, if so."""
 
     at_s: float
     change: MemberChange
@@ -87,7 +87,7 @@ class Application(Shell):
         super().__init__(network, name, place, record, limits, clock)
         self.handler_s = handler_s
         self.agents: dict[AgentKey, int] = {}
-        """The instances here, and how many messages each has begun to handle, here and before it came: its state."""
+        """The local instances and their state: how many messages each has started to handle, across migrations."""
         self.executed: Counter[tuple[NodeId, int]] = Counter()
         """Calls that came in, by caller and number."""
         self.ran: list[tuple[AgentKey, str]] = []
@@ -109,7 +109,7 @@ class Application(Shell):
 
     @property
     def instances(self) -> Collection[AgentKey]:
-        """The agents that there are here."""
+        """The local agents."""
         return self.agents.keys()
 
     def apply(self, effect: e.Effect) -> None:

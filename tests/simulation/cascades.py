@@ -35,7 +35,7 @@ class Caused:
     ended_s: float = 0.0
     """When its last handler ended."""
     idle_s: float = math.inf
-    """For the root of a cascade: when its publisher took the cascade to be over."""
+    """For the root of a cascade: when its publisher considered the cascade finished."""
 
 
 class CascadingProcess(Process):

@@ -24,7 +24,7 @@ DISCOVERY_TIMEOUT_S = 5.0  # the default of the runtime
 
 @dataclass(eq=False)
 class AgentCall:
-    """One call to an agent, begun by ``advance``. Times are of the network's clock."""
+    """One call to an agent, started by ``advance``. Times are on the network's clock."""
 
     process: Process
     key: AgentKey
@@ -43,7 +43,7 @@ class AgentCall:
     outcomes: list[f.Reply | f.Error | e.Fate] = field(default_factory=list)
     tries: int = 0
     _exchange: int | None = None
-    """The number of the exchange that is under way."""
+    """The number of the exchange in flight."""
     _handler: Handler | None = None
 
     def __post_init__(self) -> None:
@@ -63,7 +63,7 @@ class AgentCall:
     # -- the way -----------------------------------------------------------------------------------------------
 
     def advance(self) -> None:
-        """Ask the next node, if that can be told."""
+        """Send to the next node, if that is known."""
         if not self.is_open or self._exchange is not None or self._handler is not None:
             return
         process = self.process
@@ -95,7 +95,7 @@ class AgentCall:
             self.answered(target, e.Fate.UNDELIVERABLE)
 
     def _handle(self) -> None:
-        """The agent is here, and has let the call in."""
+        """The agent is local, and has admitted the call."""
         process = self.process
         self.tries += 1
         number = process.node.pending.next_id()
@@ -127,11 +127,11 @@ class AgentCall:
             self.then()
 
     def _expire(self) -> None:
-        if self.is_open and self._exchange is None:  # else the node tells
+        if self.is_open and self._exchange is None:  # otherwise the node reports it
             self.end(e.Fate.DEADLINE, self.process.network.now_s)
 
     def cancel(self) -> None:
-        """Give it up."""
+        """Abandon the call."""
         if self.is_open:
             self.cancelled = True
             self.ended_s = self.process.network.now_s
@@ -143,7 +143,7 @@ class AgentCall:
 
 @dataclass(eq=False)
 class Exchange:
-    """One try of a call, at one node."""
+    """One attempt of a call, at one node."""
 
     call: AgentCall
     target: NodeId

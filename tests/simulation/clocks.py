@@ -28,7 +28,7 @@ class Clock:
         return (own_s - self.offset_s) / self.rate
 
     def wait_until(self, own_s: float) -> None:
-        """It has been slept until ``own_s``: rounding doesn't make it show less."""
+        """Record a sleep until ``own_s``, so that rounding can't make the clock show less."""
         self._read_s = max(self._read_s, own_s)
 
     def wall_ms(self, true_s: float) -> int:

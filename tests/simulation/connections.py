@@ -30,7 +30,7 @@ class Host(Protocol):
 
     name: str
     place: str
-    """The machine and port, which the next life of the process has too. Faults are between names or places."""
+    """The machine and port, shared with the process's next incarnation. Faults are between names or places."""
     node_id: NodeId
     alive: bool
     suspended: bool
@@ -46,7 +46,7 @@ class Host(Protocol):
 
 
 class DialEvents(Protocol):
-    """Whom a dial tells how it goes."""
+    """Receives the status of a dial."""
 
     def up(self) -> None: ...
 
@@ -105,13 +105,13 @@ class Connection:
         return to.suspended or self._network.is_blocked(source, to)
 
     def release(self) -> None:
-        """A hindrance has ended: what it held up and nothing else holds up goes on, in order."""
+        """A fault has ended: deliver, in order, what it delayed and nothing else delays."""
         held, self._held = self._held, []
         for to, arrive in held:
             self._arrive(to, arrive)
 
     def expire(self) -> None:
-        """ZMTP has heard nothing for its timeout, if the hindrance still is."""
+        """ZMTP times out if the fault persists."""
         if self.open and self._network.is_silent(self.dialler, self.listener):
             self.close()
 

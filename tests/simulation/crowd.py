@@ -38,7 +38,7 @@ class World:
         self.cells: dict[str, Cell] = {}
         """By name; only those alive."""
         self.strays: list[str] = []
-        """What came that was illegal: there is nothing in a run that could cause it."""
+        """Invalid input received; nothing in a run should cause any."""
         self._events: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._order = 0
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from tests.simulation.shell import Shell
 
-MOST_TURNS = 1_000  # until all tasks of a process that is no more have ended
+MOST_TURNS = 1_000  # until all tasks of a dead process have ended
 
 
 class EventLoop(asyncio.AbstractEventLoop):
@@ -24,7 +24,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         self._is_due = False
         self._closed = False
         self.errors: list[str] = []
-        """What callbacks have raised, and tasks whose exception nobody has looked at."""
+        """Exceptions of callbacks, and of tasks whose exception was never retrieved."""
 
     @contextmanager
     def running(self) -> Iterator[None]:

@@ -34,18 +34,18 @@ class Fault(str, Enum):
     SPLIT = "split"  # cuts between all of one side and all of the other
     WALL = "wall"  # connections are refused though both ends live
     CRASH = "crash"  # SIGKILL; the port stays empty for a while
-    RESTART = "restart"  # SIGKILL, and a new life at the same port at once
+    RESTART = "restart"  # SIGKILL, and an immediate restart at the same port
     LEAVE = "leave"
     PAUSE = "pause"  # SIGSTOP and SIGCONT
     BUSY = "busy"  # the program blocks, its sockets live
     SKEW = "skew"  # clocks differ, and drift by up to 1 %
-    ACCUSE = "accuse"  # somebody takes somebody for dead, for no reason
+    ACCUSE = "accuse"  # one node declares another dead, for no reason
     FORWARDER = "forwarder"  # many can reach each other by two forwarders alone, of which one may be away
     QUIET = "quiet"  # two quiet members are there, of which one may be away, busy or suspended
     CASCADES = "cascades"  # no fault but a workload: handlers publish events, and processes wait for all they caused
-    SLOW_STORE = "slow-store"  # agents' states are kept in a store
+    SLOW_STORE = "slow-store"  # agents' states are persisted in a store
     STORE_AWAY = "store-away"  # the same, and it can't be reached from one process, or from any
-    LOST_COMMIT = "lost-commit"  # the same, and it does what it is asked to, but its answer is lost
+    LOST_COMMIT = "lost-commit"  # the same, and it executes requests, but its response is lost
 
 
 STORE = frozenset({Fault.SLOW_STORE, Fault.STORE_AWAY, Fault.LOST_COMMIT})
@@ -66,10 +66,10 @@ GENTLE = frozenset(
 """Those under which no call and no event may fail, and no agent may lose its state."""
 
 MOVES = GENTLE - {Fault.LOSS, Fault.BLIP} | {Fault.LEAVE}
-"""The same, with processes that leave and come back. (The last words of one that leaves must not be lost.)"""
+"""The same, with processes that leave and return. (A leaving process's last messages must not be lost.)"""
 
 LIVES = GENTLE | {Fault.LEAVE, Fault.CRASH, Fault.RESTART}
-"""Those under which nobody may take a process for dead that lives."""
+"""Those under which no live process may be declared dead."""
 
 PROFILES = {
     "all": ALL,
@@ -105,7 +105,7 @@ def faults_named(text: str) -> frozenset[Fault]:
     return kinds
 
 
-FAULTS_EACH_S = 2.5  # what begins in a second of virtual time
+FAULTS_EACH_S = 2.5  # faults started per second of virtual time
 LASTING = {
     Fault.CUT: (0.2, 9.0),
     Fault.ONE_WAY: (0.2, 9.0),
@@ -123,11 +123,11 @@ LASTING = {
 """How long they last, in seconds: on both sides of the 1.5 s of ZMTP, and of the 5 s after which silence is death."""
 
 BUSY_BESIDE_LEAVERS = 0.2
-"""Of the time in LASTING: whoever leaves waits for the others only so long, however busy they are."""
+"""Fraction of the time in LASTING: a leaving process waits for the others only so long, however busy they are."""
 PATIENT_DRAIN_S = 25.0
 """For whoever leaves where no call may fail: handlers call each other through processes that are busy in turn."""
 SHARES = {Fault.LOSS: 0.2, Fault.DUPLICATION: 0.3, Fault.REORDERING: 0.3}
-"""The worst share of envelopes that chance touches, for up to ROUGH_S."""
+"""The largest fraction of envelopes that random faults affect, for up to ROUGH_S."""
 ROUGH_S = 2.5
 RETURNS_AFTER_S = 0.5  # at least, after a process has left
 HINDRANCES = 4  # cuts and walls at a time, so that something is left of the cluster
@@ -146,7 +146,7 @@ class Faults:
         self._kinds = frozenset(kinds)
         self._hindrances = 0
         self.over_at_s = 0.0
-        """When the last of them has ended, if no more begin."""
+        """When the last of them ends, if no more start."""
         self._sudden = [kind for kind in Fault if kind in self._kinds and kind in _DO]
         self._set_stage()
 
@@ -169,14 +169,14 @@ class Faults:
         return Clock(self._random.uniform(0, 10_000), rate, wall_offset_s)
 
     def step(self, seconds: float) -> None:
-        """Perhaps begin a fault, when so much time passes until the next step."""
+        """Perhaps start a fault, given the time until the next step."""
         if self._sudden and self._random.random() < seconds * FAULTS_EACH_S:
             kind = self._random.choice(self._sudden)
             if _DO[kind](self, kind):
                 self._count(kind)
 
     def end(self) -> None:
-        """Nothing more goes wrong; what was broken is whole again, and every port has its process."""
+        """Stop injecting faults, repair everything, and start a process at every port."""
         self._network.note("faults end")
         self._network.calm()
         if self._world.store is not None:
@@ -271,7 +271,7 @@ class Faults:
         return True
 
     def _return_later(self, victim: Process) -> None:
-        """Start the next life once the one that leaves is gone."""
+        """Start the next incarnation once the leaving one is gone."""
 
         def look() -> None:
             if victim.alive:
@@ -293,7 +293,7 @@ class Faults:
 
     @staticmethod
     def _read(process: Process, key: AgentKey) -> None:
-        """The process goes on, and asks an agent that it takes for its own: another may have it by now."""
+        """The process resumes, and calls an agent that it considers its own: another may have it by now."""
         process.ask(key, READ)
 
     def _busy(self, kind: Fault) -> bool:

@@ -12,7 +12,7 @@ from zmqagents.protocol.wire.ids import NodeId, make_node_id
 
 
 class Forwarder(Program):
-    """The process ``name``, which listens at ``place``; each life has an id of its own."""
+    """The process ``name``, which listens at ``place``; each incarnation has its own id."""
 
     def __init__(
         self, network: Network, name: str, *, place: str | None = None, cluster: str = "default", identity: bytes = b""
@@ -36,7 +36,7 @@ class Forwarder(Program):
             self.network.after(LOSS_SEEN_AFTER_S, lambda: self.do(lambda: self.relay.disconnected(self.network.now_s)))
 
     def drain(self) -> None:
-        """SIGTERM, as its first moment: it says goodbye, and goes on for a while."""
+        """The start of SIGTERM: it says goodbye, and keeps relaying for a while."""
         self.do(lambda: self.relay.drain(self.network.now_s))
 
     def has(self, *nodes: Program) -> bool:
@@ -64,7 +64,7 @@ class Forwarder(Program):
 
 
 def restarted(forwarder: Forwarder) -> Forwarder:
-    """The next life of a forwarder, at the same place."""
+    """The next incarnation of a forwarder, at the same place."""
     return Forwarder(
         forwarder.network,
         f"{forwarder.place}+",

@@ -45,7 +45,7 @@ Wrapper = Callable[[Function], Function]
 
 @dataclass(frozen=True)
 class Mutant:
-    """``owner.function`` is replaced by what ``wrap`` makes of it; ``faults`` are those that bring it out."""
+    """``owner.function`` is replaced by the result of ``wrap``; ``faults`` are those that expose it."""
 
     name: str
     owner: type | Any
@@ -220,7 +220,7 @@ MEMBERS = [
 
 
 def bury_at_once(self: detector.FailureDetector, node_id: bytes, now_s: float) -> None:
-    """Takes a member for dead as soon as one connection with it is down."""
+    """Declares a member dead as soon as one connection with it is down."""
     if self._state.membership.get(node_id) is not None:
         self._bury(node_id, now_s)
 
@@ -338,7 +338,7 @@ MUTANTS = [*LINKS, *MESSAGES, *MEMBERS, *AGENTS, *STORE, *CAUSALITY]
 
 
 def hunt(name: str, seeds: Iterable[int]) -> Report | None:
-    """The first run in which something is noticed of the mutant; None if there is none."""
+    """The first run that detects the mutant; None if there is none."""
     [mutant] = [mutant for mutant in MUTANTS if mutant.name == name]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(mutant.owner, mutant.function, mutant.wrap(getattr(mutant.owner, mutant.function)))

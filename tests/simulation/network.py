@@ -136,7 +136,7 @@ class Network:
     # -- chance ------------------------------------------------------------------------------------------------
 
     def happens(self, what: str, share: float) -> bool:
-        """Whether chance has it so; counted if it does."""
+        """Draw whether a random fault happens, and count it if so."""
         if share and self.random.random() < share:
             self.caused[what] += 1
             return True
@@ -144,7 +144,7 @@ class Network:
 
     @property
     def is_rough(self) -> bool:
-        """Whether chance may touch an envelope."""
+        """Whether random faults may affect an envelope."""
         return bool(self.loss or self.duplication or self.reordering)
 
     # -- faults between two ------------------------------------------------------------------------------------
@@ -188,7 +188,7 @@ class Network:
         return self._apart.get((one.place, other.place)) if self._apart else None
 
     def calm(self) -> None:
-        """Chance hinders nothing any more, and no cut and no wall is left."""
+        """End all random faults, cuts and walls."""
         self.gossip_loss = self.loss = self.duplication = self.reordering = 0.0
         for one, other in [*self._cuts, *self._walls]:
             self.mend(one, other)
@@ -200,7 +200,7 @@ class Network:
         )
 
     def is_silent(self, one: Host, other: Host) -> bool:
-        """Whether two processes can't have a working connection, and are told of it by no refusal."""
+        """Whether two processes can't have a working connection, and get no refusal either."""
         if one.suspended or other.suspended or self._are_apart(one, other) is False:
             return True
         return self.is_blocked(one, other) or self.is_blocked(other, one)
@@ -213,7 +213,7 @@ class Network:
         )
 
     def hide(self, *names: str) -> None:
-        """Put processes behind a router with NAT: what others dial them with vanishes, but they can dial others."""
+        """Put processes behind a NAT router: dials to them are dropped, but they can dial others."""
         self._hidden = frozenset(names)
 
     def is_hidden(self, endpoint: str, dialler: Host) -> bool:
@@ -244,7 +244,7 @@ class Network:
         self._expire_later(self._of(host))
 
     def resumed(self, host: Host) -> None:
-        """The process goes on, and reads what its kernel holds."""
+        """The process resumes, and reads its kernel buffers."""
         for connection in self._of(host):
             connection.release()
 
@@ -258,7 +258,7 @@ class Network:
         return [one for one in self.connections if one.dialler is host or one.listener is host]
 
     def hand_over(self, dial: Dial) -> None:
-        """A ROUTER has one connection for each routing id: the new one takes the place of the one before."""
+        """A ROUTER has one connection for each routing id: the new one replaces the previous one."""
         listener = self.listeners[dial.endpoint]
         if dial.kind != "data":
             return

@@ -54,7 +54,7 @@ _handler: ContextVar[Handler] = ContextVar("_handler")
 
 @dataclass
 class Text:
-    """A call, or its answer."""
+    """A call, or its response."""
 
     text: str
 
@@ -70,7 +70,7 @@ class News(Text):
 
 
 class Chronicler(RoutedAgent):
-    """Its state is the messages that it has handled. Answers say how many there were before."""
+    """Its state is the messages that it has handled. Responses say how many there were before."""
 
     def __init__(self, process: PersistentProcess) -> None:
         super().__init__("")
@@ -111,7 +111,7 @@ class Chronicler(RoutedAgent):
 
 
 class PersistentProcess(Process):
-    """A process with a store. Its agents of type ``any`` live everywhere, and keep nothing."""
+    """A process with a store. Its agents of type ``any`` live everywhere, and persist nothing."""
 
     def __init__(self, store: SharedStore, *arguments: Any, idle_s: float | None = None, **named: Any) -> None:
         super().__init__(*arguments, **named)

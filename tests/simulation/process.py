@@ -27,7 +27,7 @@ from zmqagents.runtime.identities import is_generated_id
 JOIN_TIMEOUT_S = 3.0
 DRAIN_TIMEOUT_S = 10.0  # the default of the runtime
 POLL_S = 0.05
-LINGER_S = 0.5  # from a node's last words to the end of its process: time for one that comes late
+LINGER_S = 0.5  # from a node's last messages to the end of its process: time for one that is late
 
 
 def agent_at(node_id: NodeId) -> AgentKey:
@@ -125,7 +125,7 @@ class Process(Application):
     # -- its life ----------------------------------------------------------------------------------------------
 
     def _join(self) -> None:
-        """Be a full member once the others have told what they know, or have had time to; as the runtime reckons it."""
+        """Become a full member once synchronised with the others, or after a timeout, as the runtime does."""
         since_s = self.now_s
 
         def look() -> None:
@@ -171,7 +171,7 @@ class Process(Application):
         self.after(POLL_S, look)
 
     def leave(self) -> None:
-        """Leave at once, and be gone once what was to be said is on its way."""
+        """Leave at once, and exit once the last messages are sent."""
         self.network.note(f"{self.name} leaves")
         self.ended_s = self.network.now_s
         self.node.leave()
@@ -195,7 +195,7 @@ class Process(Application):
     # -- how it finds others -----------------------------------------------------------------------------------
 
     def sight(self, *others: Process) -> None:
-        """Discovery shows the other processes."""
+        """Discover the other processes."""
         for other in others:
             self.node.sighted((other.endpoint,), other.node_id, self.now_s)
         self._settle()
@@ -255,7 +255,7 @@ class Process(Application):
         chain: ChainId | None = None,
         again: AgentCall | None = None,
     ) -> AgentCall:
-        """Call an agent wherever it is; ``again`` is a call that has failed and is repeated."""
+        """Call an agent wherever it is; ``again`` is a failed call that is being retried."""
         message_id = self.new_message_id() if again is None else again.message_id
         losses = 0 if again is None else again.losses + is_generated_id(message_id)  # else it is the application's call
         call = AgentCall(self, key, text, message_id, deadline_s, chain, losses)
@@ -275,7 +275,7 @@ class Process(Application):
         self._settle()
 
     def tell(self, keys: list[AgentKey], prefix: str = "e") -> None:
-        """Publish an event to these agents, unless one of their nodes has no room for it."""
+        """Publish an event to these agents, unless one of their nodes has no capacity for it."""
         node = self.node
         targets = {key: node.agents.locations.target(key) for key in keys}
         if all(to is None or to == self.node_id or node.can_publish(to) for to in targets.values()):
@@ -286,7 +286,7 @@ class Process(Application):
             self._settle()
 
     def handle_own(self, call: AgentCall, handler: Handler) -> None:
-        """Begin to handle a call of this process; its agent has let it in."""
+        """Start handling a local call that its agent has admitted."""
         self._own[handler] = call
         left_s = None if call.deadline_s is None else call.begun_s + call.deadline_s - self.network.now_s
         self.handle(handler, left_s)

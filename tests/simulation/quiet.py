@@ -75,7 +75,7 @@ class QuietMember(Dialler):
         self.dead: list[tuple[AgentKey, str]] = []
         self.sent_anew: dict[str, float] = {}
         self._ways: dict[tuple[AgentKey, NodeId, int], list[NodeId]] = {}
-        """Where unfinished events of one way went: later ones follow them."""
+        """Where the unfinished events of one route went: later ones follow them."""
         self.asked: list[QuietCall] = []
         self.published: dict[str, list[AgentKey]] = {}
         self._seeds = [f"data://{seed}" for seed in seeds]
@@ -171,7 +171,7 @@ class QuietMember(Dialler):
                 self._state.control(peer, f.SyncPull(1, self.membership.versions()))
 
     def leave(self) -> None:
-        """It has nothing under way that could end first."""
+        """It has nothing in flight that could end first."""
         for phase in (Phase.LEAVING, Phase.LEFT):
             self.ended_s = self.now_s
             self._publish(phase=phase)
@@ -231,7 +231,7 @@ class QuietMember(Dialler):
     path_refused = path_down
 
     def _found(self, path: int, node_id: NodeId) -> None:
-        """A seed has told its id."""
+        """A seed has reported its id."""
         if path in self._dials and self._dialled(path) is None:
             peer = self._state.peer(node_id)
             if peer.dialled is not None:
@@ -392,7 +392,7 @@ class QuietMember(Dialler):
     # -- its agents --------------------------------------------------------------------------------------------
 
     def _place(self, key: AgentKey) -> NodeId | None:
-        """Where the agent is, or has to be asked for; here it is made if this is its home."""
+        """Where the agent is, or where to ask for it; it is created here if this is its home."""
         if key in self.agents:
             return self.node_id
         home = self.directory.home(key) if self.record.phase is Phase.ACTIVE else None
@@ -405,7 +405,7 @@ class QuietMember(Dialler):
         return home
 
     def _claim(self) -> None:
-        """Tell the homes of agents that they are active here."""
+        """Notify the homes of agents that they are active here."""
         news: dict[NodeId, list[AgentKey]] = {}
         for key, told in self.agents.items():
             home = self.directory.home(key)
@@ -454,7 +454,7 @@ class QuietMember(Dialler):
         return reply(call_id, f"{self.name} {bytes(frame.payload).decode()}")
 
     def _disclaim(self, key: AgentKey) -> None:
-        """Tell the agent's home that it isn't here: whoever the home has sent here was sent by mistake."""
+        """Notify the agent's home that it isn't here: the home's redirect was wrong."""
         home = self.directory.home(key)
         peer = None if home is None else self._reach(home)
         if peer is not None and peer.link.has_room():
@@ -520,7 +520,7 @@ class QuietMember(Dialler):
         peer.outbox.sent(peer.link.send(event, weight), Sent(event, weight, origin))
 
     def _arrived(self, sent: Sent) -> None:
-        """An event is not under way any more."""
+        """An event is no longer in flight."""
         way = _way(sent.event.recipients[0], sent.origin)
         self._ways[way].pop()
         if not self._ways[way]:

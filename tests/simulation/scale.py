@@ -22,7 +22,7 @@ from zmqagents.protocol.wire.records import decode_record
 
 SEEDS = 3
 BURST_S = 1.0  # within which all nodes start
-CALM_S = 3.0  # from the end of one measurement to the next: pulls that were under way end
+CALM_S = 3.0  # from the end of one measurement to the next: pulls in flight end
 REST_S = 4.0
 
 
@@ -55,7 +55,7 @@ class ScaleReport:
 
 @contextmanager
 def decoding_once() -> Iterator[None]:
-    """Records and gossip that many nodes read are decoded once; and no garbage is sought, for there is little."""
+    """Decode shared records and gossip once, and disable garbage collection, as there is little garbage."""
     record, entry = lru_cache(maxsize=65_536)(decode_record), lru_cache(maxsize=65_536)(read_entry)
     parts_read = lru_cache(maxsize=8_192)(decode_gossip)
     collecting = gc.isenabled()
@@ -161,7 +161,7 @@ def _crash_one(world: World) -> float:
 
 
 def print_report(report: ScaleReport, write: Callable[[str], None] = print) -> None:
-    """Show it to a person."""
+    """Format it for display."""
     write(f"{report.nodes:,} nodes, seed {report.seed}: {report.wall_s:.1f} s of this machine's time")
     write(f"  start         all know all {report.start_s:.2f} s after the last one started (all within {BURST_S:g} s)")
     write(f"  change        of one record is known to all after {report.change_s:.2f} s")

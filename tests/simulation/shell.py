@@ -183,7 +183,7 @@ def answer(connection: Connection, parts: list[Part], *, sure: bool = False) -> 
 
 @dataclass
 class PathEvents:
-    """Tells the node of a process how a path of it goes."""
+    """Notifies a process's node of the status of one of its paths."""
 
     process: Any
     path: int

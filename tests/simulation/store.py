@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-USUAL_S = 0.004  # the longest way to the store, and back
+USUAL_S = 0.004  # the longest round trip to the store
 EVERYBODY = ""
 
 
@@ -47,11 +47,11 @@ class SharedStore:
         self.away_until_s: dict[str, float] = {}
         """By place, or for EVERYBODY."""
         self.lost_answers = 0.0
-        """The share of calls that are done though their answers are lost."""
+        """The fraction of calls that are executed though their responses are lost."""
         self.writes: list[Write] = []
 
     def calm(self) -> None:
-        """Nothing hinders it any more."""
+        """End its faults."""
         self.slowest_s, self.lost_answers = USUAL_S, 0.0
         self.away_until_s.clear()
 
@@ -60,12 +60,12 @@ class SharedStore:
         return max(self.away_until_s.get(one, 0.0) for one in (place, EVERYBODY))
 
     def handled(self, key: AgentKey) -> list[str]:
-        """The messages that stand in the agent's state."""
+        """The messages in the agent's state."""
         row = self.data.rows.get(key)
         return [] if row is None or row.value is None else list(json.loads(row.value)["handled"])
 
     def commit(self, changes: Sequence[Change], writer: str) -> tuple[list[bool], list[Write]]:
-        """Write, and return what was kept, and the record of what is new."""
+        """Write, and return what was committed, and the record of what is new."""
         before = {change.key: self.handled(change.key) for change in changes if change.value is not None}
         kept = result_of(self.served.commit(changes))
         writes = [
@@ -78,7 +78,7 @@ class SharedStore:
 
 
 class StoreConnection(Store):
-    """One process's way to the store. Its requests arrive even if the process has given them up, or died."""
+    """One process's client of the store. Its requests arrive even if the process has abandoned them, or died."""
 
     def __init__(self, store: SharedStore, loop: EventLoop, name: str, place: str, do: Callable[..., None]) -> None:
         """``do`` runs an input of the process."""
@@ -157,7 +157,7 @@ def _end(answer: asyncio.Future[Any], result: object) -> None:
 
 
 def result_of(work: Coroutine[Any, Any, T]) -> T:
-    """What a coroutine returns that waits for nothing."""
+    """The result of a coroutine that never suspends."""
     try:
         work.send(None)
     except StopIteration as end:

@@ -1,4 +1,4 @@
-"""A whole run: processes at ports, random work under random faults, then healing, and what must hold all along."""
+"""A whole run: processes at ports, random work under random faults, then healing; invariants hold throughout."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from zmqagents.protocol.wire.records import HostedType, Phase
 STEP_S = 0.05
 CHANCES = 4  # to call and to publish, of each process in each step
 LOOK_EVERY = 4
-"""Steps between two looks at what must hold at every moment (memory: every step)."""
+"""Steps between two checks of the continuous invariants (memory: every step)."""
 CONVERGED_WITHIN_S = 20.0
 QUIET_WITHIN_S = 30.0
 ANSWERED_WITHIN_S = 3.0
@@ -44,7 +44,7 @@ LAST_TRIES = 2
 FORGOTTEN_AFTER_S = 6.0
 IDLE_S = 0.4  # after which agents leave memory, in half of the processes that have a state store
 AGAIN_WITHIN_S = 3.0
-SEEDS = 2  # how many of the ports everybody is told of, where it is not all of them
+SEEDS = 2  # how many of the ports are seeds, unless all of them are
 CASCADE_STARTERS = 2  # more would keep each other waiting, as each relays the others' events
 QUIET_PLACES = ("q0", "q1")
 CLERKS = ["clerk/0", "clerk/1", "clerk/2"]
@@ -86,7 +86,7 @@ class Scenario:
 
 @dataclass(kw_only=True)
 class Report:
-    """What a run was like."""
+    """The summary of a run."""
 
     scenario: Scenario
     violation: tuple[str, str] | None = None
@@ -101,7 +101,7 @@ class Report:
     dead: int = 0
     """Events that were given up, one for each recipient."""
     moved: int = 0
-    """Agents that went from one process to another."""
+    """Agents that migrated."""
     converged_s: float = 0.0
     """From the end of the last fault until all knew all."""
     envelopes: int = 0
@@ -121,10 +121,10 @@ class World:
         self.converged_s = 0.0
         self._places = [f"p{number}" for number in range(scenario.nodes)]
         self._wall_offsets = {place: self.random.uniform(-1, 1) for place in self._places}
-        small = self.random.random() < 0.5 and Fault.QUIET not in scenario.faults  # those here read no pieces
+        small = self.random.random() < 0.5 and Fault.QUIET not in scenario.faults  # these don't support fragments
         self._limits = SMALL_WINDOWS if small else LIMITS
         self.store = SharedStore(self.network) if scenario.faults & STORE else None
-        """Keeps the agents' states, if there is one."""
+        """The state store, if there is one."""
         self.agents = AGENTS if self.store is None else FEW_AGENTS
         self._faults = Faults(self, scenario.faults)
         self._busyness = self.random.choice((0.03, 0.1, 0.25))
@@ -134,7 +134,7 @@ class World:
         self._cascading = Fault.CASCADES in scenario.faults and self.store is None
         if self._cascading:
             self.invariants += [CausesFirst(self), IdleMeansOver(self)]
-        # Where no call may fail, somebody has to be there who tells a newcomer of the others.
+        # Where no call may fail, some member must be there to introduce a newcomer to the others.
         self._seeds = scenario.nodes if self.gentle else self.random.choice((SEEDS, scenario.nodes))
         self.forwarders: dict[str, Forwarder] = {}
         if Fault.FORWARDER in scenario.faults:
@@ -142,7 +142,7 @@ class World:
         for place in self._places:
             self.start(place)
         self.quiet: dict[str, QuietMember] = {}
-        """Those there are now, by place."""
+        """The current ones, by place."""
         self.quiet_lives: list[QuietMember] = []
         if Fault.QUIET in scenario.faults:
             self.agents = [*self.agents, *CLERKS]
@@ -175,7 +175,7 @@ class World:
 
     @property
     def kills_only(self) -> bool:
-        """Whether nobody who lives may be taken for dead."""
+        """Whether no live process may be declared dead."""
         return self.scenario.faults - STORE - {Fault.FORWARDER, Fault.CASCADES} <= LIVES
 
     @property
@@ -184,7 +184,7 @@ class World:
         return self.scenario.faults - STORE - {Fault.FORWARDER, Fault.PAUSE, Fault.CASCADES} <= LIVES
 
     def start(self, place: str) -> Process:
-        """A new life at ``place``."""
+        """A new incarnation at ``place``."""
         make: Callable[..., Process] = partial(CascadingProcess, self.cascades) if self._cascading else Process
         if self.store is not None:
             make = partial(PersistentProcess, self.store, idle_s=self.random.choice((None, IDLE_S)))
@@ -208,7 +208,7 @@ class World:
         return process
 
     def start_quiet(self, place: str) -> None:
-        """A new life of a quiet member; nobody can dial the second one."""
+        """A new incarnation of a quiet member; the second one can't be dialled."""
         name, identity = f"{place}.{len(self.quiet_lives)}", make_node_id(self.random.randbytes(16))
         seeds = self._places[: self._seeds]
         self.quiet[place] = QuietMember(self.network, name, place, identity, seeds, listens=place == QUIET_PLACES[0])
@@ -221,7 +221,7 @@ class World:
     # -- a run -------------------------------------------------------------------------------------------------
 
     def run(self) -> Report:
-        """Run it, and say what it was like; an invariant that doesn't hold is part of the report."""
+        """Run it and return its report, which includes any violated invariant."""
         report = Report(scenario=self.scenario)
         try:
             self._live()
@@ -361,7 +361,7 @@ class World:
         process.after(self.random.uniform(0, AGAIN_WITHIN_S), again)
 
     def _may_meet(self, process: Process) -> bool:
-        """Whether the call that such a call waits for finds room in the window, even if one host has all of them."""
+        """Whether the call that such a call waits for fits in the window, even if one host has all of them."""
         return sum(call.text == MEETING for call in process.open_calls()) < SMALL_WINDOWS.calls.window_calls - 1
 
     def _meet(self, process: Process, call: AgentCall) -> None:

@@ -40,7 +40,7 @@ class MemoryDiscovery:
         self._stopped = False
 
     async def start(self, own: Advertisement, found: Found) -> None:
-        """Put ``own`` on the network and show who is there."""
+        """Announce ``own`` on the network and report the existing peers."""
         if self._own is not None or self._stopped:
             raise RuntimeError("a discovery is started once: make a new one")
         write_txt(own)  # refuses what mDNS would refuse
@@ -65,7 +65,7 @@ class MemoryDiscovery:
         self._network.remove(self)
 
     def hear(self, advertisement: Advertisement) -> None:
-        """Take in what somebody on the network announces; ``found`` follows in the next turn of the event loop."""
+        """Receive an announcement; ``found`` follows in the next turn of the event loop."""
         own = self._own
         if own is None or advertisement.node_id == own.node_id:
             return

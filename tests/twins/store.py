@@ -15,7 +15,7 @@ from zmqagents.state import Change, Row, Store
 
 
 class MemoryData:
-    """What stores share, and the switchboard of their faults."""
+    """The data that stores share, and the controls for their faults."""
 
     def __init__(self, identity: str = "memory") -> None:
         self.identity = identity
@@ -27,11 +27,11 @@ class MemoryData:
         self.is_away = False
         """Whether every call fails without doing anything."""
         self.lost_answers = 0
-        """So many calls do what they are asked for, and fail then."""
+        """The number of calls that take effect and then fail."""
 
 
 class MemoryStore(Store):
-    """Rows in memory. As the real ones, it has one call at a time to do."""
+    """Rows in memory. Like the real stores, it handles one call at a time."""
 
     def __init__(self, data: MemoryData | None = None) -> None:
         self.data = data or MemoryData()
@@ -39,7 +39,7 @@ class MemoryStore(Store):
         """What each call of ``commit`` was given."""
         self.opened = 0
         self.busy = asyncio.Event()
-        """Set while a call is under way."""
+        """Set while a call is in progress."""
 
     async def open(self) -> str:
         async with self._call():

@@ -28,7 +28,7 @@ _FIRST_FREE_PORT = 20_001
 
 
 class MemoryHub:
-    """The network on which memory transports meet, and the switchboard of its faults."""
+    """The network on which memory transports meet, and the controls for its faults."""
 
     def __init__(self) -> None:
         self._listening: dict[str, MemoryTransport] = {}
@@ -36,7 +36,7 @@ class MemoryHub:
         self._cut: set[tuple[NodeId, NodeId]] = set()
         self._frozen: set[NodeId] = set()
         self._drops: Counter[tuple[NodeId, NodeId]] = Counter()
-        self._wires: dict[Wire, None] = {}  # in the order in which they were made, so that runs repeat
+        self._wires: dict[Wire, None] = {}  # in creation order, so that runs are repeatable
 
     def transport(self) -> MemoryTransport:
         """A new transport on this network."""
@@ -200,7 +200,7 @@ class Pipe:
         self._loop = asyncio.get_running_loop()
 
     def put(self, parts: Sequence[Part]) -> bool:
-        """Queue a message; False if there is no room."""
+        """Queue a message; False if the queue is full."""
         if len(self._queue) >= self._limit:
             return False
         if not self._hub.takes_drop(*self._way):
@@ -209,7 +209,7 @@ class Pipe:
         return True
 
     def resume(self) -> None:
-        """Go on after a fault."""
+        """Resume after a fault."""
         for _ in self._queue:
             self._loop.call_soon(self._deliver_one)
 
@@ -236,7 +236,7 @@ class Wire:
         hub.join(self)
 
     def faults_changed(self) -> None:
-        """Time out while a direction is blocked; go on when none is."""
+        """Time out while a direction is blocked; resume when none is."""
         here, there = self.dial.owner.node_id, self.listener.node_id
         if self._hub.passes(here, there) and self._hub.passes(there, here):
             self._stop_expiry()

@@ -1,4 +1,4 @@
-"""Goes through the rows: each contender in turn, round after round, so that a busy moment of the machine hits all."""
+"""Runs the rows. Contenders alternate in each round, so that background load on the machine affects all of them."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Conductor:
         return min(self._settings.rounds, row.most_rounds)
 
     async def run(self) -> list[RowResult]:
-        """All rows. Who fails in one is left out of it and noted in ``failures``."""
+        """Measure all rows. A contender that fails is left out of that row and recorded in ``failures``."""
         results = []
         for index, row in enumerate(self._rows):
             results.append(await self._measure(row))
@@ -66,7 +66,7 @@ class Conductor:
         return RowResult(row.name, title, row.unit, row.better, list(results.values()), row.goals)
 
     async def _attempt(self, work: Coroutine[Any, Any, None], row: Row, result: Result) -> None:
-        """Do a contender's work; if it fails, it takes no more part in the row, and starts anew for the next."""
+        """Run a contender's work; if it fails, it is dropped from this row and restarted for the next."""
         try:
             await work
         except BenchError as error:

@@ -23,7 +23,7 @@ from zmqagents.state import open_store
 
 
 class GatedProvider(Provider):
-    """Holds each answer half-way while ``gate`` is clear."""
+    """Pauses each response half-way while ``gate`` is clear."""
 
     def __init__(self):
         super().__init__(answer_s=0)

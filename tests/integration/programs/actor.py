@@ -30,7 +30,7 @@ class Actor:
         self._resting = False
 
     async def call(self, agent_type: str, key: str, number: int, timeout_s: float | None = None) -> dict[str, Any]:
-        """One call with a Number: its answer or the name of what it raised."""
+        """One call with a Number: its response, or the name of its exception."""
         try:
             answer = await self._runtime.send_message(Number(number), AgentId(agent_type, key), timeout_s=timeout_s)
             return {"answer": answer.value}
@@ -72,7 +72,7 @@ class Actor:
         return Holder.holding
 
     async def let_go(self) -> None:
-        """The holders here answer."""
+        """Release the holders of this process."""
         Holder.free.set()
 
     async def add(self, keys: list[str], number: int, timeout_s: float | None = None) -> dict[str, Any]:
@@ -120,7 +120,7 @@ class Actor:
         return count
 
     async def _turns(self, seconds: float, every_s: float) -> AsyncIterator[int]:
-        """The numbers from 0, so often; what a busy moment held up is caught up with."""
+        """The numbers from 0 at that rate, catching up after a delay."""
         began_s = time.monotonic()
         for number in range(int(seconds / every_s)):
             await asyncio.sleep(max(0.0, began_s + number * every_s - time.monotonic()))
@@ -135,7 +135,7 @@ class Actor:
             sum(number * number for number in range(300_000))
 
     async def rest(self) -> None:
-        """End what goes on until then, for good."""
+        """Stop the running loads for good."""
         self._resting = True
 
     async def publish(self, topic: str, source: str, count: int, size_bytes: int) -> dict[str, Any]:
@@ -158,7 +158,7 @@ class Actor:
         return running.node.record.gossip_endpoints[0]
 
     async def endpoints(self) -> list[str]:
-        """All of what it tells the others to dial."""
+        """All its advertised endpoints."""
         running = self._runtime._lifecycle.running
         assert running is not None
         return list(running.node.record.endpoints)
@@ -167,7 +167,7 @@ class Actor:
         await self._runtime.wait_for_agents(agent_type, count, DEADLINE_S)
 
     async def wait_for_peers(self, names: list[str], deadline_s: float = DEADLINE_S) -> float:
-        """When the peers first were those; every one of them, and nobody else."""
+        """When the peers were first exactly those."""
         until = time.monotonic() + deadline_s
         while (seen := sorted(peer.instance_id for peer in self._runtime.peers())) != sorted(names):
             if time.monotonic() > until:
@@ -209,7 +209,7 @@ async def _perform(label: str, command: Command, arguments: dict[str, Any]) -> N
 
 
 async def obey(actor: Actor, commands: Commands) -> None:
-    """Do what the test commands, several things at once if it asks for them, for ever."""
+    """Execute the test's commands forever, concurrently if it asks for that."""
     performing: set[asyncio.Task[None]] = set()
     while True:
         arguments = await commands.next()

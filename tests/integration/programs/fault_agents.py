@@ -18,7 +18,7 @@ from zmqagents import idempotent
 
 
 class Tally(RoutedAgent):
-    """Counts the calls that it gets, and takes its count along when it moves."""
+    """Counts its calls; the count survives migration."""
 
     executed: ClassVar[list[tuple[str, int]]] = []
     """Key and number of every call, of all tallies of this process."""
@@ -41,7 +41,7 @@ class Tally(RoutedAgent):
 
 
 class Asker(Tally):
-    """A tally that, sent a number, has the helper call it back after as many milliseconds; answers with its count."""
+    """A tally that has the helper call it back after the given milliseconds; responds with its count."""
 
     @message_handler
     async def on_number(self, message: Number, ctx: MessageContext) -> Number:
@@ -50,7 +50,7 @@ class Asker(Tally):
 
 
 class Helper(RoutedAgent):
-    """Waits as many milliseconds as it is told, and then adds one to the agent that asked."""
+    """Waits for the given milliseconds, and then adds one to the calling agent."""
 
     def __init__(self) -> None:
         super().__init__("a helper")
@@ -65,7 +65,7 @@ class Helper(RoutedAgent):
 
 
 class Spinner(RoutedAgent):
-    """Holds the event loop of its process, in pure Python, for as many milliseconds as it is told."""
+    """Blocks its event loop, in pure Python, for the given milliseconds."""
 
     def __init__(self) -> None:
         super().__init__("a spinner")
@@ -81,7 +81,7 @@ class Spinner(RoutedAgent):
 
 
 class Sleeper(RoutedAgent):
-    """Sleeps as many milliseconds as it is told; reports how its handler begins and ends, and its token."""
+    """Sleeps for the given milliseconds; reports how its handler starts and ends, and its token."""
 
     def __init__(self) -> None:
         super().__init__("a sleeper")
@@ -99,7 +99,7 @@ class Sleeper(RoutedAgent):
 
 
 class Choosy(RoutedAgent):
-    """Never answers in the process whose id it is told; the call may be made again elsewhere."""
+    """Never responds in the process with the given id; the call may be retried elsewhere."""
 
     def __init__(self) -> None:
         super().__init__("a choosy one")
@@ -127,7 +127,7 @@ class Stopper(RoutedAgent):
 
 
 class Holder(RoutedAgent):
-    """Answers texts when it is let go, with their length."""
+    """Responds to texts with their length once it is released."""
 
     free: ClassVar[asyncio.Event]
     holding: ClassVar[int] = 0
@@ -167,7 +167,7 @@ class Partner(RoutedAgent):
 
 
 class Listener(RoutedAgent):
-    """Keeps the events that reach it; ``heard`` is what all of its process have kept, as agent and text."""
+    """Records its events; ``heard`` lists those of all listeners in its process, as agent and text."""
 
     heard: ClassVar[list[tuple[str, str]]] = []
 
@@ -183,14 +183,14 @@ class Listener(RoutedAgent):
 
 
 class Reporter(Listener):
-    """The same, and tells the test at once, so that it is known even of a process that is killed."""
+    """Also reports each event at once, so that the test knows of it even if the process is killed."""
 
     def keep(self, text: str) -> None:
         report("event", agent=str(self.id), text=text)
 
 
 class Counter(Listener):
-    """Keeps no more of an event than its first 8 characters, so that events may be large and many."""
+    """Records only the first 8 characters of an event, so that events may be large and many."""
 
     def keep(self, text: str) -> None:
         super().keep(text[:8])

@@ -56,7 +56,7 @@ async def child(runtime: ZmqAgentRuntime, unstarted: ZmqAgentRuntime) -> None:
 
 
 async def main() -> None:
-    """Start, fork, and check that the parent is none the worse for it."""
+    """Start, fork, and check that the parent still works."""
     runtime = ZmqAgentRuntime(**SETTINGS)
     await Echo.register(runtime, "echo", Echo)
     await runtime.start()

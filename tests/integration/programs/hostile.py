@@ -34,7 +34,7 @@ class Flood:
         source = random.Random(number)
         while self._loop.time() < self._until_s:
             garbage = self._greeting[: source.choice([0, 0, 10, 64])] + source.randbytes(_SIZE_BYTES)
-            with contextlib.suppress(OSError):  # it was turned away
+            with contextlib.suppress(OSError):  # it was refused
                 await self._throw(self._ports[number % len(self._ports)], garbage)
             await asyncio.sleep(_PAUSE_S)
 

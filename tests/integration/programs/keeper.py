@@ -10,7 +10,7 @@ from zmqagents.state import Change, Store, open_store
 
 
 async def count(store: Store, key: str, journal: int) -> None:
-    """Keep the numbers from 1 on in a row."""
+    """Commit the numbers from 1 upwards to a row."""
     [row] = await store.claim([key])
     for number in range(1, SETTINGS["until"] + 1):
         change = Change(key, row.version, b"%d" % number, {f"m{number}": b"done"})

@@ -27,7 +27,7 @@ from zmqagents import ZmqAgentRuntime
 
 
 class Where(RoutedAgent):
-    """Answers with the process in which it is."""
+    """Responds with the process that hosts it."""
 
     @message_handler
     async def on_text(self, message: Text, ctx: MessageContext) -> Number:
@@ -35,7 +35,7 @@ class Where(RoutedAgent):
 
 
 class Slow(RoutedAgent):
-    """Answers after as many milliseconds as it is told, asleep; reports when it begins and how it ends."""
+    """Responds after sleeping for the given milliseconds; reports when it starts and how it ends."""
 
     @message_handler
     async def on_number(self, message: Number, ctx: MessageContext) -> Text:
@@ -50,7 +50,7 @@ class Slow(RoutedAgent):
 
 
 class Busy(RoutedAgent):
-    """Answers after as many milliseconds as it is told, in which the event loop stands still."""
+    """Responds after blocking the event loop for the given milliseconds."""
 
     @message_handler
     async def on_number(self, message: Number, ctx: MessageContext) -> Text:
@@ -59,7 +59,7 @@ class Busy(RoutedAgent):
 
 
 class Delegating(RoutedAgent):
-    """Takes its time, as ``Slow`` does, and then asks another agent of its process for the answer."""
+    """Sleeps as ``Slow`` does, and then calls another agent of its process for the response."""
 
     @message_handler
     async def on_number(self, message: Number, ctx: MessageContext) -> Text:
@@ -70,7 +70,7 @@ class Delegating(RoutedAgent):
 
 
 class Exiting(RoutedAgent):
-    """Raises what ends a program, or what its reader would mistake for something else."""
+    """Raises exceptions that end a program, or that the caller could mistake for something else."""
 
     @message_handler
     async def on_text(self, message: Text, ctx: MessageContext) -> Text:
@@ -107,7 +107,7 @@ KINDS: dict[str, type[BaseAgent]] = {
 
 
 async def obey(runtime: ZmqAgentRuntime, commands: Commands) -> None:
-    """Do what the test commands, for ever."""
+    """Execute the test's commands forever."""
     while True:
         command = await commands.next()
         if command["do"] == "where":

@@ -19,7 +19,7 @@ SETTINGS: dict[str, Any] = json.loads(sys.argv[1]) if len(sys.argv) > 1 else {}
 
 
 def report(what: str, **fields: Any) -> None:
-    """Tell the test something."""
+    """Send a report to the test."""
     sys.stdout.write(json.dumps({"what": what, **fields}) + "\n")
     sys.stdout.flush()
 

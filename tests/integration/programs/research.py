@@ -19,7 +19,7 @@ ASKS = {
     "researcher": ["memory", "browser"],
     "writer": ["critic"],
 }
-"""Whom the agents of a type ask, one after the other."""
+"""The agents that each type calls, in order."""
 TAKES_S = {
     "gateway": 0.001,
     "planner": 0.1,
@@ -38,10 +38,10 @@ ROLES = {
 
 
 class Worker(RoutedAgent):
-    """Waits a while, asks others, and answers."""
+    """Waits a while, calls others, and responds."""
 
     failing: ClassVar[dict[str, float]] = {}
-    """The part of its messages that a type fails."""
+    """The fraction of its messages that a type fails."""
 
     def __init__(self) -> None:
         super().__init__("works")
@@ -67,7 +67,7 @@ class Worker(RoutedAgent):
 
 
 class Ledger(RoutedAgent):
-    """Notes the bills."""
+    """Records the bills."""
 
     def __init__(self) -> None:
         super().__init__("notes")
@@ -78,7 +78,7 @@ class Ledger(RoutedAgent):
 
 
 async def ask(runtime: ZmqAgentRuntime, a_second: float) -> None:
-    """Ask the gateway so often, answered or not."""
+    """Call the gateway at that rate, without waiting for responses."""
     running: set[asyncio.Task[None]] = set()
     number = 0
     while True:

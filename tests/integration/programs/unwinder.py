@@ -16,7 +16,7 @@ def exit_code_of(pid: int) -> int:
 
 
 async def main() -> None:
-    """Fork, and tell how the child has ended."""
+    """Fork, and report how the child ended."""
     async with ZmqAgentRuntime(**SETTINGS):
         warnings.simplefilter("ignore", DeprecationWarning)  # as in forker.py
         pid = os.fork()

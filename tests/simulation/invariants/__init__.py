@@ -49,4 +49,4 @@ KEPT: tuple[type[Invariant], ...] = (
     EventsKept,
     TasksEnd,
 )
-"""The same with a state store: what counts is the state there, as a handler may run again from what was kept."""
+"""The same with a state store: the stored state counts, as a handler may run again from the last commit."""

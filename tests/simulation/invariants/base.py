@@ -29,14 +29,14 @@ def is_keyed(key: AgentKey) -> bool:
 
 
 class Run(Protocol):
-    """What can be seen of a run. Lives follow one another at a place; each is a process of its own."""
+    """The observable state of a run. Incarnations follow one another at a place; each is a separate process."""
 
     @property
     def network(self) -> Network: ...
 
     @property
     def everybody(self) -> Sequence[Process]:
-        """Every life there has been, in order of their starts."""
+        """Every incarnation so far, in start order."""
 
     @property
     def alive(self) -> Sequence[Process]: ...
@@ -47,7 +47,7 @@ class Run(Protocol):
 
     @property
     def quiet_lives(self) -> Sequence[QuietMember]:
-        """Every life there has been of a quiet member."""
+        """Every incarnation of a quiet member so far."""
 
     @property
     def agents(self) -> Sequence[AgentKey]:
@@ -59,7 +59,7 @@ class Run(Protocol):
 
     @property
     def store(self) -> SharedStore | None:
-        """What keeps the agents' states, if anything does."""
+        """The state store, if any."""
 
     @property
     def cascades(self) -> Mapping[str, Caused]:
@@ -71,7 +71,7 @@ class Run(Protocol):
 
     @property
     def kills_only(self) -> bool:
-        """Whether the faults are only those under which nobody may take a process for dead that lives."""
+        """Whether the faults are only those under which no live process may be declared dead."""
 
     @property
     def kills_or_pauses(self) -> bool:
@@ -79,11 +79,11 @@ class Run(Protocol):
 
 
 class Invariant:
-    """One promise; ``check`` and ``check_end`` raise BrokenInvariantError."""
+    """One invariant; ``check`` and ``check_end`` raise BrokenInvariantError."""
 
     name: str
     cheap = False
-    """Whether it is looked at with every step."""
+    """Whether it is checked at every step."""
 
     def __init__(self, run: Run) -> None:
         self.run = run

@@ -93,7 +93,7 @@ class CalledBack(Invariant):
 
 
 class HandlersEnd(Invariant):
-    """No handler goes on whose caller is gone, has given up, or had no time left."""
+    """No handler keeps running once its caller is gone, has cancelled, or has timed out."""
 
     name = "handlers end"
 

@@ -9,11 +9,10 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId
 
 
 class EventOrder(Invariant):
-    """An agent hears each event once, and those of one publisher in order.
+    """An agent handles each event once, and those of one publisher in order.
 
-    Excused is an event that some process has sent anew, because its link with the next was lost while it was
-    unfinished there: it may be heard again by another process, and behind later ones that were not lost. Under gentle
-    faults nothing is.
+    The exception is an event that was resent because a link was lost while it was unfinished. Another process may
+    handle it again, and after later events that were not lost. Under gentle faults there are no exceptions.
     """
 
     name = "event order"
@@ -22,9 +21,9 @@ class EventOrder(Invariant):
         super().__init__(run)
         self._read: Counter[NodeId] = Counter()
         self._heard: dict[tuple[AgentKey, str], set[str]] = {}
-        """By which processes each event was heard."""
+        """The processes that handled each event."""
         self._last: dict[tuple[AgentKey, str], int] = {}
-        """By agent and publisher: the number of the last event heard for the first time."""
+        """By agent and publisher: the number of the last event that was handled for the first time."""
 
     def check(self) -> None:
         new: list[tuple[float, str, AgentKey, str]] = []
@@ -60,7 +59,7 @@ class EventOrder(Invariant):
 
 
 class NoEventLost(Invariant):
-    """Whatever a process that lives has published was heard by each recipient, or is known to be dead."""
+    """Every event published by a live process was handled by each recipient, or is a known dead letter."""
 
     name = "no event lost"
 

@@ -21,7 +21,7 @@ EXPECTED_STRAYS = {WireCode.WRONG_NODE, WireCode.ILLEGAL_NOW}
 
 
 class NoResurrection(Invariant):
-    """A life that is buried somewhere is a member there again only with a version that it has published since."""
+    """An incarnation that a node has declared dead rejoins there only with a version published since."""
 
     name = "no resurrection"
 
@@ -29,7 +29,7 @@ class NoResurrection(Invariant):
         super().__init__(run)
         self._read: dict[NodeId, int] = {}
         self._buried: dict[tuple[NodeId, NodeId], tuple[int, float]] = {}
-        """By reader and subject: the version at which the reader buried it, and when."""
+        """By observer and subject: the version at which the observer declared it dead, and when."""
         self._held: dict[tuple[NodeId, NodeId], int] = {}
         """The same: the version that the reader has."""
 
@@ -70,7 +70,7 @@ class NoResurrection(Invariant):
 
 
 class DeathKnown(Invariant):
-    """Where nothing hinders the living, all of them know soon that a process was killed."""
+    """Without other faults, all live processes soon detect a killed one."""
 
     name = "death known"
 
@@ -113,7 +113,7 @@ class DeathKnown(Invariant):
 
 
 class Converged(Invariant):
-    """At rest all know all, as they are, and nobody else; and seek an agent at the same place."""
+    """At rest, every node has the current records of exactly the live nodes, and all agree on agent locations."""
 
     name = "convergence"
 
@@ -134,7 +134,7 @@ class Converged(Invariant):
 
 
 class NothingIllegal(Invariant):
-    """No process takes another's envelope for a breach of the rules, unless it comes from the dead."""
+    """No process treats another's envelope as a protocol error, unless it comes from a dead one."""
 
     name = "nothing illegal"
 

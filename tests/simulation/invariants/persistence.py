@@ -20,7 +20,7 @@ from zmqagents.runtime.activations.state_manager import FRESH_S
 
 
 class Kept(Invariant):
-    """Reads the record of the store; a subclass says what must hold."""
+    """Reads the store's history; a subclass says what must hold."""
 
     def __init__(self, run: Run) -> None:
         super().__init__(run)
@@ -28,7 +28,7 @@ class Kept(Invariant):
 
     @property
     def store(self) -> SharedStore:
-        """It is there, or nobody looks."""
+        """The store; these invariants are only checked when there is one."""
         assert self.run.store is not None
         return self.run.store
 
@@ -67,7 +67,7 @@ class OneWriter(Kept):
 
 
 class NothingForgotten(Kept):
-    """What an agent's state has had, it has for ever."""
+    """A message that was once in an agent's state stays there."""
 
     name = "nothing kept is forgotten"
 
@@ -77,7 +77,7 @@ class NothingForgotten(Kept):
 
 
 class AppliedOnce(Kept):
-    """A call stands in the state of its agent once, however often it was sent; and an event, too."""
+    """Each call and event appears once in its agent's state, however often it was sent."""
 
     name = "applied once"
 
@@ -93,13 +93,13 @@ class AppliedOnce(Kept):
 
 
 class AnsweredIsKept(Kept):
-    """When a call is answered, what it has changed is kept, and stands where the answer says."""
+    """When a call is answered, its change is committed, at the position that the response gives."""
 
     name = "what is answered is kept"
 
     def check_end(self) -> None:
         kept_s: defaultdict[AgentKey, list[float]] = defaultdict(list)
-        """By agent and place in its state: since when."""
+        """By agent and position in its state: since when."""
         for write in self.store.writes:
             kept_s[write.key] += [write.at_s] * (len(write.after) - len(write.before))
         states = {key: self.store.handled(key) for key in kept_s}
@@ -113,9 +113,9 @@ class AnsweredIsKept(Kept):
 
 
 class NothingOutdated(Kept):
-    """An answer knows of all changes that were answered before its call began.
+    """A response reflects all changes that were confirmed before its call started.
 
-    Where connections break between processes that live, one may use a state for up to FRESH_S that another has changed.
+    If connections between live processes break, one may use a state that another has changed, for up to FRESH_S.
     """
 
     name = "nothing outdated is told"
@@ -142,7 +142,7 @@ class NothingOutdated(Kept):
 
 
 class EventsKept(Kept):
-    """Whatever a process that lives has published stands in the state of each recipient, or is known to be dead."""
+    """Every event published by a live process is in each recipient's state, or is a known dead letter."""
 
     name = "events are kept"
 
@@ -157,7 +157,7 @@ class EventsKept(Kept):
 
 
 class TasksEnd(Invariant):
-    """No task of a process raises what nobody looks at."""
+    """No task of a process raises an exception that is never retrieved."""
 
     name = "tasks raise nothing"
 

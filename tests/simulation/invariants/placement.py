@@ -30,9 +30,9 @@ class SingleHome(Invariant):
                     raise self.fail(f"{key} is at {home.name}, and {process.name} seeks it at {where}")
 
     def _leads_to(self, home: Process, key: AgentKey, target: NodeId | None) -> bool:
-        """Whether the node sends what comes for the agent on to there.
+        """Whether the node forwards messages for the agent to that node.
 
-        What a call has learned of a place may be overtaken by what an event has learned that went a longer way.
+        A location learned from a call may be overwritten by one learned from an event that took a longer route.
         """
         nodes = [process.node for process in self.run.alive if process.node_id == target]
         return any(

@@ -31,13 +31,13 @@ class Seen:
         return [endpoint for sighting in self.sightings for endpoint in sighting.endpoints]
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait until the condition holds, looking whenever something was found."""
+        """Wait until the condition holds, checking whenever a peer is found."""
         while not condition():
             self._changed.clear()
             await asyncio.wait_for(self._changed.wait(), DEADLINE_S)
 
     async def node(self, own: Advertisement) -> Sighting:
-        """Wait until that node was found; its latest sighting."""
+        """Wait until that node is found; return its latest discovery."""
         await self.until(lambda: own.node_id in self.node_ids)
         return next(one for one in reversed(self.sightings) if one.node_id == own.node_id)
 

@@ -57,7 +57,7 @@ def request(call_id: int, agent: str = "worker/a", timeout_ms: int | None = None
 
 
 def reply(call_id: int, text: str = "") -> f.Reply:
-    """Its answer."""
+    """Its response."""
     return f.Reply(call_id, "Text", "text", text.encode())
 
 

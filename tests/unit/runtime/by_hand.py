@@ -11,7 +11,7 @@ from zmqagents.protocol.wire import frames as f
 
 
 class ByHand:
-    """``runtime`` with its answers to ``peer``, which reads nothing but them from now on."""
+    """``runtime`` and its responses to ``peer``, which from now on reads only those."""
 
     def __init__(self, runtime: ZmqAgentRuntime, peer: ZmqAgentRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
         running = runtime._lifecycle.running
@@ -28,7 +28,7 @@ class ByHand:
         monkeypatch.setattr(node_of(peer)._traffic, "receive", receive)
 
     def feed(self, *frames: f.DataFrame) -> None:
-        """The frames come, one right behind the other."""
+        """Deliver the frames back to back."""
         node = self.running.node
         numbered = list(enumerate(frames, self._number + 1))
         self._number += len(frames)
@@ -36,7 +36,7 @@ class ByHand:
         self.running.driver.perform()
 
     async def to(self, frame: f.Request | f.Agent) -> f.Reply | f.Error:
-        """The answer to one frame."""
+        """The response to one frame."""
         self.feed(frame)
         await eventually(lambda: self.answers)
         return self.answers.pop()

@@ -32,7 +32,7 @@ class WiredCluster(Cluster):
         return super().make(**{**QUICK, **settings})
 
     def kill(self, runtime: ZmqAgentRuntime) -> None:
-        """End its network as SIGKILL does; what runs in it goes on without effect."""
+        """End its network as SIGKILL does; its tasks keep running without effect."""
         self.hub.kill(node_of(runtime).node_id)
 
 

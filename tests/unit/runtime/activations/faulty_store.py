@@ -23,7 +23,7 @@ class FaultyStore(MemoryStore):
 
     @property
     def rows_by_key(self) -> dict[str, Row]:
-        """What is kept."""
+        """The committed state."""
         return self.data.rows
 
     @property
