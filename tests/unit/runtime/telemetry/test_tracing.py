@@ -12,23 +12,23 @@ from opentelemetry.trace import NoOpTracerProvider
 from zmqagents.runtime.telemetry.tracing import MAX_CARRIER_CHARS, MAX_CARRIER_ITEMS, Telemetry
 
 
-def test_nothing_is_carried_without_a_tracer() -> None:
+def test_nothing_is_propagated_without_a_tracer() -> None:
     telemetry = Telemetry(None)
     assert not telemetry.enabled
     with telemetry.span("create", "worker"):
         assert telemetry.carrier() is None
 
 
-def test_nothing_is_carried_with_a_tracer_that_does_nothing() -> None:
+def test_nothing_is_propagated_with_a_no_op_tracer() -> None:
     assert not Telemetry(NoOpTracerProvider()).enabled
 
 
-def test_nothing_is_carried_where_autogen_is_told_not_to_trace(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_is_propagated_when_autogen_tracing_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AUTOGEN_DISABLE_RUNTIME_TRACING", "true")
     assert not Telemetry(TracerProvider()).enabled
 
 
-def test_span_in_force_is_carried() -> None:
+def test_current_span_is_propagated() -> None:
     telemetry = Telemetry(TracerProvider())
     with telemetry.span("create", "worker") as span:
         carrier = telemetry.carrier()
@@ -45,7 +45,7 @@ def test_span_with_a_carrier_belongs_to_the_senders_trace() -> None:
 
 
 @pytest.mark.parametrize("carrier", [{"traceparent": "nonsense"}, {"traceparent": ""}, {"x": "y"}])
-def test_carrier_of_a_stranger_that_makes_no_sense_is_ignored(carrier: dict[str, str]) -> None:
+def test_invalid_carrier_is_ignored(carrier: dict[str, str]) -> None:
     with Telemetry(TracerProvider()).span("process", "worker", carrier=carrier) as span:
         assert span.get_span_context().is_valid
 
@@ -63,7 +63,7 @@ def test_carrier_is_bounded() -> None:
     assert all(len(value) <= MAX_CARRIER_CHARS for value in carrier.values())
 
 
-def test_what_a_propagator_gives_that_is_no_header_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_propagator_values_that_are_not_headers_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     odd: dict[Any, Any] = {"a": "1", "b": 7, 8: "x", "c": "lone \ud800", "d": b"", "e" * 10_000: ""}
     monkeypatch.setattr("zmqagents.runtime.telemetry.tracing.inject", lambda carrier, _: carrier.update(odd))
     telemetry = Telemetry(TracerProvider())
