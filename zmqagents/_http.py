@@ -43,7 +43,7 @@ class HttpServer:
         self.address = ""
 
     async def start(self, host: str, port: int) -> None:
-        """Listen. Raises ConfigError if that is impossible."""
+        """Listen on a numeric address. Raises ConfigError if that is impossible."""
         try:
             self._server = await asyncio.start_server(self._connected, host, port, limit=_REQUEST_BYTES)
         except OSError as error:

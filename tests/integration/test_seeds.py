@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from autogen_core.exceptions import UndeliverableException
 
 from tests.integration.agents import Echo, agent
 from tests.integration.clusters import Cluster, endpoint_of, eventually, joined_peers, new_cluster, within
+from tests.integration.forwarders import new_lab
 from tests.integration.messages import Text
 from tests.timeouts import NEVER_S
 
@@ -48,6 +51,32 @@ async def test_seed_host_name_is_resolved(cluster: Cluster) -> None:
     port = endpoint_of(first).rpartition(":")[2]
     second = await cluster.host(seeds=[f"tcp://localhost:{port}"])
     assert await within(second.send_message(Text("hi"), agent("echo"))) == Text("hi")
+
+
+@pytest.mark.parametrize("setting", ["seeds", "advertise", "broker_url", "discovery"])
+async def test_runtime_joins_and_stops_while_the_default_executor_is_full(cluster: Cluster, setting: str) -> None:
+    loop, release = asyncio.get_running_loop(), threading.Event()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    tool = loop.run_in_executor(None, release.wait)
+    try:
+        async with new_lab() as lab:
+            [forwarder] = (await lab.forwarder(cluster=cluster.name, health="127.0.0.1:0")).endpoints
+            shared = {
+                "broker_url": {"broker_url": forwarder.replace("127.0.0.1", "localhost"), "seeds": []},
+                "discovery": {"discovery": "mdns"},
+            }.get(setting, {})
+            first = await cluster.host(Echo, **shared)
+            own = {
+                "seeds": {"seeds": [endpoint_of(first).replace("127.0.0.1", "localhost")]},
+                "advertise": {"advertise": "localhost"},
+            }.get(setting, {})
+            second = await cluster.host(**shared, **own)
+            assert await within(second.send_message(Text("hi"), agent("echo"))) == Text("hi")
+            await within(second.stop())
+            await within(first.stop())
+    finally:
+        release.set()
+        await tool
 
 
 async def test_seed_that_comes_up_later_is_found(cluster: Cluster) -> None:

@@ -62,10 +62,10 @@ def test_settings_and_variables_hide_a_secret(secret, caplog):
 
 @each_secret
 async def test_addresses_that_are_checked_at_the_start_hide_a_secret(secret, monkeypatch):
-    async def unknown(*_, **__):
+    def unknown(*_, **__):
         raise OSError("unknown name")
 
-    monkeypatch.setattr("asyncio.BaseEventLoop.getaddrinfo", unknown)
+    monkeypatch.setattr("socket.getaddrinfo", unknown)
     config = make_config({"seeds": secret, "advertise": secret, "interfaces": secret}, {})
     with nothing_leaks():
         StaticDiscovery(config.seeds)

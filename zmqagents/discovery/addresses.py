@@ -19,12 +19,12 @@ before IPv6. ``network`` follows changes while the node runs.
 
 from __future__ import annotations
 
-import asyncio
 import ipaddress
 import socket
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from zmqagents._platform.threads import resolve_tcp
 from zmqagents._secrets import quoted
 from zmqagents.discovery.advert import MAX_ENDPOINTS
 from zmqagents.discovery.interfaces import MAX_INTERFACES, VIRTUAL_PREFIXES, Adapter
@@ -115,7 +115,7 @@ async def resolved(advertise: Sequence[str]) -> tuple[str, ...]:
 
 async def _look_up(name: str) -> list[str]:
     try:
-        answers = await asyncio.get_running_loop().getaddrinfo(name, None, type=socket.SOCK_STREAM)
+        answers = await resolve_tcp(name, None)
     except (OSError, UnicodeError) as error:
         raise ConfigError(
             f"advertise={quoted(name)}: the name can't be looked up ({error}): write a name that others can look up"

@@ -5,8 +5,8 @@ its first pod is ready, and gets a new one with each later pod. Each address is 
 name may stand for many peers. Whether a seed belongs to our cluster, or is this node itself, turns out when it is
 greeted.
 
-Look-ups run in the event loop's default executor, one at a time per name. So a name server that hangs blocks one thread
-per name and nothing else.
+Lookups run in threads of their own, one at a time per name. So a name server that hangs blocks one thread per name and
+nothing else.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import socket
 from collections.abc import Awaitable, Callable, Sequence
 
 from zmqagents._logging import get_logger
+from zmqagents._platform.threads import resolve_tcp
 from zmqagents._tasks import create_task
 from zmqagents.discovery.base import Advertisement, Found, Sighting
 from zmqagents.endpoints import Endpoint, ip_or_none, parse_endpoint
@@ -38,7 +39,7 @@ Resolver = Callable[[str, int], Awaitable[Sequence[str]]]
 
 async def resolve(host: str, port: int) -> Sequence[str]:
     """All addresses of ``host``, IPv4 and IPv6; link-local ones have a zone. Raises OSError."""
-    answers = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    answers = await resolve_tcp(host, port)
     addresses: dict[str, None] = {}
     for _family, _type, _proto, _name, address in answers:
         zone = f"%{address[3]}" if len(address) == 4 and address[3] else ""
