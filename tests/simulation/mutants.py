@@ -212,7 +212,7 @@ MEMBERS = [
     Mutant(
         "others are not asked about a suspect",
         detector.FailureDetector,
-        "judge",
+        "check",
         lambda original: bury_at_once,
         "gentle",
     ),
