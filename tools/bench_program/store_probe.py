@@ -135,12 +135,13 @@ async def appends(url: str, count: float, server_pid: float | None = None) -> di
 
 async def export(url: str, agents: float) -> dict[str, float]:
     """The time of an export of so many agents, divided by that of a tenth of them. Each is the best of three."""
-    from zmqagents.cli import backup, kept  # noqa: PLC0415 - needs the extra of the command line
+    from zmqagents.cli import backup  # noqa: PLC0415 - needs the extra of the command line
+    from zmqagents.cli.store import StoreTarget  # noqa: PLC0415
 
     async def timed() -> float:
         begun_s = time.monotonic()
         with Path(os.devnull).open("w") as sink, redirect_stdout(sink):  # noqa: ASYNC230
-            await backup.export_states(kept.Place(url, None), "")
+            await backup.export_states(StoreTarget(url, None), "")
         return time.monotonic() - begun_s
 
     store, took_s = open_store(url), []

@@ -23,16 +23,16 @@ class _Exported(msgspec.Struct):
     body: bytes
 
 
-async def messages_of(store: RecordStore, beginning: str) -> AsyncIterator[DurableMessage]:
-    """The messages of the agents whose ids begin so, without bodies."""
-    async for page in MessageStore(store).with_prefix(_prefix(beginning)):
+async def messages_of(store: RecordStore, prefix: str) -> AsyncIterator[DurableMessage]:
+    """The messages of the agents whose ids have this prefix, without bodies."""
+    async for page in MessageStore(store).with_prefix(_key_prefix(prefix)):
         for message in page:
             yield message
 
 
-async def reminders_of(store: RecordStore, beginning: str) -> AsyncIterator[ReminderRow]:
+async def reminders_of(store: RecordStore, prefix: str) -> AsyncIterator[ReminderRow]:
     """The pending reminders among them."""
-    async for record in _records(store, _prefix(beginning), _is_reminder):
+    async for record in _records(store, _key_prefix(prefix), _is_reminder):
         if (reminder := message_of(record)) is not None:
             yield ReminderRow.of(reminder)
 
@@ -52,10 +52,10 @@ async def forget(store: RecordStore, agent: str) -> None:
         await records.delete(message.key for message in page)
 
 
-async def export_records(store: RecordStore, beginning: str) -> AsyncIterator[Any]:
+async def export_records(store: RecordStore, prefix: str) -> AsyncIterator[Any]:
     """Records as JSON values, byte for byte. Pending reminders are left out: they have an export format already."""
-    prefix = _prefix(beginning) if beginning else ""
-    async for one in _records(store, prefix, lambda one: one.queue != NOTICE_QUEUE and not _is_reminder(one)):
+    keys = _key_prefix(prefix) if prefix else ""
+    async for one in _records(store, keys, lambda one: one.queue != NOTICE_QUEUE and not _is_reminder(one)):
         yield msgspec.to_builtins(_Exported(one.key, one.queue, one.due_ms, one.header, one.body or b""))
 
 
@@ -85,8 +85,8 @@ async def _records(
         after = page[-1].key
 
 
-def _prefix(beginning: str) -> str:
-    return prefix_of(beginning)[:-1]
+def _key_prefix(prefix: str) -> str:
+    return prefix_of(prefix)[:-1]
 
 
 def _is_reminder(record: StoredRecord) -> bool:

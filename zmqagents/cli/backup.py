@@ -23,9 +23,10 @@ from zmqagents._text import abridged, printable
 from zmqagents.admin import durable
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.backup_file import Marks, marked, read_lines
-from zmqagents.cli.kept import Place, agents_of, reminders_of
 from zmqagents.cli.output import print_json, print_note, progress
 from zmqagents.cli.session import FAILED, CommandError
+from zmqagents.cli.state_actions import agents_of, reminders_of
+from zmqagents.cli.store import StoreTarget
 from zmqagents.errors import StoreError
 from zmqagents.runtime.durable.reminders import rows as reminders
 from zmqagents.runtime.serialization.state import join_state, split_state
@@ -38,13 +39,13 @@ BATCH_BYTES = 8 << 20
 MAX_TRIES = 20  # to write an agent that others activate meanwhile
 
 
-async def export_states(place: Place, beginning: str) -> None:
+async def export_states(target: StoreTarget, prefix: str) -> None:
     """Print the lines. Raises CommandError afterwards if damaged rows had to be skipped."""
     damaged: list[str] = []
     try:
         with progress("exported", shown=not sys.stdout.isatty()) as done:
-            async with place.opened() as (store, _):
-                async for line in marked(_documents(store, beginning, damaged)):
+            async with target.opened() as (store, _):
+                async for line in marked(_documents(store, prefix, damaged)):
                     sys.stdout.write(line)
                     done(1)
                 sys.stdout.flush()
@@ -55,12 +56,12 @@ async def export_states(place: Place, beginning: str) -> None:
         raise CommandError(f"exported all but these damaged rows: {printable(', '.join(damaged))}")
 
 
-async def _documents(store: GroupCommit, beginning: str, damaged: list[str]) -> AsyncIterator[dict[str, Any]]:
+async def _documents(store: GroupCommit, prefix: str, damaged: list[str]) -> AsyncIterator[dict[str, Any]]:
     """What the lines hold. The keys of rows that can't be read are added to ``damaged``."""
     # Records come first: a job that finishes during the export is then repeated after an import, and not lost.
-    async for record in durable.export_records(store, beginning):
+    async for record in durable.export_records(store, prefix):
         yield {"record": record}
-    async for key, value in agents_of(store, beginning):
+    async for key, value in agents_of(store, prefix):
         try:
             state, types = split_state(value)
         except (ValueError, RecursionError):
@@ -69,17 +70,17 @@ async def _documents(store: GroupCommit, beginning: str, damaged: list[str]) -> 
             yield {"agent": key, "state": state} | ({"types": types} if types else {})
         else:
             damaged.append(key)
-    async for row in reminders_of(store, beginning, damaged.append):
+    async for row in reminders_of(store, prefix, damaged.append):
         yield {"reminder": msgspec.to_builtins(msgspec.structs.asdict(row))}
 
 
-async def import_states(place: Place, path: str, *, partial: bool, max_line_chars: int, as_json: bool) -> None:
+async def import_states(target: StoreTarget, path: str, *, partial: bool, max_line_chars: int, as_json: bool) -> None:
     """Check all lines of a file, then write them to the store. Raises CommandError or StoreError."""
     counts = {"agents": 0, "reminders": 0}
     with contextlib.ExitStack() as stack:
         file = sys.stdin.buffer if path == "-" else stack.enter_context(_open(path))
         checked = stack.enter_context(tempfile.TemporaryFile())  # a pipe can be read only once
-        async with place.opened(new=True) as (store, name):
+        async with target.opened(new=True) as (store, name):
             await store.open()  # an unreachable store is reported before a long input is read
             try:
                 await _check(file, checked, partial=partial, max_line_chars=max_line_chars)

@@ -16,10 +16,10 @@ import typer
 from zmqagents._text import counted, printable
 from zmqagents.admin import durable
 from zmqagents.admin.raw import parse_agent
-from zmqagents.cli.kept import Place
 from zmqagents.cli.messages import read_id
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import CommandError
+from zmqagents.cli.store import StoreTarget
 from zmqagents.runtime.durable.message import DEAD_QUEUE, DurableMessage, Kind, Payload, decode_body, key_of
 from zmqagents.runtime.durable.storage import MessageStore, now_ms
 from zmqagents.runtime.serialization.tagged.document import simplified
@@ -29,20 +29,20 @@ class Actions:
     """The commands on either the jobs or the dead letters of a store. They raise CommandError."""
 
     def __init__(self, url: str | None, cluster: str | None, *, dead_letters: bool, as_json: bool) -> None:
-        self._place = Place(url, cluster)
+        self._target = StoreTarget(url, cluster)
         self._dead_letters = dead_letters
         self._noun = "dead letter" if dead_letters else "job"
         self._as_json = as_json
 
-    async def list(self, beginning: str, state: str | None, limit: int) -> None:
+    async def list(self, prefix: str, state: str | None, limit: int) -> None:
         """Print the newest ``limit`` messages, without payloads."""
         newest: list[tuple[int, int, DurableMessage]] = []
         total = 0
-        async with self._place.opened() as (store, name):
+        async with self._target.opened() as (store, name):
             records = MessageStore(store)
             dead = (one async for page in records.in_queue(DEAD_QUEUE) for one in page)
-            async for one in dead if self._dead_letters else durable.messages_of(store, beginning):
-                if self._covers(one) and one.agent.startswith(beginning) and state in (None, one.state):
+            async for one in dead if self._dead_letters else durable.messages_of(store, prefix):
+                if self._covers(one) and one.agent.startswith(prefix) and state in (None, one.state):
                     total += 1
                     heapq.heappush(newest, (one.created_us, total, one))
                     if 0 < limit < total:
@@ -65,7 +65,7 @@ class Actions:
 
     async def show(self, agent: str, message_id: str) -> None:
         """Print one message with its payloads."""
-        async with self._place.opened() as (store, name):
+        async with self._target.opened() as (store, name):
             message = await self._find(MessageStore(store), name, agent, message_id)
         document = _summary(message) | _contents(message.body or b"")
         if self._as_json:
@@ -96,7 +96,7 @@ class Actions:
         states: tuple[str, ...],
         transition: Callable[[DurableMessage], DurableMessage | None],
     ) -> None:
-        async with self._place.opened() as (store, name):
+        async with self._target.opened() as (store, name):
             records = MessageStore(store)
             while True:
                 message = await self._find(records, name, agent, message_id)

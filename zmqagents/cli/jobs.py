@@ -11,7 +11,7 @@ import typer
 
 from zmqagents.cli.options import AsJson, Verbose
 from zmqagents.cli.session import run
-from zmqagents.cli.state import Beginning, Cluster, Place
+from zmqagents.cli.state import Cluster, Prefix, StoreUrl
 
 jobs = typer.Typer(
     no_args_is_help=True, rich_markup_mode=None, help="List, show, cancel and retry the jobs in a store."
@@ -25,7 +25,7 @@ dead_letters = typer.Typer(
 Limit = Annotated[int, typer.Option("--limit", metavar="N", min=0, help="Only the newest N; 0 for all.")]
 
 
-class Status(str, Enum):
+class JobState(str, Enum):
     """The states of a job."""
 
     QUEUED = "queued"
@@ -42,10 +42,10 @@ def _examples(*lines: str) -> str:
 @jobs.command("list", epilog=_examples("jobs list", "jobs list researcher/ --status failed --json"))
 def list_jobs(
     *,
-    beginning: Beginning = "",
-    status: Annotated[Status | None, typer.Option("--status", help="Only jobs in this state.")] = None,
+    prefix: Prefix = "",
+    status: Annotated[JobState | None, typer.Option("--status", help="Only jobs in this state.")] = None,
     limit: Limit = 1_000,
-    place: Place = None,
+    url: StoreUrl = None,
     cluster: Cluster = None,
     as_json: AsJson = False,
     verbose: Verbose = False,
@@ -53,16 +53,16 @@ def list_jobs(
     """List jobs, in the order of their submission."""
     from zmqagents.cli.job_actions import Actions
 
-    actions = Actions(place, cluster, dead_letters=False, as_json=as_json)
-    run(actions.list(beginning, None if status is None else status.value, limit), as_json=as_json, verbose=verbose)
+    actions = Actions(url, cluster, dead_letters=False, as_json=as_json)
+    run(actions.list(prefix, None if status is None else status.value, limit), as_json=as_json, verbose=verbose)
 
 
 @dead_letters.command("list", epilog=_examples("dead-letters list", "dead-letters list parser/ --json"))
 def list_dead_letters(
     *,
-    beginning: Beginning = "",
+    prefix: Prefix = "",
     limit: Limit = 1_000,
-    place: Place = None,
+    url: StoreUrl = None,
     cluster: Cluster = None,
     as_json: AsJson = False,
     verbose: Verbose = False,
@@ -70,8 +70,8 @@ def list_dead_letters(
     """List dead letters, and why each was given up."""
     from zmqagents.cli.job_actions import Actions
 
-    actions = Actions(place, cluster, dead_letters=True, as_json=as_json)
-    run(actions.list(beginning, None, limit), as_json=as_json, verbose=verbose)
+    actions = Actions(url, cluster, dead_letters=True, as_json=as_json)
+    run(actions.list(prefix, None, limit), as_json=as_json, verbose=verbose)
 
 
 def _add_command(app: typer.Typer, name: str, text: str) -> None:
@@ -83,14 +83,14 @@ def _add_command(app: typer.Typer, name: str, text: str) -> None:
         *,
         agent: Annotated[str, typer.Argument(metavar="TYPE/KEY", help="The agent; without /KEY its key is 'default'.")],
         message_id: Annotated[str, typer.Argument(metavar="ID", help="As `list` shows it.")],
-        place: Place = None,
+        url: StoreUrl = None,
         cluster: Cluster = None,
         as_json: AsJson = False,
         verbose: Verbose = False,
     ) -> None:
         from zmqagents.cli.job_actions import Actions
 
-        actions = Actions(place, cluster, dead_letters=app is dead_letters, as_json=as_json)
+        actions = Actions(url, cluster, dead_letters=app is dead_letters, as_json=as_json)
         run(getattr(actions, name)(agent, message_id), as_json=as_json, verbose=verbose)
 
 

@@ -1,4 +1,4 @@
-"""The commands of ``zmqagents state``: their arguments and help. What they do stands in ``kept.py``."""
+"""The commands of ``zmqagents state``: their arguments and help. ``state_actions.py`` does the work."""
 
 # ruff: noqa: PLC0415 - as in main.py
 
@@ -42,21 +42,21 @@ Examples:
   zmqagents state export | zmqagents state import - --state postgresql://db.example/shop
 """
 
-Place = Annotated[
+StoreUrl = Annotated[
     str | None,
     typer.Option(
         "--state",
         metavar="URL",
-        help="The store: sqlite:///PATH, redis://HOST or postgresql://HOST/DATABASE. Else ZMQAGENTS_STATE, or the file"
-        " that create_distributed_runtime uses for the cluster.",
+        help="The store: sqlite:///PATH, redis://HOST or postgresql://HOST/DATABASE. Default: ZMQAGENTS_STATE, or the"
+        " file that create_distributed_runtime uses for the cluster.",
     ),
 ]
 Cluster = Annotated[
     str | None,
-    typer.Option("--cluster", metavar="NAME", help="Selects the default store. Else ZMQAGENTS_CLUSTER, 'default'."),
+    typer.Option("--cluster", metavar="NAME", help="Selects the default store. Default: ZMQAGENTS_CLUSTER."),
 ]
-Beginning = Annotated[
-    str, typer.Argument(metavar="[BEGINNING]", help="Only agents whose TYPE/KEY has this prefix.", show_default=False)
+Prefix = Annotated[
+    str, typer.Argument(metavar="[PREFIX]", help="Only agents whose TYPE/KEY has this prefix.", show_default=False)
 ]
 
 
@@ -72,40 +72,42 @@ def state() -> None:
 @app.command("list", epilog=_LIST_EXAMPLES)
 def list_(
     *,
-    beginning: Beginning = "",
+    prefix: Prefix = "",
     reminders: Annotated[bool, typer.Option("--reminders", help="List pending reminders.")] = False,
-    place: Place = None,
+    url: StoreUrl = None,
     cluster: Cluster = None,
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
     """List the agents that have a state, or their reminders."""
-    from zmqagents.cli import kept
+    from zmqagents.cli import state_actions
+    from zmqagents.cli.store import StoreTarget
 
-    shown = kept.list_reminders if reminders else kept.list_agents
-    run(shown(kept.Place(place, cluster), beginning, as_json=as_json), as_json=as_json, verbose=verbose)
+    shown = state_actions.list_reminders if reminders else state_actions.list_agents
+    run(shown(StoreTarget(url, cluster), prefix, as_json=as_json), as_json=as_json, verbose=verbose)
 
 
 @app.command(epilog=_SHOW_EXAMPLES)
 def show(
     *,
     agent: Annotated[str, typer.Argument(metavar="TYPE/KEY", help="The agent; without /KEY its key is 'default'.")],
-    place: Place = None,
+    url: StoreUrl = None,
     cluster: Cluster = None,
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
     """Print the state of an agent: what its save_state() has returned."""
-    from zmqagents.cli import kept
+    from zmqagents.cli import state_actions
+    from zmqagents.cli.store import StoreTarget
 
-    run(kept.show_agent(kept.Place(place, cluster), agent, as_json=as_json), as_json=as_json, verbose=verbose)
+    run(state_actions.show_agent(StoreTarget(url, cluster), agent, as_json=as_json), as_json=as_json, verbose=verbose)
 
 
 @app.command(epilog=_FORGET_EXAMPLES)
 def forget(
     *,
     agents: Annotated[list[str], typer.Argument(metavar="TYPE/KEY...", help="The agents.")],
-    place: Place = None,
+    url: StoreUrl = None,
     cluster: Cluster = None,
     as_json: AsJson = False,
     verbose: Verbose = False,
@@ -114,19 +116,23 @@ def forget(
 
     Each agent is recreated by its next message. Deletes nothing if one of them is unknown.
     """
-    from zmqagents.cli import kept
+    from zmqagents.cli import state_actions
+    from zmqagents.cli.store import StoreTarget
 
-    run(kept.forget_agents(kept.Place(place, cluster), agents, as_json=as_json), as_json=as_json, verbose=verbose)
+    run(
+        state_actions.forget_agents(StoreTarget(url, cluster), agents, as_json=as_json),
+        as_json=as_json,
+        verbose=verbose,
+    )
 
 
 @app.command(epilog=_EXPORT_EXAMPLES)
-def export(
-    *, beginning: Beginning = "", place: Place = None, cluster: Cluster = None, verbose: Verbose = False
-) -> None:
+def export(*, prefix: Prefix = "", url: StoreUrl = None, cluster: Cluster = None, verbose: Verbose = False) -> None:
     """Print all states, reminders and jobs, each as one line of JSON."""
-    from zmqagents.cli import backup, kept
+    from zmqagents.cli import backup
+    from zmqagents.cli.store import StoreTarget
 
-    run(backup.export_states(kept.Place(place, cluster), beginning), verbose=verbose)
+    run(backup.export_states(StoreTarget(url, cluster), prefix), verbose=verbose)
 
 
 @app.command("import", epilog=_IMPORT_EXAMPLES)
@@ -135,7 +141,7 @@ def import_(
     file: Annotated[str, typer.Argument(metavar="FILE", help="An export file; - reads the standard input.")],
     partial: Annotated[bool, typer.Option("--partial", help="Accept an export that lacks some of its lines.")] = False,
     max_line: Annotated[int, typer.Option(metavar="MIB", min=1, help="The longest line to accept.")] = 256,
-    place: Place = None,
+    url: StoreUrl = None,
     cluster: Cluster = None,
     as_json: AsJson = False,
     verbose: Verbose = False,
@@ -147,8 +153,9 @@ def import_(
     Existing data of the same agents is replaced. An interrupted import is safe to retry. Due reminders are delivered
     once a host of their agents starts.
     """
-    from zmqagents.cli import backup, kept
+    from zmqagents.cli import backup
+    from zmqagents.cli.store import StoreTarget
 
-    store = kept.Place(place, cluster)
+    store = StoreTarget(url, cluster)
     work = backup.import_states(store, file, partial=partial, max_line_chars=max_line << 20, as_json=as_json)
     run(work, as_json=as_json, verbose=verbose)

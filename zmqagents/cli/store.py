@@ -1,0 +1,49 @@
+"""The store that a command uses, from its options and the environment."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+from zmqagents.cli.session import CommandError
+from zmqagents.config import make_config
+from zmqagents.errors import ConfigError
+from zmqagents.state import default_url, describe_store, file_of, open_store
+from zmqagents.state.group_commit import GroupCommit
+
+
+@dataclass(frozen=True, slots=True)
+class StoreTarget:
+    """The options ``--state`` and ``--cluster``."""
+
+    state: str | None
+    cluster: str | None
+
+    def url(self) -> str:
+        """The store's URL. Raises ConfigError."""
+        if self.state:
+            return self.state
+        config = make_config({} if self.cluster is None else {"cluster": self.cluster})
+        if config.state:
+            return str(config.state)
+        try:
+            return default_url(config.cluster)
+        except (OSError, RuntimeError) as error:
+            raise ConfigError(f"this user has no directory for states ({error}): name a store with --state") from None
+
+    @asynccontextmanager
+    async def opened(self, *, new: bool = False) -> AsyncIterator[tuple[GroupCommit, str]]:
+        """The store, and its name without credentials. An SQLite file must exist already, unless ``new``.
+
+        Raises ConfigError, or CommandError if there is no file.
+        """
+        url = self.url()
+        store = open_store(url)
+        file = file_of(url)
+        if file is not None and not new and not file.exists():
+            raise CommandError(f"{file} does not exist: no state has been persisted there; --state names another store")
+        try:
+            yield store, describe_store(url)
+        finally:
+            await store.close()
