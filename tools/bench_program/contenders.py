@@ -16,6 +16,7 @@ from .peers.base import Adapter
 
 INSTALL_EXTRA = "not installed: pip install 'zmqagents[bench]'"
 MODEL_LIMIT = 8  # concurrent requests that a provider accepts
+RELEASES = {"0.1.0": "5ab7fc7", "0.2.0": "e8de1f9"}  # their commits
 NO_CLUSTER_KEYS = "needs cluster keys, not in this version"
 
 
@@ -40,6 +41,13 @@ class Contender:
     """The Debian package that has it."""
     setting: str = ""
     """A setting of the runtime that this version must have."""
+    release: str = ""
+    """An earlier release to run, from the clone's history, instead of this tree."""
+
+    def in_release(self, release: str) -> Contender:
+        """The same contender on an earlier release."""
+        title = f"{self.title}, release {release}"
+        return dataclasses.replace(self, name=f"{self.name}-{release}", title=title, release=release)
 
     def absent(self) -> str:
         """Why it can't run here; empty if it can."""
@@ -81,6 +89,7 @@ _STORES: dict[str, dict[str, Any]] = {
     "postgresql": {"imports": ("redis", "psycopg", "pytest"), "program": "pg_ctlcluster", "package": "postgresql"},
 }
 STORES = tuple(f"store-{engine}" for engine in _STORES)
+JOB_QUEUES = ("zmqagents-postgresql", "zmqagents-redis")
 
 _ALL = (
     Contender("zmqagents", "zmqagents", _OWN, finds_by_itself=True),
@@ -135,11 +144,7 @@ _ALL = (
     _on_server("zmqagents-redis", "zmqagents on Redis", _JOBS, "redis"),
     _on_server("dbos", "DBOS on PostgreSQL", "dbos_queue", "postgresql", "dbos"),
     _on_server("celery", "Celery on Redis", "celery_queue", "redis", "celery"),
-    *(
-        Contender(f"store-{engine}{suffix}", f"{engine}{suffix}", _KEPT, {"engine": engine, "commit": commit}, **needs)
-        for engine, needs in _STORES.items()
-        for suffix, commit in (("", ""), ("-0.1.0", "5ab7fc7"))
-    ),
+    *(Contender(f"store-{engine}", engine, _KEPT, {"engine": engine}, **needs) for engine, needs in _STORES.items()),
     Contender("plain-agents", "the same agents in a dict", _TABLES, {"plain": True}, _ALONE),
     Contender("autogen-grpc", "AutoGen gRPC runtime", "autogen_grpc", {}, _WITH_HOST, imports=_GRPC),
     Contender("autogen-gateway", "the same workers on a gateway", "zmqagents_gateway", {}, _WITH_HOST, imports=_GRPC),
@@ -165,7 +170,14 @@ _ALL = (
     Contender("xoscar", "xoscar", "xoscar_actors", imports=("xoscar",)),
 )
 
+_IN_RELEASES = {"0.1.0": STORES, "0.2.0": ("store-sqlite", *JOB_QUEUES)}
+
 CONTENDERS: dict[str, Contender] = {contender.name: contender for contender in _ALL}
+CONTENDERS |= {
+    f"{name}-{release}": CONTENDERS[name].in_release(release)
+    for release, names in _IN_RELEASES.items()
+    for name in names
+}
 
 
 def adapter_of(contender: Contender) -> Adapter:

@@ -10,13 +10,16 @@ import asyncio
 import contextlib
 import os
 import signal
+import subprocess
 import sys
+import tempfile
 from asyncio.subprocess import PIPE, Process
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from .contenders import RELEASES
 from .wire import MAX_LINE_BYTES, BenchError, Json, line, parse
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -126,10 +129,32 @@ class Workers:
 
     def __init__(self) -> None:
         self._workers: list[Worker] = []
+        self._releases: dict[str, tempfile.TemporaryDirectory[str]] = {}
         self.left_badly: list[str] = []
         """Those that had to be killed or failed while exiting."""
 
-    async def start(self, name: str, arguments: Sequence[str]) -> Worker:
+    def source_of(self, release: str) -> Path:
+        """The folder with an earlier release, extracted on first use; this tree for "". Raises BenchError."""
+        if not release:
+            return ROOT
+        if release not in self._releases:
+            command = ["git", "archive", RELEASES[release], "zmqagents", "tools", "tests"]
+            archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+            if archive.returncode:
+                raise BenchError(f"release {release} needs a clone with its history: {archive.stderr.decode()}")
+            folder = self._releases[release] = tempfile.TemporaryDirectory(prefix="zmqagents-bench-")
+            subprocess.run(["tar", "x", "-C", folder.name], input=archive.stdout, check=True)
+        return Path(self._releases[release].name)
+
+    async def close(self) -> None:
+        """End all processes, and delete the extracted releases."""
+        try:
+            await self.end(list(self._workers))
+        finally:
+            for folder in self._releases.values():
+                folder.cleanup()
+
+    async def start(self, name: str, arguments: Sequence[str], release: str = "") -> Worker:
         """Start Python with ``arguments``; its imports may still be running when this returns (``Worker.ready``).
 
         It gets its own session, so that Ctrl-C reaches only the conductor, which then stops the others in order.
@@ -143,7 +168,7 @@ class Workers:
             stdin=PIPE,
             stdout=PIPE,
             stderr=PIPE,
-            cwd=ROOT,
+            cwd=self.source_of(release),
             env=environment,
             limit=MAX_LINE_BYTES,
             start_new_session=True,
@@ -171,4 +196,4 @@ async def running() -> AsyncIterator[Workers]:
     try:
         yield workers
     finally:
-        await workers.end(list(workers._workers))  # noqa: SLF001 - its own maker
+        await workers.close()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from . import chat_measures, job_measures, measures, stores
-from .contenders import MODEL_LIMIT, STORES
+from .contenders import JOB_QUEUES, MODEL_LIMIT, STORES
 from .measures import AT_ONCE, ECHO_IN_FLIGHT, IN_FLIGHT, TEXT_SIZE, TURNS_AT_ONCE, Measure, MeasureAlone, Prepare
 from .results import Better, Goal
 
@@ -325,12 +325,12 @@ _ALL = (
     *(
         Row(
             f"plain-{what}",
-            f"{what} of agents that use no durable work, though there is a store, beside release 0.1.0",
+            f"{what} of agents that use no durable work, though there is a store, beside earlier releases",
             f"{what}/CPU s",
             MORE,
-            ("store-sqlite", "store-sqlite-0.1.0"),
+            ("store-sqlite", "store-sqlite-0.2.0", "store-sqlite-0.1.0"),
             how_alone=measure,
-            goals=(Goal("store-sqlite", "store-sqlite-0.1.0", must=0.95, aim=1.0),),
+            goals=tuple(Goal("store-sqlite", f"store-sqlite-{old}", must=0.95, aim=1.0) for old in ("0.2.0", "0.1.0")),
         )
         for what, measure in (("calls", stores.plain_calls), ("events", stores.plain_events))
     ),
@@ -389,6 +389,15 @@ _ALL = (
         ("zmqagents-postgresql", "dbos", "zmqagents-redis", "celery"),
         job_measures.jobs,
         goals=(Goal("zmqagents-postgresql", "dbos", must=3, aim=10), Goal("zmqagents-redis", "celery", must=3, aim=10)),
+    ),
+    Row(
+        "release-jobs",
+        f"jobs from submit to result, {IN_FLIGHT} in flight, beside release 0.2.0",
+        "jobs/s",
+        MORE,
+        tuple(name + suffix for name in JOB_QUEUES for suffix in ("", "-0.2.0")),
+        job_measures.jobs,
+        goals=tuple(Goal(name, f"{name}-0.2.0", must=1.3) for name in JOB_QUEUES),
     ),
     Row(
         "lone-job",

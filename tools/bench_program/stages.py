@@ -55,7 +55,9 @@ class Stage:
 
     async def _launch(self, role: str, index: int) -> Worker:
         name = f"{self.contender.name} {role}" + (f" {index}" if index else "")
-        worker = await self._workers.start(name, ["-m", WORKER, self.contender.name, role, str(index)])
+        release = self.contender.release  # runs its own bench, which knows the contender without the suffix
+        arguments = ["-m", WORKER, self.contender.name.removesuffix(f"-{release}"), role, str(index)]
+        worker = await self._workers.start(name, arguments, release)
         self._all.append(worker)
         return worker
 

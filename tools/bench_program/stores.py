@@ -14,7 +14,6 @@ from pathlib import Path
 
 from .contenders import Contender
 from .measures import Bench, Sample
-from .processes import ROOT
 from .wire import BenchError
 
 _APPENDS_A_SECOND = 30  # of --seconds
@@ -23,42 +22,38 @@ _SERVERS = {"redis": "RedisServer", "postgresql": "PostgresqlServer"}
 
 async def calls(bench: Bench, contender: Contender) -> Sample:
     """Persisted calls a second."""
-    return await _probe(contender, "calls", bench.settings.seconds)
+    return await _probe(bench, contender, "calls", bench.settings.seconds)
 
 
 async def plain_calls(bench: Bench, contender: Contender) -> Sample:
     """Calls to an agent that is not persisted, for each second of CPU time."""
-    return await _probe(contender, "plain-calls", bench.settings.seconds)
+    return await _probe(bench, contender, "plain-calls", bench.settings.seconds)
 
 
 async def plain_events(bench: Bench, contender: Contender) -> Sample:
     """The same for events."""
-    return await _probe(contender, "plain-events", bench.settings.seconds)
+    return await _probe(bench, contender, "plain-events", bench.settings.seconds)
 
 
 async def appends(bench: Bench, contender: Contender) -> Sample:
     """KB written for each KB appended."""
-    return await _probe(contender, "appends", 1 + bench.settings.seconds * _APPENDS_A_SECOND)
+    return await _probe(bench, contender, "appends", 1 + bench.settings.seconds * _APPENDS_A_SECOND)
 
 
 async def export(bench: Bench, contender: Contender) -> Sample:
     """How much longer an export of ten times the agents takes."""
-    return await _probe(contender, "export", bench.settings.agents)
+    return await _probe(bench, contender, "export", bench.settings.agents)
 
 
-async def _probe(contender: Contender, kind: str, amount: float) -> Sample:
+async def _probe(bench: Bench, contender: Contender, kind: str, amount: float) -> Sample:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zmqagents-bench-")))
-        url, numbers, source = f"sqlite://{folder}/states.db", [amount], ROOT
+        url, numbers, source = f"sqlite://{folder}/states.db", [amount], bench.workers.source_of(contender.release)
         if name := _SERVERS.get(contender.options["engine"]):
             databases = importlib.import_module("tests.databases")
             server = stack.enter_context(databases.running(getattr(databases, name)()))
             url = server.fresh_url()
             numbers += [server.processes()[0].pid] if kind == "appends" else []
-        if commit := contender.options.get("commit"):
-            await _run("git", "-C", ROOT, "archive", "-o", folder / "release.tar", commit, "zmqagents")
-            await _run("tar", "xf", folder / "release.tar", "-C", folder)
-            source = folder
         # From another folder, since the bench's modules would shadow those of the standard library.
         program = folder / "probe" / "store_probe.py"
         program.parent.mkdir()
