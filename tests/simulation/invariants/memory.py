@@ -22,12 +22,12 @@ from zmqagents.protocol.wire.records import Phase
 Size: TypeAlias = tuple[str, int, int]
 """What is measured, how much there is of it, and how much there may be."""
 
-MOST_WAITING = 4_096  # events that wait for their agents' ways: what a run publishes while one node is held up
+MOST_WAITING = 4_096  # events that wait for a route: what a run publishes while one node is stalled
 ANSWERS = 256  # replies, EVENT_DONEs and CANCELs wait for no window: as many as there are handlers, and calls given up
 
 
 class Bounded(Invariant):
-    """Nothing of a node is ever longer than its bound; a subclass says what it looks at."""
+    """Nothing in a node ever exceeds its bound; a subclass says what it measures."""
 
     def check(self) -> None:
         for process in self.run.alive:
@@ -36,7 +36,7 @@ class Bounded(Invariant):
                     raise self.fail(f"{process.name}: {what} holds {size}, more than {bound}")
 
     def sizes(self, process: Process) -> Iterator[Size]:
-        """What there is of it now."""
+        """The current sizes."""
         raise NotImplementedError
 
 
@@ -60,7 +60,7 @@ class BoundedTables(Bounded):
         yield "sighted nodes", len(dialling.discovered), lives
         for reason, candidates in dialling.candidates._nodes.items():
             yield f"{reason.name.lower()} candidates", len(candidates), min(RULES[reason].most, lives)
-        departing = len(node._departures._until_s)  # whoever has left is listened to until its last words have come
+        departing = len(node._departures._until_s)  # listened to until their last messages have arrived
         yield "gossip dials", len(dialling.gossip.nodes()), members + departing
         yield "suspicions", len(suspicions._suspects), members
         yield "questions", len(suspicions._questions), MAX_QUESTIONS
@@ -70,7 +70,7 @@ class BoundedTables(Bounded):
         yield "locations", len(router.locations._known), agents
         yield "ways of events", len(router.routes.ways), agents * (1 + lives * MAX_EVENT_HOPS)
         yield "events that wait", router.routes.waiting, MOST_WAITING
-        if node.record.phase is Phase.ACTIVE:  # who leaves cuts handlers off
+        if node.record.phase is Phase.ACTIVE:  # a leaving node interrupts handlers
             yield "copies of events that run", len(router.arrivals.repeats.copies), len(process.listening)
 
 

@@ -30,5 +30,5 @@ USUAL: dict[str, Any] = {
 
 
 def a_peer(**told: Any) -> PeerInfo:
-    """A peer about which nothing is unusual but this."""
+    """An ordinary peer with these fields overridden."""
     return PeerInfo(**{**USUAL, **told})
