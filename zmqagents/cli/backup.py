@@ -8,13 +8,15 @@ records are ``{"record": {...}}``.
 from __future__ import annotations
 
 import contextlib
+import gzip
+import io
 import json
 import os
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
-from typing import IO, Any, BinaryIO
+from typing import Any, BinaryIO
 
 import msgspec
 import typer
@@ -34,9 +36,9 @@ from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord
 from zmqagents.state.store import Change, Store
 
-BATCH = 500  # rows written at a time
+BATCH_ROWS = 500
 BATCH_BYTES = 8 << 20
-MAX_TRIES = 20  # to write an agent that others activate meanwhile
+MAX_ATTEMPTS = 20  # to write an agent that others activate meanwhile
 
 
 async def export_states(target: StoreTarget, prefix: str) -> None:
@@ -57,7 +59,7 @@ async def export_states(target: StoreTarget, prefix: str) -> None:
 
 
 async def _documents(store: GroupCommit, prefix: str, damaged: list[str]) -> AsyncIterator[dict[str, Any]]:
-    """What the lines hold. The keys of rows that can't be read are added to ``damaged``."""
+    """The object of each line. The keys of rows that can't be read are added to ``damaged``."""
     # Records come first: a job that finishes during the export is then repeated after an import, and not lost.
     async for record in durable.export_records(store, prefix):
         yield {"record": record}
@@ -79,24 +81,25 @@ async def import_states(target: StoreTarget, path: str, *, partial: bool, max_li
     counts = {"agents": 0, "reminders": 0}
     with contextlib.ExitStack() as stack:
         file = sys.stdin.buffer if path == "-" else stack.enter_context(_open(path))
-        checked = stack.enter_context(tempfile.TemporaryFile())  # a pipe can be read only once
+        spool = stack.enter_context(_spool())  # a pipe can be read only once
         async with target.opened(new=True) as (store, name):
             await store.open()  # an unreachable store is reported before a long input is read
             try:
-                await _check(file, checked, partial=partial, max_line_chars=max_line_chars)
-            except CommandError as error:
+                with gzip.GzipFile(fileobj=spool, mode="wb", compresslevel=1) as checked:
+                    await _check(file, checked, partial=partial, max_line_chars=max_line_chars)
+            except (CommandError, OSError) as error:
                 raise CommandError(f"{error}; nothing was imported") from None
-            checked.seek(0)
+            spool.seek(0)
             done = stack.enter_context(progress("imported"))
-            for rows, records in _batches(checked):
+            for rows, records in _batches(stack.enter_context(gzip.GzipFile(fileobj=spool, mode="rb"))):
                 if records:
                     await durable.import_records(store, records.values())
                     counts["records"] = counts.get("records", 0) + len(records)
-                await _put(store, rows)
+                await _write_rows(store, rows)
                 done(len(rows) + len(records))
-                reminded = sum(key.startswith("@") for key in rows)
-                counts["reminders"] += reminded
-                counts["agents"] += len(rows) - reminded
+                reminder_count = sum(key.startswith("@") for key in rows)
+                counts["reminders"] += reminder_count
+                counts["agents"] += len(rows) - reminder_count
     if as_json:
         print_json({"store": name, **counts})
     else:
@@ -112,8 +115,16 @@ def _open(path: str) -> BinaryIO:
         raise CommandError(f"{path} can't be read: {error.strerror}") from None
 
 
-async def _check(file: BinaryIO, checked: IO[bytes], *, partial: bool, max_line_chars: int) -> None:
-    """Copy the lines that hold a row. Raises CommandError if one is wrong or, unless ``partial``, missing."""
+def _spool() -> BinaryIO:
+    """Where the checked lines wait, compressed: a temporary file, or memory if the file system is read-only."""
+    try:
+        return tempfile.TemporaryFile()
+    except OSError:
+        return io.BytesIO()
+
+
+async def _check(file: BinaryIO, checked: io.BufferedIOBase, *, partial: bool, max_line_chars: int) -> None:
+    """Copy the lines that hold a row. Raises CommandError for an invalid line, or a truncated export."""
     marks, number = Marks(), 0
     with progress("checked") as done:
         async for number, line in read_lines(file, max_line_chars):
@@ -126,12 +137,14 @@ async def _check(file: BinaryIO, checked: IO[bytes], *, partial: bool, max_line_
             done(1)
     if not number:
         print_note("the input is empty: check that the export succeeded")
-    if marks.missing and not partial:
+    if marks.is_truncated and not partial:
         raise CommandError(f"the export is incomplete: it lacks {marks.missing} (--partial imports what is there)")
+    if marks.missing and not partial:
+        print_note(f"warning: the export lacks {marks.missing}; importing the rest (--partial omits this warning)")
 
 
 def _batches(lines: Iterable[bytes]) -> Iterator[tuple[dict[str, bytes], dict[str, StoredRecord]]]:
-    """The rows and records of checked lines, many at a time."""
+    """The rows and records of checked lines, in batches."""
     rows: dict[str, bytes] = {}
     records: dict[str, StoredRecord] = {}
     size_bytes = 0
@@ -142,7 +155,7 @@ def _batches(lines: Iterable[bytes]) -> Iterator[tuple[dict[str, bytes], dict[st
         else:
             records[key] = value
         size_bytes += len(line)
-        if len(rows) + len(records) >= BATCH or size_bytes >= BATCH_BYTES:
+        if len(rows) + len(records) >= BATCH_ROWS or size_bytes >= BATCH_BYTES:
             yield rows, records
             rows, records, size_bytes = {}, {}, 0
     yield rows, records
@@ -163,13 +176,13 @@ def _row(document: Any) -> tuple[str, bytes | StoredRecord]:
     return str(parse_agent(str(document["agent"]))), join_state(document["state"], document.get("types"))
 
 
-async def _put(store: Store, rows: dict[str, bytes]) -> None:
-    """Write the rows. Who has one of the agents active now can't write it any more, and loads it anew."""
-    for _ in range(MAX_TRIES):
+async def _write_rows(store: Store, rows: dict[str, bytes]) -> None:
+    """Write the rows. A host on which one of the agents is active can no longer commit it, and reloads it."""
+    for _ in range(MAX_ATTEMPTS):
         claimed = await store.claim(list(rows))
-        kept = await store.commit([Change(row.key, row.version, rows[row.key]) for row in claimed])
-        # Refused are those that a process has loaded since they were claimed.
-        rows = {row.key: rows[row.key] for row, is_kept in zip(claimed, kept, strict=True) if not is_kept}
+        committed = await store.commit([Change(row.key, row.version, rows[row.key]) for row in claimed])
+        # A commit fails if a host has loaded the agent since it was claimed here.
+        rows = {row.key: rows[row.key] for row, succeeded in zip(claimed, committed, strict=True) if not succeeded}
         if not rows:
             return
     raise StoreError(f"{next(iter(rows))} is so busy that it can't be replaced: stop the processes that host it")

@@ -46,19 +46,24 @@ class Marks:
         if "begin" in document:
             self._unfinished += 1
             if document.pop("begin")["format"] > FORMAT:
-                raise CommandError("a newer zmqagents made this export: install that here")
+                raise CommandError("a newer zmqagents wrote this export: upgrade to import it")
         if "end" in document:
             self._unfinished -= 1
             self._announced += document.pop("end")["lines"]
         return document or None
 
     @property
+    def is_truncated(self) -> bool:
+        """Whether an export lacks its end. One that lacks other lines was most likely filtered on purpose."""
+        return self._unfinished > 0
+
+    @property
     def missing(self) -> str:
         """What the file lacks; empty if nothing, or if it has no marks."""
         if self._unfinished:
             return "its last line" if self._unfinished > 0 else "its first line"
-        lacking = self._announced - self._lines
-        return f"{lacking:,} of its {self._announced:,} lines" if lacking > 0 else ""
+        missing = self._announced - self._lines
+        return f"{missing:,} of its {self._announced:,} lines" if missing > 0 else ""
 
 
 async def read_lines(file: BinaryIO, max_chars: int) -> AsyncIterator[tuple[int, str]]:

@@ -139,7 +139,7 @@ def export(*, prefix: Prefix = "", url: StoreUrl = None, cluster: Cluster = None
 def import_(
     *,
     file: Annotated[str, typer.Argument(metavar="FILE", help="An export file; - reads the standard input.")],
-    partial: Annotated[bool, typer.Option("--partial", help="Accept an export that lacks some of its lines.")] = False,
+    partial: Annotated[bool, typer.Option("--partial", help="Accept an export that lacks its end.")] = False,
     max_line: Annotated[int, typer.Option(metavar="MIB", min=1, help="The longest line to accept.")] = 256,
     url: StoreUrl = None,
     cluster: Cluster = None,
@@ -148,7 +148,7 @@ def import_(
 ) -> None:
     """Import exported states, reminders and jobs into a store.
 
-    Nothing is written unless all lines are valid and the export is complete.
+    Nothing is written unless all lines are valid and the export has its end. Other missing lines cause a warning.
 
     Existing data of the same agents is replaced. An interrupted import is safe to retry. Due reminders are delivered
     once a host of their agents starts.

@@ -176,17 +176,33 @@ def test_agent_that_was_loaded_but_never_committed_is_not_listed(lines: Path) ->
     assert state("forget", "cart/9").exit_code == 0
 
 
-@pytest.mark.parametrize(("lost", "said"), [(-1, "its last line"), (0, "its first line"), (1, "1 of its 4 lines")])
-def test_incomplete_export_is_imported_only_on_request(lines, lost, said):
+def write_export_without(lines, lost):
     state("import", lines)
     exported = state("export", "cart/").stdout.splitlines()
     del exported[lost]
     lines.write_text("\n".join(exported))
+
+
+def test_truncated_export_is_imported_only_on_request(lines):
+    write_export_without(lines, -1)
     refused = state("import", lines, "--cluster", "other")
-    assert (refused.exit_code, f"it lacks {said}" in refused.stderr) == (1, True)
+    assert (refused.exit_code, "it lacks its last line" in refused.stderr) == (1, True)
     assert document("list", "--cluster", "other")["agents"] == []
-    counts = document("import", lines, "--cluster", "other", "--partial")
-    assert counts["agents"] + counts["reminders"] == 3
+    assert document("import", lines, "--cluster", "other", "--partial")["agents"] == 3
+
+
+@pytest.mark.parametrize(("lost", "missing"), [(0, "its first line"), (1, "1 of its 4 lines")])
+def test_filtered_export_is_imported_with_a_warning(lines, lost, missing):
+    write_export_without(lines, lost)
+    done = state("import", lines, "--cluster", "other")
+    assert (done.exit_code, f"warning: the export lacks {missing}" in done.stderr) == (0, True)
+    assert len(document("list", "--cluster", "other")["agents"]) == 2
+    assert state("import", lines, "--cluster", "other", "--partial").stderr == ""
+
+
+def test_import_works_without_a_writable_temporary_folder(lines, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(lines / "no folder"))
+    assert document("import", lines)["agents"] == 1_203
 
 
 def test_exports_can_be_empty_and_concatenated(lines):
