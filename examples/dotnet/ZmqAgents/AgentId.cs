@@ -3,10 +3,10 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents
 {
-    /// <summary>Names one agent: its type, and a key of which each has an agent of its own.</summary>
+    /// <summary>Identifies an agent by its type and key. Each key of a type is a separate agent.</summary>
     public sealed class AgentId : IEquatable<AgentId>
     {
-        /// <summary>Raises <see cref="ArgumentException"/> if no agent can be called so.</summary>
+        /// <summary>Creates an id. Throws <see cref="ArgumentException"/> if the type or key is invalid.</summary>
         public AgentId(string type, string key = "default")
         {
             Type = type;
@@ -18,10 +18,10 @@ namespace ZmqAgents
             }
         }
 
-        /// <summary>The type that was registered.</summary>
+        /// <summary>The registered agent type.</summary>
         public string Type { get; }
 
-        /// <summary>Tells it from other agents of its type.</summary>
+        /// <summary>Distinguishes the agent from others of its type.</summary>
         public string Key { get; }
 
         /// <inheritdoc/>
@@ -44,11 +44,11 @@ namespace ZmqAgents
     }
 
     /// <summary>
-    /// What an event is about. The agent of a subscribed type with the topic's source as its key gets it.
+    /// Identifies a topic. Its events go to the agent of each subscribed type whose key is the topic's source.
     /// </summary>
     public sealed class TopicId
     {
-        /// <summary>Names a topic.</summary>
+        /// <summary>Creates a topic id.</summary>
         public TopicId(string type, string source = "default")
         {
             if (type.Length > Texts.MaxAgentIdLength || source.Length > Texts.MaxAgentIdLength)
@@ -59,10 +59,10 @@ namespace ZmqAgents
             Source = source;
         }
 
-        /// <summary>What subscriptions name.</summary>
+        /// <summary>The topic type, which subscriptions match.</summary>
         public string Type { get; }
 
-        /// <summary>The key of the agents that get it.</summary>
+        /// <summary>The key of the agents that receive its events.</summary>
         public string Source { get; }
 
         /// <summary><c>type/source</c>.</summary>

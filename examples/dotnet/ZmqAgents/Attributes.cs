@@ -3,21 +3,21 @@ using System;
 namespace ZmqAgents
 {
     /// <summary>
-    /// A method that answers calls: <c>Task&lt;Answer&gt; Name(Question message, MessageContext context)</c>. The
-    /// context may be left out, and the answer, too.
+    /// Marks a method that handles calls: <c>Task&lt;Response&gt; Name(Request message, MessageContext context)</c>.
+    /// The context and the response are optional.
     /// </summary>
     [AttributeUsage(AttributeTargets.Method)]
     public sealed class RpcMethodAttribute : Attribute
     {
     }
 
-    /// <summary>A method that handles events: <c>Task Name(News message, MessageContext context)</c>.</summary>
+    /// <summary>Marks a method that handles events: <c>Task Name(News message, MessageContext context)</c>.</summary>
     [AttributeUsage(AttributeTargets.Method)]
     public sealed class EventMethodAttribute : Attribute
     {
     }
 
-    /// <summary>Agents of this class get the events of a topic type.</summary>
+    /// <summary>Subscribes the agents of this class to a topic type.</summary>
     [AttributeUsage(AttributeTargets.Class, AllowMultiple = true)]
     public sealed class TypeSubscriptionAttribute : Attribute
     {

@@ -40,15 +40,15 @@ namespace ZmqAgents
         public string InstanceId => _node.Settings.InstanceId;
 
         /// <summary>
-        /// Where others connect to this process, as <c>tcp://address:port</c>: what they may name as a seed.
+        /// The endpoints of this process, as <c>tcp://address:port</c>. Others can use them as seeds.
         /// </summary>
         public IReadOnlyList<string> Endpoints => _node.Sockets.Endpoints;
 
         internal CancellationToken Stopping => _stopping.Token;
 
         /// <summary>
-        /// A runtime that is not started yet. <see cref="RuntimeSettings"/> explains the settings. Raises
-        /// <see cref="ConfigException"/>, which says what to write or to install.
+        /// Creates a runtime without starting it. <see cref="RuntimeSettings"/> describes the settings. Throws
+        /// <see cref="ConfigException"/> if a setting is invalid or a dependency is missing.
         /// </summary>
         public static Task<DistributedRuntime> CreateAsync(
             string brokerUrl = null, string instanceId = null, string cluster = null, string seeds = null,
@@ -61,11 +61,11 @@ namespace ZmqAgents
             });
         }
 
-        /// <summary>As the other one, with all settings.</summary>
+        /// <summary>Creates a runtime from a full set of settings, without starting it.</summary>
         public static Task<DistributedRuntime> CreateAsync(RuntimeSettings settings) =>
             Task.Run(() => new DistributedRuntime(settings));
 
-        /// <summary>Joins the cluster. Ends when the others that were found know this process.</summary>
+        /// <summary>Joins the cluster. Completes when the discovered peers know this process.</summary>
         public Task StartAsync()
         {
             if (_isStarted)
@@ -79,8 +79,8 @@ namespace ZmqAgents
         }
 
         /// <summary>
-        /// Leaves the cluster: takes no new messages, lets handlers end for <paramref name="grace"/> (10 s), and hands
-        /// on agents that keep a state.
+        /// Leaves the cluster: accepts no new messages, lets handlers finish for up to <paramref name="grace"/> (10 s),
+        /// and hands off the agents that have state.
         /// </summary>
         public async Task StopAsync(TimeSpan? grace = null)
         {
@@ -96,9 +96,7 @@ namespace ZmqAgents
             await leaving.RunAsync(grace ?? TimeSpan.FromSeconds(10)).ConfigureAwait(false);
         }
 
-        /// <summary>
-        /// Ends when the process is asked to end, by Ctrl-C or SIGTERM, after <see cref="StopAsync"/>.
-        /// </summary>
+        /// <summary>Waits for Ctrl-C or SIGTERM, and then calls <see cref="StopAsync"/>.</summary>
         public async Task WaitForShutdownAsync()
         {
             using (var signals = new Signals())
@@ -109,30 +107,26 @@ namespace ZmqAgents
         }
 
         /// <summary>
-        /// Calls an agent, and returns its answer. Raises <see cref="UndeliverableException"/> if nobody hosts it,
-        /// <see cref="PeerLostException"/> if its process went away, <see cref="CallTimeoutException"/> after
+        /// Calls an agent and returns its response. Throws <see cref="UndeliverableException"/> if no process hosts it,
+        /// <see cref="PeerLostException"/> if its process is lost, <see cref="CallTimeoutException"/> after
         /// <paramref name="timeout"/>, <see cref="RemoteException"/> if the handler failed, and
-        /// <see cref="SerializationException"/> for a message that one of the two can't read.
+        /// <see cref="SerializationException"/> if either side cannot serialize or deserialize a message.
         /// </summary>
         public Task<T> SendMessageAsync<T>(
             object message, AgentId recipient, TimeSpan? timeout = null,
             CancellationToken cancellationToken = default(CancellationToken)) =>
             SendAsync<T>(message, recipient, null, timeout, cancellationToken);
 
-        /// <summary>As the other one, for an answer of any class: it comes as plain values.</summary>
+        /// <summary>Calls an agent and returns its response, of any class, as plain values.</summary>
         public Task<object> SendMessageAsync(
             object message, AgentId recipient, TimeSpan? timeout = null,
             CancellationToken cancellationToken = default(CancellationToken)) =>
             SendAsync<object>(message, recipient, null, timeout, cancellationToken);
 
-        /// <summary>
-        /// Publishes an event to all agents that have subscribed to the topic. Ends when it has left.
-        /// </summary>
+        /// <summary>Publishes an event to all subscribers of the topic. Completes when it has been sent.</summary>
         public Task PublishMessageAsync(object message, TopicId topic) => PublishAsync(message, topic, null);
 
-        /// <summary>
-        /// Agents of that type get the events of that topic type from now on; they need not be of this process.
-        /// </summary>
+        /// <summary>Subscribes an agent type to a topic type. The agents may be hosted by other processes.</summary>
         public Task AddSubscriptionAsync(string topicType, string agentType) =>
             Change(() => Subscribe(topicType, agentType));
 
@@ -265,7 +259,7 @@ namespace ZmqAgents
             _node.Own.Subscriptions[Guid.NewGuid().ToString("N")] = entry;
         }
 
-        /// <summary>Changes what this process tells of itself.</summary>
+        /// <summary>Changes this process's member record.</summary>
         private Task Change(Action change)
         {
             if (!_isStarted)

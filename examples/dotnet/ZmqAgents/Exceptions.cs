@@ -2,20 +2,20 @@ using System;
 
 namespace ZmqAgents
 {
-    /// <summary>A setting is wrong, or something is missing. The text says what to do.</summary>
+    /// <summary>A setting is invalid, or a dependency is missing. The message says how to fix it.</summary>
     public class ConfigException : Exception
     {
-        /// <summary>Makes one.</summary>
+        /// <summary>Creates the exception.</summary>
         public ConfigException(string message, Exception cause = null)
             : base(message, cause)
         {
         }
     }
 
-    /// <summary>A message did not do what was asked.</summary>
+    /// <summary>A message could not be delivered, or its outcome is unknown.</summary>
     public class DeliveryException : Exception
     {
-        /// <summary>Makes one.</summary>
+        /// <summary>Creates the exception.</summary>
         public DeliveryException(string message, Exception cause = null)
             : base(message, cause)
         {
@@ -25,47 +25,47 @@ namespace ZmqAgents
     /// <summary>The message reached no agent: its handler has certainly not run.</summary>
     public class UndeliverableException : DeliveryException
     {
-        /// <summary>Makes one.</summary>
+        /// <summary>Creates the exception.</summary>
         public UndeliverableException(string message)
             : base(message)
         {
         }
     }
 
-    /// <summary>The target's process went away: whether the handler ran is unknown.</summary>
+    /// <summary>The target's process was lost: it is unknown whether the handler ran.</summary>
     public class PeerLostException : DeliveryException
     {
-        /// <summary>Makes one.</summary>
+        /// <summary>Creates the exception.</summary>
         public PeerLostException(string message)
             : base(message)
         {
         }
     }
 
-    /// <summary>The call's deadline passed. Its handler has been told to stop.</summary>
+    /// <summary>The call's deadline passed. Its handler has been asked to stop.</summary>
     public class CallTimeoutException : DeliveryException
     {
-        /// <summary>Makes one.</summary>
+        /// <summary>Creates the exception.</summary>
         public CallTimeoutException(string message)
             : base(message)
         {
         }
     }
 
-    /// <summary>A message can't be written here, or not read there. The text names the field.</summary>
+    /// <summary>A message cannot be serialized or deserialized. The exception's message names the field.</summary>
     public class SerializationException : DeliveryException
     {
-        /// <summary>Makes one.</summary>
+        /// <summary>Creates the exception.</summary>
         public SerializationException(string message, Exception cause = null)
             : base(message, cause)
         {
         }
     }
 
-    /// <summary>The handler raised an exception in its process.</summary>
+    /// <summary>The handler threw an exception in its process.</summary>
     public class RemoteException : DeliveryException
     {
-        /// <summary>Makes one.</summary>
+        /// <summary>Creates the exception.</summary>
         public RemoteException(string typeName, string message, string remoteStackTrace)
             : base(message.Length > 0 ? typeName + ": " + message : typeName)
         {
@@ -77,10 +77,10 @@ namespace ZmqAgents
         /// <summary>The class of the exception, as that process names it, such as <c>builtins.ValueError</c>.</summary>
         public string TypeName { get; }
 
-        /// <summary>Its text.</summary>
+        /// <summary>The message of the remote exception.</summary>
         public string RemoteMessage { get; }
 
-        /// <summary>Where it was raised, as that process prints it; null if it did not say.</summary>
+        /// <summary>The stack trace, as that process formats it; null if it sent none.</summary>
         public string RemoteStackTrace { get; }
 
         /// <inheritdoc/>

@@ -2,7 +2,7 @@ using System.Threading;
 
 namespace ZmqAgents
 {
-    /// <summary>What a handler may want to know about its message.</summary>
+    /// <summary>The context of the message being handled.</summary>
     public sealed class MessageContext
     {
         internal MessageContext(AgentId sender, TopicId topic, string messageId, CancellationToken cancellationToken)
@@ -13,16 +13,16 @@ namespace ZmqAgents
             CancellationToken = cancellationToken;
         }
 
-        /// <summary>The agent that sent it; null if that was no agent.</summary>
+        /// <summary>The sending agent; null if the sender is not an agent.</summary>
         public AgentId Sender { get; }
 
         /// <summary>The topic of an event; null for a call.</summary>
         public TopicId Topic { get; }
 
-        /// <summary>The same each time the message is sent again.</summary>
+        /// <summary>The message id, which is the same in every retry.</summary>
         public string MessageId { get; }
 
-        /// <summary>Cancelled when the caller has given up, or when this process stops.</summary>
+        /// <summary>Cancelled when the caller cancels or times out, or when this process stops.</summary>
         public CancellationToken CancellationToken { get; }
     }
 }

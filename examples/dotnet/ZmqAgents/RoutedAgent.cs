@@ -6,16 +6,15 @@ using System.Threading.Tasks;
 namespace ZmqAgents
 {
     /// <summary>
-    /// An agent, whose methods with <see cref="RpcMethodAttribute"/> and <see cref="EventMethodAttribute"/> get the
-    /// messages of their parameter's class. One handler of an agent runs at a time, except while another one awaits
-    /// something.
+    /// An agent whose methods with <see cref="RpcMethodAttribute"/> or <see cref="EventMethodAttribute"/> receive the
+    /// messages of their parameter's class. An agent's handlers never run in parallel, but may interleave at an await.
     /// </summary>
     public abstract class RoutedAgent
     {
         [ThreadStatic]
         private static Tuple<DistributedRuntime, AgentId> _madeNow;
 
-        /// <summary>Runtimes make agents, by the factory that was registered.</summary>
+        /// <summary>The runtime creates agents, with the registered factory.</summary>
         protected RoutedAgent(string description = "")
         {
             if (_madeNow == null)
@@ -27,18 +26,18 @@ namespace ZmqAgents
             Description = description;
         }
 
-        /// <summary>Who it is.</summary>
+        /// <summary>The agent's id.</summary>
         public AgentId Id { get; }
 
-        /// <summary>For people, and for models that choose an agent.</summary>
+        /// <summary>A description for people, and for models that choose an agent.</summary>
         public string Description { get; }
 
-        /// <summary>The runtime that it lives in.</summary>
+        /// <summary>The runtime that hosts the agent.</summary>
         protected DistributedRuntime Runtime { get; }
 
         /// <summary>
-        /// Lets the runtime make agents of this class under that type name, here and now. All processes that host the
-        /// type name the same <paramref name="policy"/>; docs/dotnet.md lists them.
+        /// Registers this class as an agent type of the runtime, with immediate effect. All processes that host the
+        /// type must name the same <paramref name="policy"/>; docs/dotnet.md lists the policies.
         /// </summary>
         public static Task RegisterAsync<TAgent>(
             DistributedRuntime runtime, string type, Func<TAgent> factory, string policy = "by_key")
@@ -47,11 +46,11 @@ namespace ZmqAgents
             return runtime.RegisterAsync(type, typeof(TAgent), () => factory(), policy);
         }
 
-        /// <summary>What it knows, as values that JSON has; null if it has nothing to keep.</summary>
+        /// <summary>Returns the agent's state as JSON-compatible values; null if it has none.</summary>
         public virtual Task<IDictionary<string, object>> SaveStateAsync() =>
             Task.FromResult<IDictionary<string, object>>(null);
 
-        /// <summary>Takes what <see cref="SaveStateAsync"/> gave, perhaps in another process.</summary>
+        /// <summary>Restores a state that <see cref="SaveStateAsync"/> returned, possibly in another process.</summary>
         public virtual Task LoadStateAsync(IDictionary<string, object> state) => Task.FromResult(true);
 
         /// <summary>Calls another agent; see <see cref="DistributedRuntime.SendMessageAsync{T}"/>.</summary>
@@ -60,7 +59,7 @@ namespace ZmqAgents
             CancellationToken cancellationToken = default(CancellationToken)) =>
             Runtime.SendAsync<T>(message, recipient, Id, timeout, cancellationToken);
 
-        /// <summary>Publishes an event, which this agent does not get itself.</summary>
+        /// <summary>Publishes an event. This agent does not receive it.</summary>
         protected Task PublishMessageAsync(object message, TopicId topic) => Runtime.PublishAsync(message, topic, Id);
 
         internal static RoutedAgent Make(DistributedRuntime runtime, AgentId id, Func<RoutedAgent> factory)

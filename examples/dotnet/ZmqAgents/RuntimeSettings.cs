@@ -14,8 +14,7 @@ using ZmqAgents.Wire;
 namespace ZmqAgents
 {
     /// <summary>
-    /// The settings of a runtime. What is null comes from the environment, under the same names as for Python's
-    /// processes.
+    /// The settings of a runtime. A null setting is read from the same environment variable as in Python.
     /// </summary>
     public sealed class RuntimeSettings
     {
@@ -27,8 +26,8 @@ namespace ZmqAgents
         public string Cluster { get; set; }
 
         /// <summary>
-        /// This process's name in logs. One that restarts with the same name replaces its former self at once.
-        /// <c>INSTANCE_ID</c>; by default a unique one.
+        /// This process's name in logs. A process that restarts with the same name replaces its previous incarnation
+        /// immediately. <c>INSTANCE_ID</c>; unique by default.
         /// </summary>
         public string InstanceId { get; set; }
 
@@ -42,9 +41,9 @@ namespace ZmqAgents
         public string Discovery { get; set; }
 
         /// <summary>
-        /// Where to listen: <c>loopback</c>, <c>all</c>, or addresses, separated by commas; or <c>none</c>, if others
-        /// are not to connect to this process, which then does so itself. By default, <c>all</c> with a key, and
-        /// <c>loopback</c> without. <c>ZMQAGENTS_LISTEN</c>.
+        /// Where to listen: <c>loopback</c>, <c>all</c>, or addresses separated by commas. With <c>none</c>, this
+        /// process makes only outbound connections. The default is <c>all</c> with a key, and <c>loopback</c> without.
+        /// <c>ZMQAGENTS_LISTEN</c>.
         /// </summary>
         public string Listen { get; set; }
 
@@ -57,16 +56,16 @@ namespace ZmqAgents
         /// </summary>
         public string ClusterKey { get; set; }
 
-        /// <summary>A second key, while keys are changed. <c>ZMQAGENTS_OTHER_CLUSTER_KEY</c>.</summary>
+        /// <summary>A second key, during key rotation. <c>ZMQAGENTS_OTHER_CLUSTER_KEY</c>.</summary>
         public string OtherClusterKey { get; set; }
 
-        /// <summary>How long calls may take if they don't say; null means as long as they like.</summary>
+        /// <summary>The default timeout of calls; null means none.</summary>
         public TimeSpan? CallTimeout { get; set; }
 
-        /// <summary>Gets what people should know. By default, it goes to the standard error stream.</summary>
+        /// <summary>Receives log messages. By default, they go to the standard error stream.</summary>
         public Action<string> Log { get; set; } = text => Console.Error.WriteLine("zmqagents: " + text);
 
-        /// <summary>Raises <see cref="ConfigException"/>, which says what to write.</summary>
+        /// <summary>Throws <see cref="ConfigException"/> if a setting is invalid.</summary>
         internal NodeSettings Read()
         {
             string cluster = Literal(Cluster, "ZMQAGENTS_CLUSTER") ?? "default";
@@ -107,7 +106,7 @@ namespace ZmqAgents
             return text.Length == 0 ? null : text;
         }
 
-        /// <summary>Without the pair of quotes that environment files leave.</summary>
+        /// <summary>Removes the surrounding quotes that environment files may leave.</summary>
         private static string StripQuotes(string text)
         {
             text = text.TrimStart('\uFEFF');

@@ -59,7 +59,7 @@ namespace ZmqAgents.Tests
                 Actor.Say("pauses", Id.ToString());
                 await Task.Delay(500);
             }
-            if (message.Content.StartsWith("ask "))  // another agent, which may ask this one
+            if (message.Content.StartsWith("ask ")) // calls another agent, which may call this one
             {
                 var words = message.Content.Split(new[] { ' ' }, 3);
                 return await SendMessageAsync<Text>(new Text { Content = words[2] }, new AgentId(words[1]));
@@ -96,8 +96,8 @@ namespace ZmqAgents.Tests
     }
 
     /// <summary>
-    /// A process that tests start: its argument is an object of settings; it reads commands from its input, and
-    /// reports, line by line, in JSON.
+    /// A process that tests start. Its argument is an object of settings. It reads commands from standard input, and
+    /// reports in JSON lines.
     /// </summary>
     internal static class Actor
     {
@@ -176,7 +176,7 @@ namespace ZmqAgents.Tests
             Say(name, value);
         }
 
-        /// <summary>One call after the other, until the time is up: how each ended, by its text.</summary>
+        /// <summary>Makes sequential calls until the time is up, and reports the outcome of each by its text.</summary>
         private static async Task<object> Load(DistributedRuntime runtime, Dictionary<string, object> command)
         {
             var outcomes = new Dictionary<string, object>();
@@ -233,7 +233,7 @@ namespace ZmqAgents.Tests
             var timeout = command.TryGetValue("timeout_ms", out given) ? TimeSpan.FromMilliseconds((long)given)
                 : (TimeSpan?)null;
             var target = new AgentId(agent[0], agent[1]);
-            if (command.ContainsKey("times"))  // a large text, of which only the length is told
+            if (command.ContainsKey("times")) // a large text, of which only the length is reported
             {
                 var parts = Enumerable.Repeat(Get(command, "content"), (int)(long)command["times"]);
                 var answer = await runtime.SendMessageAsync<Text>(new Text { Content = string.Concat(parts) }, target, timeout);

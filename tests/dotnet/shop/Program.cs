@@ -1,4 +1,4 @@
-// The program of a new project that has installed the package. Its messages are written in today's C#.
+// A new project that has installed the package. Its messages use current C# features.
 using ZmqAgents;
 
 var runtime = await DistributedRuntime.CreateAsync();

@@ -7,12 +7,12 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Tests
 {
-    /// <summary>What every node has to compute alike. A quiet member has no use for views and digests.</summary>
+    /// <summary>Values that all nodes must compute identically. A quiet member needs no views or digests.</summary>
     internal static class DerivedTests
     {
         private const int Tries = 300;  // one of three hosts stays unchosen once in 10^52
 
-        public static void MessagesGoWhereTheVectorsSay() => VectorFile.ForEach(new[] { "derived" }, vector =>
+        public static void PlacementMatchesTheVectors() => VectorFile.ForEach(new[] { "derived" }, vector =>
         {
             var value = (Dictionary<string, object>)vector["value"];
             if ((string)vector["form"] != "places")
@@ -33,7 +33,7 @@ namespace ZmqAgents.Tests
                 string.Join(" ", found.Select(node => node.Value).Distinct().OrderBy(node => node)));
         });
 
-        public static void KeysGiveThePairsOfTheVectors() => VectorFile.ForEach(new[] { "derived" }, vector =>
+        public static void KeyPairsMatchTheVectors() => VectorFile.ForEach(new[] { "derived" }, vector =>
         {
             if ((string)vector["form"] != "key pair")
             {

@@ -49,7 +49,7 @@ namespace ZmqAgents.Tests
             await scene.Finish(stopped, "first", "second");
         }
 
-        public static async Task AgentThatGivesWayStartsItsQueuedEventsFirst()
+        public static async Task YieldingAgentStartsItsQueuedEventsFirst()
         {
             var scene = await Scene.Start(hasNextHost: false);
             await scene.Publish("blocking");
@@ -148,7 +148,7 @@ namespace ZmqAgents.Tests
                 return Until(node => Private<long>(node.Peers.Get(publisher.Id).Link, "_delivered") >= next - 1);
             }
 
-            /// <summary>Waits for a condition on the old host, or for its end.</summary>
+            /// <summary>Waits until a condition holds on the old host, or until it stops.</summary>
             public Task Until(Func<Node, bool> condition) => Until(Old, condition);
 
             public async Task Finish(Task stopped, params string[] expected)

@@ -43,7 +43,7 @@ namespace ZmqAgents.Tests
 
     internal static class JsonTests
     {
-        public static void MessageComesBackAsItWas()
+        public static void MessageSurvivesRoundTrip()
         {
             var message = new Everything
             {
@@ -73,7 +73,7 @@ namespace ZmqAgents.Tests
             Expect.Equal(2.50m, back.Prices["tea"]);
         }
 
-        public static void NamesAreThoseOfPython()
+        public static void FieldNamesMatchPython()
         {
             string text = Write(new Everything());
 
@@ -86,7 +86,7 @@ namespace ZmqAgents.Tests
             Expect.Equal("x", MessageFields.SnakeCase("X"));
         }
 
-        public static void FieldsAreFoundHoweverTheyAreWritten()
+        public static void FieldsAreMatchedInAnySpelling()
         {
             foreach (string name in new[] { "data_points", "DataPoints", "dataPoints" })
             {
@@ -112,7 +112,7 @@ namespace ZmqAgents.Tests
             ExpectError("{\"small\": 1e999}", "small", "1e999 is too large");
         }
 
-        public static void WhatIsNoJsonIsRefused()
+        public static void InvalidJsonIsRejected()
         {
             var wrong = new[]
             {
@@ -125,7 +125,7 @@ namespace ZmqAgents.Tests
             }
         }
 
-        public static void NumbersThatJsonLacksAreRefusedWithTheirPlace()
+        public static void NonFiniteNumbersAreRejectedWithTheirPath()
         {
             var error = Expect.Throws<JsonException>(() => Write(new Everything
             {
@@ -134,7 +134,7 @@ namespace ZmqAgents.Tests
             Expect.Equal("data_points[1]", error.Path);
         }
 
-        public static void MessagesInACircleAreRefused()
+        public static void CyclicMessagesAreRejected()
         {
             var message = new Everything { Children = new List<Everything>() };
             message.Children.Add(message);

@@ -11,7 +11,7 @@ namespace ZmqAgents.Tests
     {
         private const int Count = 200;
 
-        public static void EveryFrameArrivesOnceAndInOrderWhateverIsLost()
+        public static void FramesArriveOnceAndInOrderDespiteLosses()
         {
             for (int seed = 0; seed < 5; seed++)
             {
@@ -44,7 +44,7 @@ namespace ZmqAgents.Tests
             }
         }
 
-        public static void ResetTellsWhatWasNeverSent()
+        public static void ResetReportsUnsentFrames()
         {
             var link = new Link(NodeId.Make(), NodeId.Make(), 1);
             link.Greeting();
@@ -59,7 +59,7 @@ namespace ZmqAgents.Tests
             Expect.Equal(2L, ((Cancel)left.Item2.Single().Frame).CallId);
         }
 
-        public static void GreetingOfAnEarlierLifeIsNotAdopted()
+        public static void GreetingOfAnEarlierSessionIsNotAdopted()
         {
             var link = new Link(NodeId.Make(), NodeId.Make(), 1);
             Expect.Equal(Greeted.Adopted, link.Hello(5, 0));
@@ -87,7 +87,7 @@ namespace ZmqAgents.Tests
             public void Send(long id, int size) =>
                 Link.Send(new Reply { CallId = id, Payload = new ArraySegment<byte>(new byte[size]) }, 256 + size);
 
-            /// <summary>What leaves arrives at the other end, or is lost.</summary>
+            /// <summary>Transmits the pending envelopes, each of which either arrives or is lost.</summary>
             public void Pass(End other, double now, Random random, double loss)
             {
                 var messages = _pongs.ConvertAll(pong => Link.Envelope(pong).Encode());
@@ -102,7 +102,7 @@ namespace ZmqAgents.Tests
                 }
             }
 
-            /// <summary>Whether the frames that were small came in order: large ones may be late.</summary>
+            /// <summary>Whether the small frames arrived in order; large ones may be late.</summary>
             public bool SmallInOrder()
             {
                 var small = Got.Where(id => !_large.Contains(id)).ToList();

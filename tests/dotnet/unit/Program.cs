@@ -4,7 +4,7 @@ using System.Threading.Tasks;
 
 namespace ZmqAgents.Tests
 {
-    /// <summary>Raised by a test that found something else than it expected.</summary>
+    /// <summary>Thrown when an assertion fails.</summary>
     internal sealed class FailedException : Exception
     {
         public FailedException(string text)
@@ -39,8 +39,8 @@ namespace ZmqAgents.Tests
     }
 
     /// <summary>
-    /// Runs every public static method of every class here whose name ends with "Tests", and says how they went.
-    /// <c>Tests.exe FOLDER</c>: the folder with the test vectors.
+    /// Runs every public static method of the classes whose names end with "Tests", and reports the results. Usage:
+    /// <c>Tests.exe FOLDER</c>, where FOLDER holds the test vectors.
     /// </summary>
     internal static class Program
     {

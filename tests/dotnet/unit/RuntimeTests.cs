@@ -13,7 +13,7 @@ namespace ZmqAgents.Tests
     {
         private int _inside;
 
-        /// <summary>Notices if another handler of this agent runs at the same time.</summary>
+        /// <summary>Detects whether another handler of this agent runs in parallel.</summary>
         [RpcMethod]
         public async Task<int> OnWord(Word message)
         {
@@ -34,10 +34,10 @@ namespace ZmqAgents.Tests
         public Task OnWord(Word message, MessageContext context) => Task.Delay(-1, context.CancellationToken);
     }
 
-    /// <summary>Runtimes of one process: calls that need no other program.</summary>
+    /// <summary>Tests of runtimes within one process, which need no other program.</summary>
     internal static class RuntimeTests
     {
-        public static async Task CallsWithinAProcessAndBetweenTwoAreAnswered()
+        public static async Task LocalAndRemoteCallsGetResponses()
         {
             string cluster = "test-" + Guid.NewGuid().ToString("N");
             var host = await Start(cluster, null, "counting");
@@ -52,7 +52,7 @@ namespace ZmqAgents.Tests
             await host.StopAsync();
         }
 
-        public static async Task CallAfterTheEndIsRefused()
+        public static async Task CallAfterStopIsRejected()
         {
             var runtime = await Start("test-" + Guid.NewGuid().ToString("N"), null, "counting");
             await runtime.StopAsync();
@@ -62,7 +62,7 @@ namespace ZmqAgents.Tests
             await runtime.StopAsync();
         }
 
-        public static async Task MistakesAreToldAtOnce()
+        public static async Task UsageErrorsAreReportedImmediately()
         {
             var runtime = await Make("test", null);
             await ExpectAsync<InvalidOperationException>(() =>
@@ -83,7 +83,7 @@ namespace ZmqAgents.Tests
             await runtime.StopAsync();
         }
 
-        public static void SettingsAreReadAsPeopleTypeThem()
+        public static void SettingsAcceptCommonSpellings()
         {
             var read = new RuntimeSettings
             {
@@ -94,7 +94,7 @@ namespace ZmqAgents.Tests
             Expect.Equal(false, read.UsesMdns);
         }
 
-        public static async Task SubscriberThatIsStuckHoldsUpItsPublisherAndNobodyElse()
+        public static async Task StuckSubscriberBlocksOnlyItsPublisher()
         {
             const int Window = 8192;
             var runtime = await Make("test-" + Guid.NewGuid().ToString("N"), null);
@@ -111,7 +111,7 @@ namespace ZmqAgents.Tests
             await ExpectAsync<DeliveryException>(() => sent[Window]);
         }
 
-        public static async Task CallThatTakesTooLongEnds()
+        public static async Task SlowCallTimesOut()
         {
             var runtime = await Start("test-" + Guid.NewGuid().ToString("N"), null, null);
             var call = runtime.SendMessageAsync(new Word(), new AgentId("nobody"), TimeSpan.FromMilliseconds(50));

@@ -10,9 +10,7 @@ namespace ZmqAgents.Tests
     /// <summary>Reads tests/vectors, as the README there describes it.</summary>
     internal static class VectorFile
     {
-        /// <summary>
-        /// Checks each vector, and raises one <see cref="FailedException"/> that names all that are wrong.
-        /// </summary>
+        /// <summary>Checks each vector, and throws one <see cref="FailedException"/> that names all failures.</summary>
         public static void ForEach(string[] files, Action<Dictionary<string, object>> check)
         {
             var wrong = new List<string>();

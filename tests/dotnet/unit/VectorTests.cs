@@ -44,7 +44,7 @@ namespace ZmqAgents.Tests
 
         private static readonly string[] LeftOut = { "'ANSWER_PART'", "'CREDIT'" };
 
-        /// <summary>A quiet member hears no gossip, and needs no answers in parts.</summary>
+        /// <summary>A quiet member needs neither gossip nor streamed responses.</summary>
         private static void ForEach(string[] files, Action<Dictionary<string, object>> check) =>
             VectorFile.ForEach(files, vector =>
         {
@@ -54,7 +54,7 @@ namespace ZmqAgents.Tests
             }
         });
 
-        /// <summary>The fields of a record for which the library has no use.</summary>
+        /// <summary>The fields of a record that the library does not use.</summary>
         private static List<string> Unread(Dictionary<string, object> vector, object value) => value is Record
             ? ((Dictionary<string, object>)vector["value"]).Keys.Except(Plain((Record)value).Keys).ToList()
             : new List<string>();
@@ -104,7 +104,7 @@ namespace ZmqAgents.Tests
         private static string Hex(IEnumerable<ArraySegment<byte>> parts) =>
             string.Join(" ", parts.Select(part => VectorFile.Hex(part)));
 
-        /// <summary>The value as vectors write it.</summary>
+        /// <summary>The value in the notation of the vectors.</summary>
         private static object Plain(object value)
         {
             if (value is NodeId)
@@ -192,7 +192,7 @@ namespace ZmqAgents.Tests
             typeof(AgentOperation), typeof(Piece),
         }.Contains(frame.GetType());
 
-        /// <summary>In the order of characters, where .NET's own is that of their halves.</summary>
+        /// <summary>Sorts by code point; .NET's ordinal order is by UTF-16 code unit.</summary>
         private static List<string> Sorted(IEnumerable<string> texts) =>
             texts.OrderBy(text => BitConverter.ToString(Texts.Utf8.GetBytes(text)), StringComparer.Ordinal).ToList();
 

@@ -6,12 +6,12 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Hosting
 {
-    /// <summary>Exceptions as ERROR frames, and back (SPEC.md section 8.3).</summary>
+    /// <summary>Converts between exceptions and ERROR frames (SPEC.md section 8.3).</summary>
     internal static class Errors
     {
         private const int MaxText = 4000, MaxTrace = 64000;
 
-        /// <summary>The ERROR for what a handler raised.</summary>
+        /// <summary>The ERROR frame for a handler's exception.</summary>
         public static Error Encode(Exception error)
         {
             string trace = error.ToString();
@@ -30,7 +30,8 @@ namespace ZmqAgents.Hosting
         }
 
         /// <summary>
-        /// The exception that ends a call to <paramref name="agent"/>, which <paramref name="peer"/> answered.
+        /// The exception for the ERROR with which <paramref name="peer"/> responded to a call to
+        /// <paramref name="agent"/>.
         /// </summary>
         public static Exception Decode(Error error, string agent, string peer)
         {
@@ -56,7 +57,7 @@ namespace ZmqAgents.Hosting
             }
         }
 
-        /// <summary>The exception for a call that ended without an answer.</summary>
+        /// <summary>The exception for a call that ended without a response.</summary>
         public static Exception Decode(CallEndedException ended, string agent, TimeSpan? timeout)
         {
             switch (ended.Fate)
@@ -73,7 +74,7 @@ namespace ZmqAgents.Hosting
             }
         }
 
-        /// <summary>The name that serves all languages, where there is one.</summary>
+        /// <summary>The language-neutral name of the exception, if it has one.</summary>
         private static string NameOf(Exception error) => error is ArgumentException ? "ValueError"
             : error is KeyNotFoundException ? "KeyError"
             : error is TimeoutException ? "TimeoutError"
@@ -96,7 +97,7 @@ namespace ZmqAgents.Hosting
             }
             catch (SerializationException)
             {
-                return null;  // empty, or nobody's business
+                return null; // the detail is empty or malformed
             }
         }
 

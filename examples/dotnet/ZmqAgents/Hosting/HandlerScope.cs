@@ -2,7 +2,7 @@ using System.Threading;
 
 namespace ZmqAgents.Hosting
 {
-    /// <summary>The handler that runs now: the calls that it makes inherit its chain and its deadline.</summary>
+    /// <summary>The currently running handler. Its calls inherit its chain and its deadline.</summary>
     internal sealed class HandlerScope
     {
         private static readonly AsyncLocal<HandlerScope> Running = new AsyncLocal<HandlerScope>();

@@ -8,10 +8,10 @@ using ZmqAgents.Messages;
 
 namespace ZmqAgents.Hosting
 {
-    /// <summary>Calls a handler; the result is null if it gives none.</summary>
+    /// <summary>Calls a handler. The result is null if it returns nothing.</summary>
     internal delegate Task<object> Invoke(RoutedAgent agent, object message, MessageContext context);
 
-    /// <summary>The message handlers of an agent class, by the name that a message's class has on the wire.</summary>
+    /// <summary>The message handlers of an agent class, by the wire name of their message class.</summary>
     internal sealed class Handlers
     {
         private static readonly ConcurrentDictionary<Type, Handlers> Known = new ConcurrentDictionary<Type, Handlers>();
@@ -35,19 +35,19 @@ namespace ZmqAgents.Hosting
             }
         }
 
-        /// <summary>Types within messages that can't be read. A message that leaves them out still works.</summary>
+        /// <summary>Nested message types that cannot be deserialized. A message that omits them still works.</summary>
         public List<string> Warnings { get; } = new List<string>();
 
-        /// <summary>Raises <see cref="ConfigException"/> for a handler that can't be one.</summary>
+        /// <summary>Throws <see cref="ConfigException"/> if a handler is invalid.</summary>
         public static Handlers Of(Type agentClass) => Known.GetOrAdd(agentClass, type => new Handlers(type));
 
-        /// <summary>The handler of calls with that message; null if there is none.</summary>
+        /// <summary>The handler for calls of that message type; null if there is none.</summary>
         public Handler ForCall(string typeName) => Find(_calls, typeName);
 
         /// <summary>As <see cref="ForCall"/>, for events.</summary>
         public Handler ForEvent(string typeName) => Find(_events, typeName);
 
-        /// <summary>What the handlers of calls take, for people.</summary>
+        /// <summary>Lists the message types of the call handlers, for error messages.</summary>
         public override string ToString() =>
             _calls.Count == 0 ? "none" : string.Join(", ", _calls.Keys.OrderBy(name => name));
 

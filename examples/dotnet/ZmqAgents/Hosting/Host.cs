@@ -8,7 +8,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Hosting
 {
-    /// <summary>The agents of one process, and the handling of their messages.</summary>
+    /// <summary>Hosts the agents of one process, and dispatches their messages.</summary>
     internal sealed class Host : IHost
     {
         private readonly DistributedRuntime _runtime;
@@ -25,7 +25,7 @@ namespace ZmqAgents.Hosting
             _node = node;
         }
 
-        /// <summary>The handlers that have not ended. Only the node's thread may ask.</summary>
+        /// <summary>The running handlers. Access it only on the node's thread.</summary>
         public int Running { get; private set; }
 
         public void Add(AgentType type)
@@ -80,7 +80,7 @@ namespace ZmqAgents.Hosting
                 {
                     answer = await Answer(resident, call, request);
                 }
-                catch (Exception error)  // an exception of the program may raise others when it is read
+                catch (Exception error) // reading an application's exception may throw another
                 {
                     _node.Log($"the answer of {request.Agent} could not be made: {error.GetType().Name}");
                 }
@@ -105,7 +105,8 @@ namespace ZmqAgents.Hosting
         }
 
         /// <summary>
-        /// Runs a handler. What it returns tells the outcome, in the node's thread; until then, the agent stays here.
+        /// Runs a handler. The action that it returns reports the outcome on the node's thread; until then, the agent
+        /// stays active here.
         /// </summary>
         public void Run(Resident resident, Func<Task<Action>> handle)
         {
@@ -145,8 +146,8 @@ namespace ZmqAgents.Hosting
         }
 
         /// <summary>
-        /// This process leaves. While its agents are closed, they finish what they have, and what comes for them waits.
-        /// Returns whether they have finished; then they stay closed.
+        /// Closes the agents during shutdown: they finish their handlers, and new messages are held. Returns whether
+        /// they have finished, in which case they stay closed.
         /// </summary>
         public bool Close(bool isClosed)
         {
@@ -159,14 +160,14 @@ namespace ZmqAgents.Hosting
             return Running == 0;
         }
 
-        /// <summary>The agent is not here any more: what waits for it is sent on.</summary>
+        /// <summary>Deactivates the agent, and redirects the messages held for it.</summary>
         public void LetGo(Resident resident)
         {
             _residents.Remove(resident.Id);
             Release();
         }
 
-        /// <summary>No agent is here any more, and none will be.</summary>
+        /// <summary>Deactivates all agents, and activates no more.</summary>
         public void GiveUp()
         {
             _types.Clear();
@@ -174,7 +175,7 @@ namespace ZmqAgents.Hosting
             Release();
         }
 
-        /// <summary>The agent, which exists from now on.</summary>
+        /// <summary>Returns the agent, activating it if necessary.</summary>
         public Resident Find(string agent)
         {
             Resident resident;
@@ -188,7 +189,7 @@ namespace ZmqAgents.Hosting
             return resident;
         }
 
-        /// <summary>The agents that have something to hand on when this process leaves.</summary>
+        /// <summary>The agents that have state to hand off at shutdown.</summary>
         public List<Resident> Keepers() => _residents.Values.Where(resident => resident.Type.KeepsState).ToList();
 
         private void Release()
@@ -273,7 +274,7 @@ namespace ZmqAgents.Hosting
             }
         }
 
-        /// <summary>Whether the handler has ended by itself, and not because this process stops.</summary>
+        /// <summary>Returns whether the handler ended by itself, rather than being interrupted by shutdown.</summary>
         private async Task<bool> Take(Resident resident, Event frame)
         {
             if (_runtime.Stopping.IsCancellationRequested)

@@ -8,7 +8,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Hosting
 {
-    /// <summary>The end of a node (SPEC.md section 6.4).</summary>
+    /// <summary>Shuts a node down gracefully (SPEC.md section 6.4).</summary>
     internal sealed class Leaving
     {
         private static readonly TimeSpan Look = TimeSpan.FromMilliseconds(10), Again = TimeSpan.FromMilliseconds(250);
@@ -50,9 +50,8 @@ namespace ZmqAgents.Hosting
         }
 
         /// <summary>
-        /// Whether agents that are never idle finish what they have, rather than take more: not in the first second,
-        /// then for 2 s; not for 1 s, then for 4 s; and so on, as a handler may be waiting for a message (SPEC.md
-        /// section 8.6).
+        /// Whether agents that are never idle are closed to new messages. They are open for 1 s, closed for 2 s, open
+        /// for 1 s, closed for 4 s, and so on, since a handler may be waiting for a message (SPEC.md section 8.6).
         /// </summary>
         private static bool IsClosed(double seconds)
         {
@@ -66,7 +65,7 @@ namespace ZmqAgents.Hosting
             return seconds >= open;
         }
 
-        /// <summary>Whether everybody has the outcome of all that was handled here, or sent on.</summary>
+        /// <summary>Whether every sender has the outcome of all messages that were handled or forwarded here.</summary>
         private bool IsQuiet() =>
             _node.Traffic.Serving.Count == 0 && _node.Traffic.Publishing.Count == 0 && _node.Peers.IsQuiet;
 
@@ -83,7 +82,7 @@ namespace ZmqAgents.Hosting
             _node.Publish();
         }
 
-        /// <summary>Those that still run when the time is over. None begins any more.</summary>
+        /// <summary>Cancels the handlers that are still running at the timeout, and starts no more.</summary>
         private async Task StopHandlers()
         {
             await Tell(() => _host.Close(true)).ConfigureAwait(false);
@@ -93,7 +92,7 @@ namespace ZmqAgents.Hosting
             await Until(() => _host.Running == 0, _node.Time + 1).ConfigureAwait(false);
         }
 
-        /// <summary>An agent that keeps a state goes to its next home with it.</summary>
+        /// <summary>Hands the agents that have state off to their next homes.</summary>
         private async Task HandOn(Resident resident, double end)
         {
             string problem;
@@ -104,7 +103,7 @@ namespace ZmqAgents.Hosting
                 problem = state == null ? null
                     : await HandOn(resident.Id, MessageTypes.ToJson(state, "the state"), end).ConfigureAwait(false);
             }
-            catch (Exception error)  // the agent may raise anything
+            catch (Exception error) // the agent may throw anything
             {
                 problem = error.Message;
             }
@@ -114,7 +113,7 @@ namespace ZmqAgents.Hosting
             }
         }
 
-        /// <summary>Tries each home in turn until one takes it; returns why none did.</summary>
+        /// <summary>Tries each home in turn until one adopts the agent. Returns the reason if none did.</summary>
         private async Task<string> HandOn(string agent, ArraySegment<byte> state, double end)
         {
             string problem = "no other process hosts its type";
@@ -156,7 +155,7 @@ namespace ZmqAgents.Hosting
             return problem;
         }
 
-        /// <summary>Returns whether it was done in time.</summary>
+        /// <summary>Returns whether the condition became true in time.</summary>
         private async Task<bool> Until(Func<bool> isDone, double end)
         {
             while (_node.Time < end)

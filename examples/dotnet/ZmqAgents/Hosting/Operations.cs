@@ -7,12 +7,12 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Hosting
 {
-    /// <summary>What others may ask of an agent, beside its messages (SPEC.md section 8.4).</summary>
+    /// <summary>Agent operations other than messages (SPEC.md section 8.4).</summary>
     internal sealed class Operations
     {
         private const int Metadata = 1, SaveState = 2, LoadState = 3, Activate = 4, Match = 5;
 
-        /// <summary>Hands an agent on, with its state.</summary>
+        /// <summary>Hands an agent off, with its state.</summary>
         public const int Adopt = 6;
 
         private readonly Node _node;
@@ -78,7 +78,7 @@ namespace ZmqAgents.Hosting
                     await resident.Agent.LoadStateAsync((IDictionary<string, object>)state);
                     return null;
                 default:
-                    return resident.Agent == null ? null : (object)null;  // that it exists is all
+                    return resident.Agent == null ? null : (object)null; // activation is the only effect
             }
         }
 

@@ -8,7 +8,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Hosting
 {
-    /// <summary>Finds the agents that an event reaches, and sends it to them.</summary>
+    /// <summary>Determines the recipients of an event, and sends it to them.</summary>
     internal sealed class Recipients
     {
         private const double AskSeconds = 5;
@@ -20,7 +20,7 @@ namespace ZmqAgents.Hosting
             _node = node;
         }
 
-        /// <summary>Ends when the event has left.</summary>
+        /// <summary>Completes when the event has been sent.</summary>
         public async Task PublishAsync(Event frame)
         {
             var left = new TaskCompletionSource<bool>(TaskCreationOptions.RunContinuationsAsynchronously);
@@ -68,7 +68,7 @@ namespace ZmqAgents.Hosting
             _node.Traffic.Publishing.Publish(frame, left);
         }
 
-        /// <summary>Some subscriptions can be evaluated by their owner alone. Runs in the node's thread.</summary>
+        /// <summary>Queries the nodes whose subscriptions only they can evaluate. Runs on the node's thread.</summary>
         private async Task<List<string>> Ask(NodeId owner, Event frame)
         {
             const int Match = 5;

@@ -4,7 +4,7 @@ using System.Threading.Tasks;
 
 namespace ZmqAgents.Hosting
 {
-    /// <summary>An agent that exists here. It is made with its first message.</summary>
+    /// <summary>An agent that is active in this process. It is created by its first message.</summary>
     internal sealed class Resident
     {
         private readonly TaskScheduler _scheduler = new ConcurrentExclusiveSchedulerPair().ExclusiveScheduler;
@@ -22,13 +22,13 @@ namespace ZmqAgents.Hosting
 
         public AgentType Type { get; }
 
-        /// <summary>How many of its handlers have not ended. Only the node's thread may ask.</summary>
+        /// <summary>The number of its running handlers. Access it only on the node's thread.</summary>
         public int Running { get; set; }
 
-        /// <summary>The agent; only its own tasks may ask.</summary>
+        /// <summary>The agent instance. Access it only from the agent's own tasks.</summary>
         public RoutedAgent Agent => _agent ?? (_agent = _make());
 
-        /// <summary>Runs something as one of the agent's tasks: they take turns, where they await something.</summary>
+        /// <summary>Runs a task on the agent's scheduler, where tasks interleave only at an await.</summary>
         public Task Run(Func<Task> act) =>
             Task.Factory.StartNew(act, CancellationToken.None, TaskCreationOptions.DenyChildAttach, _scheduler)
                 .Unwrap();
@@ -43,7 +43,7 @@ namespace ZmqAgents.Hosting
         public string Policy;
         public Handlers Handlers;
 
-        /// <summary>Whether its agents can go to another process with what they know.</summary>
+        /// <summary>Whether its agents can migrate to another process with their state.</summary>
         public bool KeepsState =>
             Class.GetMethod(nameof(RoutedAgent.SaveStateAsync)).DeclaringType != typeof(RoutedAgent)
             && Class.GetMethod(nameof(RoutedAgent.LoadStateAsync)).DeclaringType != typeof(RoutedAgent);

@@ -7,8 +7,8 @@ using System.Threading.Tasks;
 namespace ZmqAgents.Hosting
 {
     /// <summary>
-    /// Ctrl-C and SIGTERM, which don't end the process until this is disposed of. netstandard2.0 has nothing for them,
-    /// but .NET has a class, and Mono a library in C.
+    /// Intercepts Ctrl-C and SIGTERM until it is disposed. netstandard2.0 has no API for signals, so this uses a class
+    /// of .NET, or a native library of Mono.
     /// </summary>
     internal sealed class Signals : IDisposable
     {
@@ -24,7 +24,7 @@ namespace ZmqAgents.Hosting
             _release = create == null ? TakeOnMono() : Take(create, "SIGINT") + Take(create, "SIGTERM");
         }
 
-        /// <summary>Ends with the first signal.</summary>
+        /// <summary>Completes on the first signal.</summary>
         public Task Arrived => _arrived.Task;
 
         public void Dispose() => _release();
@@ -34,7 +34,7 @@ namespace ZmqAgents.Hosting
             object signal = Enum.Parse(create.GetParameters()[0].ParameterType, name);
             Action<object> handle = context =>
             {
-                context.GetType().GetProperty("Cancel").SetValue(context, true);  // or the process would end at once
+                context.GetType().GetProperty("Cancel").SetValue(context, true); // or the process would exit at once
                 _arrived.TrySetResult(true);
             };
             return ((IDisposable)create.Invoke(null, new[] { signal, handle })).Dispose;

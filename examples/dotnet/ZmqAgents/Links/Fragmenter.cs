@@ -6,7 +6,8 @@ using ZmqAgents.Wire;
 namespace ZmqAgents.Links
 {
     /// <summary>
-    /// Cuts the large payloads of one link into PIECEs, so that small frames pass between them (SPEC.md section 5.1).
+    /// Fragments the large payloads of one link into PIECEs, so that small frames can be interleaved (SPEC.md section
+    /// 5.1).
     /// </summary>
     internal sealed class Fragmenter
     {
@@ -27,10 +28,10 @@ namespace ZmqAgents.Links
 
         public bool IsFlying => _flying.Count > 0;
 
-        /// <summary>An envelope is delivered only as a whole, so it holds few pieces.</summary>
+        /// <summary>An envelope is delivered only as a whole, so it holds few fragments.</summary>
         public long EnvelopeBytes => Math.Min(2 * _pace.PieceBytes, _pace.WindowBytes / Pace.RoundPieces);
 
-        /// <summary>Whether a piece may leave now.</summary>
+        /// <summary>Whether a fragment may be sent now.</summary>
         public bool HasPiece => (_sharing.Count > 0 || _waiting.Count > 0)
             && (_flyingBytes == 0 || _flyingBytes + _pace.PieceBytes <= _pace.WindowBytes);
 
@@ -66,7 +67,7 @@ namespace ZmqAgents.Links
             }
             else
             {
-                _sharing.AddLast(outgoing);  // they take turns
+                _sharing.AddLast(outgoing); // round robin
             }
             _flying.Enqueue(new Flying { Number = number, Size = size, SentAt = now, Of = outgoing });
             _flyingBytes += size;
@@ -88,7 +89,7 @@ namespace ZmqAgents.Links
             }
         }
 
-        /// <summary>What was measured is of the old path.</summary>
+        /// <summary>Discards the measurements, which describe the old path.</summary>
         public void PathChanged() => _pace = new Pace();
 
         public void GiveUp(long callId)
@@ -105,7 +106,7 @@ namespace ZmqAgents.Links
         }
 
         /// <summary>
-        /// The frames, each with the number of its last piece; the greatest number if that was never sent.
+        /// The frames, each with the number of its last fragment, or the maximum if that was never sent.
         /// </summary>
         public IEnumerable<Tuple<long, Queued>> Unfinished() => _frames.Values.Select(one => Tuple.Create(
             one.Last == 0 ? long.MaxValue : one.Last, new Queued
@@ -121,7 +122,7 @@ namespace ZmqAgents.Links
             public long Weight;
             public int Sent;
 
-            /// <summary>The number of the last piece; 0 until that is sent.</summary>
+            /// <summary>The number of the last fragment; 0 until that is sent.</summary>
             public long Last;
 
             public long CallId => (Frame as CallFrame)?.CallId ?? -1;
@@ -137,8 +138,8 @@ namespace ZmqAgents.Links
     }
 
     /// <summary>
-    /// How many bytes of PIECEs may be in flight: what the line carries in its shortest round trip and 20 ms more,
-    /// measured once for the pieces that were in flight together (as TCP Vegas and LEDBAT do, RFC 6817).
+    /// Limits the bytes of PIECEs in flight to what the path carries in its minimum round-trip time plus 20 ms,
+    /// measured once per flight of fragments (as in TCP Vegas and LEDBAT, RFC 6817).
     /// </summary>
     internal sealed class Pace
     {

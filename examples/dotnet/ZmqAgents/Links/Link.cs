@@ -5,7 +5,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Links
 {
-    /// <summary>A data frame on its way, with its sequence number and its weight in the window.</summary>
+    /// <summary>A queued or unacknowledged data frame, with its sequence number and its weight.</summary>
     internal struct Queued
     {
         public long Number;
@@ -19,26 +19,26 @@ namespace ZmqAgents.Links
         /// <summary>It belongs to an earlier session.</summary>
         Ignore,
 
-        /// <summary>The peer speaks of an earlier session of ours: answer with our own HELLO.</summary>
+        /// <summary>The peer refers to an earlier session of ours: respond with our own HELLO.</summary>
         Greet,
 
-        /// <summary>The link is up, and what is unacknowledged will be sent again.</summary>
+        /// <summary>The link is up, and unacknowledged frames will be retransmitted.</summary>
         Adopted,
 
-        /// <summary>The peer has lost the link: reset it, then ask again.</summary>
+        /// <summary>The peer has lost the link: reset it, then process the greeting again.</summary>
         ResetFirst,
     }
 
     /// <summary>
-    /// The reliable session with one peer (SPEC.md sections 4 and 5): every data frame arrives once and in order,
-    /// whatever the paths below lose or repeat, until a reset.
+    /// The reliable session with one peer (SPEC.md sections 4 and 5). Until a reset, every data frame arrives once and
+    /// in order, whatever the underlying paths lose or duplicate.
     /// </summary>
     internal sealed class Link
     {
         private const int WindowFrames = 1024;
         private const long WindowBytes = 32 << 20;
         private const int BatchFrames = 256;
-        private const long BatchBytes = 1 << 18;  // texts may take three bytes a character; a header has at most 1 MiB
+        private const long BatchBytes = 1 << 18; // UTF-8 may take three bytes a character; a header is at most 1 MiB
         private const int AckFrames = 256;
         private const double AckDelay = 0.02;
         private const double ProbeAfter = 1;
@@ -79,13 +79,13 @@ namespace ZmqAgents.Links
         /// <summary>Whether data may flow.</summary>
         public bool IsUp { get; private set; }
 
-        /// <summary>Whether the peer has everything that was sent.</summary>
+        /// <summary>Whether the peer has acknowledged all frames.</summary>
         public bool IsQuiet => _queued.Count == 0 && _unacknowledged.Count == 0 && _large.IsEmpty;
 
-        /// <summary>Whether a frame would leave soon, as far as is known.</summary>
+        /// <summary>Whether the window has capacity for another frame.</summary>
         public bool HasRoom => _queued.Count + _unacknowledged.Count < WindowFrames;
 
-        /// <summary>When <see cref="Transmit"/> is due without another reason.</summary>
+        /// <summary>When <see cref="Transmit"/> is next due for a timer.</summary>
         public double Deadline => IsUp ? Math.Min(_ackAt, _probeAt) : double.PositiveInfinity;
 
         /// <summary>Queues a data frame; returns its sequence number.</summary>
@@ -152,7 +152,7 @@ namespace ZmqAgents.Links
             return messages;
         }
 
-        /// <summary>Control frames, under a header that acknowledges.</summary>
+        /// <summary>An envelope of control frames, whose header carries the acknowledgement.</summary>
         public Envelope Envelope(params Frame[] controls) => new Envelope
         {
             Source = _own,
@@ -163,10 +163,12 @@ namespace ZmqAgents.Links
             Frames = new List<Frame>(controls),
         };
 
-        /// <summary>A HELLO leaves.</summary>
+        /// <summary>Records that a HELLO is being sent.</summary>
         public void Greeting() => _helloIsOut = true;
 
-        /// <summary>On <see cref="Greeted.ResetFirst"/>, reset the link, then ask again with known session 0.</summary>
+        /// <summary>
+        /// On <see cref="Greeted.ResetFirst"/>, reset the link, then call this again with known session 0.
+        /// </summary>
         public Greeted Hello(long session, long knownSession)
         {
             if (knownSession != 0 && knownSession != Session)
@@ -179,7 +181,7 @@ namespace ZmqAgents.Links
             }
             if (knownSession == 0 && session <= _outlived && session != PeerSession)
             {
-                return Greeted.Greet;  // its frames were delivered before the last reset, and may come again
+                return Greeted.Greet; // its frames were delivered before the last reset, and may be resent
             }
             if (IsUp && session > PeerSession)
             {
@@ -206,8 +208,8 @@ namespace ZmqAgents.Links
         }
 
         /// <summary>
-        /// Ends both directions, and starts anew. Returns what was unacknowledged: first what may have arrived, then
-        /// what was certainly never sent.
+        /// Ends both directions and starts a new session. Returns the unacknowledged frames: first those that may have
+        /// arrived, then those that were certainly never sent.
         /// </summary>
         public Tuple<List<Queued>, List<Queued>> Reset(long session)
         {
@@ -224,8 +226,8 @@ namespace ZmqAgents.Links
         }
 
         /// <summary>
-        /// Takes the header of an envelope; returns its data frames that are new, and sets <paramref name="first"/> to
-        /// the number of the first one. Raises <see cref="ProtocolException"/> if it acknowledges what was never sent.
+        /// Processes an envelope's header, returns its new data frames, and sets <paramref name="first"/> to the number
+        /// of the first. Throws <see cref="ProtocolException"/> if it acknowledges a frame that was never sent.
         /// </summary>
         public IList<Frame> Receive(Envelope envelope, double now, out long first)
         {
@@ -247,10 +249,10 @@ namespace ZmqAgents.Links
             return envelope.First == 0 ? new Frame[0] : Deliver(envelope.First, envelope.Frames, now);
         }
 
-        /// <summary>The peer needs to know soon, to send more.</summary>
+        /// <summary>Acknowledges without delay, so that the peer can send more.</summary>
         public void AcknowledgeNow(double now) => _ackAt = now;
 
-        /// <summary>Queues what is unacknowledged again, in order and ahead of what is new.</summary>
+        /// <summary>Queues the unacknowledged frames again, in order and ahead of new ones.</summary>
         public void Resend()
         {
             _queued = new Queue<Queued>(_unacknowledged.Concat(_queued));
@@ -262,7 +264,7 @@ namespace ZmqAgents.Links
         }
 
         /// <summary>
-        /// If it answers our last PING, and the header lacks what was sent before that, this is lost.
+        /// Detects a loss: a PONG for our last PING must acknowledge all frames sent before that PING.
         /// </summary>
         public void Pong(long token, long ack)
         {
@@ -340,7 +342,7 @@ namespace ZmqAgents.Links
             _large.Acknowledged(ack, now);
             while (_queued.Count > 0 && _queued.Peek().Number <= ack)
             {
-                _queued.Dequeue();  // to be sent again, but it had arrived
+                _queued.Dequeue(); // queued for retransmission, but since acknowledged
             }
             if (_unacknowledged.Count == 0 || _unacknowledged.Peek().Number > ack)
             {
@@ -357,7 +359,7 @@ namespace ZmqAgents.Links
         private IList<Frame> Deliver(long first, List<Frame> frames, double now)
         {
             long known = _delivered + 1 - first;
-            if (known < 0)  // these come again, with what is missing
+            if (known < 0) // these will be retransmitted with the missing ones
             {
                 if (_gapToldAt != _delivered)
                 {

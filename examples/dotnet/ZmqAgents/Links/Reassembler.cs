@@ -4,7 +4,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Links
 {
-    /// <summary>A frame that came, or will when its payload has, with its sequence number.</summary>
+    /// <summary>A received frame, whose payload may be incomplete, with its sequence number.</summary>
     internal sealed class Arrived
     {
         public long Number;
@@ -16,8 +16,8 @@ namespace ZmqAgents.Links
     }
 
     /// <summary>
-    /// Puts the large frames of one peer together again, and holds events behind an incomplete one of the same
-    /// publisher (SPEC.md section 5.1).
+    /// Reassembles the large frames of one peer, and holds events behind an incomplete one from the same publisher
+    /// (SPEC.md section 5.1).
     /// </summary>
     internal sealed class Reassembler
     {
@@ -27,7 +27,7 @@ namespace ZmqAgents.Links
         private readonly Dictionary<string, Queue<Arrived>> _events = new Dictionary<string, Queue<Arrived>>();
         private long _begunBytes;
 
-        /// <summary>A LARGE came: its frame will arrive when its payload has.</summary>
+        /// <summary>Handles a LARGE. Its frame is delivered when the payload is complete.</summary>
         public Arrived Announce(long number, Large large, double now)
         {
             if (large.SizeBytes > Envelope.DefaultLargestPayload)
@@ -50,7 +50,7 @@ namespace ZmqAgents.Links
             return arrived;
         }
 
-        /// <summary>A PIECE came; returns the frame if it is complete now.</summary>
+        /// <summary>Handles a PIECE. Returns the frame if it is now complete.</summary>
         public Arrived Take(Piece piece)
         {
             Arrived arrived;
@@ -88,7 +88,7 @@ namespace ZmqAgents.Links
             return waiting != null;
         }
 
-        /// <summary>After an event was completed: those that may be handled now, in order.</summary>
+        /// <summary>The held events that may be handled after a large event is complete, in order.</summary>
         public IEnumerable<Arrived> Released(Event completed)
         {
             var waiting = Behind(completed, create: false);
@@ -102,7 +102,7 @@ namespace ZmqAgents.Links
             }
         }
 
-        /// <summary>A call was cancelled: whether it was incomplete, and is forgotten.</summary>
+        /// <summary>Discards a cancelled call if it is incomplete, and returns whether it was.</summary>
         public bool Drop(long callId)
         {
             foreach (var arrived in _incoming.Values)

@@ -4,7 +4,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Links
 {
-    /// <summary>How many messages may be under way to a peer, and what each weighs (SPEC.md section 5).</summary>
+    /// <summary>Limits on the messages in flight to a peer, and the weight of each (SPEC.md section 5).</summary>
     internal static class Windows
     {
         public const long FrameBytes = 256;
@@ -47,7 +47,7 @@ namespace ZmqAgents.Links
             context == null ? 0 : context.Sum(entry => entry.Key.Length + entry.Value.Length);
     }
 
-    /// <summary>Messages under way in one direction with one peer, in one window.</summary>
+    /// <summary>The messages in flight in one window, in one direction with one peer.</summary>
     internal struct Load
     {
         private const int Excess = 2;
@@ -67,10 +67,10 @@ namespace ZmqAgents.Links
             Weight -= weight;
         }
 
-        /// <summary>Whether there is room for one more.</summary>
+        /// <summary>Whether there is capacity for one more.</summary>
         public bool Fits(int most, long mostBytes) => Count == 0 || (Count < most && Weight < mostBytes);
 
-        /// <summary>Raises <see cref="ProtocolException"/> if a peer ignores its window.</summary>
+        /// <summary>Throws <see cref="ProtocolException"/> if the peer exceeds its window.</summary>
         public void Admit(long weight, int most, long mostBytes)
         {
             if (Count > 0 && (Count >= Excess * most || Weight >= Excess * mostBytes))

@@ -5,12 +5,10 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Members
 {
-    /// <summary>Where agents live, and who subscribes to what (SPEC.md sections 8.1 and 8.5).</summary>
+    /// <summary>Determines the homes of agents and the subscribers of topics (SPEC.md sections 8.1 and 8.5).</summary>
     internal sealed class Homes
     {
-        /// <summary>
-        /// How long subscriptions stay valid after their node has gone, and a message waits for a host.
-        /// </summary>
+        /// <summary>How long subscriptions outlive their node, and how long a message waits for a host.</summary>
         public const double WaitSeconds = 5;
 
         private const int MaxCached = 10000;
@@ -67,7 +65,7 @@ namespace ZmqAgents.Members
         }
 
         /// <summary>
-        /// The agent's home, or a host for this message if the type's policy is keyless; null if nobody hosts the type,
+        /// The agent's home, or a host for this message if the type's policy is keyless. Null if the type has no host,
         /// or if its hosts disagree.
         /// </summary>
         public NodeId? Find(string agent)
@@ -101,7 +99,7 @@ namespace ZmqAgents.Members
         }
 
         /// <summary>
-        /// What to tell people if two hosts of the agent's type name different policies; null if they agree.
+        /// An error message if two hosts of the agent's type name different policies; null if they agree.
         /// </summary>
         public string Conflict(string agent)
         {
@@ -114,7 +112,7 @@ namespace ZmqAgents.Members
                     + $"{other.Types[type].Policy}: register the type with the same policy everywhere";
         }
 
-        /// <summary>While nobody of phase <c>active</c> hosts the type: who still does, and leaves.</summary>
+        /// <summary>A leaving host of the type, for use while it has no host of phase <c>active</c>.</summary>
         public NodeId? FindLeaving(string agent)
         {
             string type = Texts.TypeOf(agent);
@@ -125,7 +123,7 @@ namespace ZmqAgents.Members
                 : hosting.Count > 0 ? KeyedHome(agent, type, hosting) : null;
         }
 
-        /// <summary>The agent types whose agents get events of the topic type.</summary>
+        /// <summary>The agent types that subscribe to the topic type.</summary>
         public List<string> Subscribers(string topicType, double now)
         {
             Refresh();
@@ -141,12 +139,12 @@ namespace ZmqAgents.Members
             return types;
         }
 
-        /// <summary>The nodes that tell themselves which agents get an event.</summary>
+        /// <summary>The nodes with subscriptions that only they can evaluate.</summary>
         public IEnumerable<Record> OpaqueOwners() => _table.Members.Where(member => member.Phase == Phase.Active
             && member.Subscriptions.Values.Any(entry => entry.Kind == SubscriptionKind.Opaque));
 
         /// <summary>
-        /// A member is gone or leaves: its subscriptions stay for a while, so that it can be restarted.
+        /// Retains the subscriptions of a lost or leaving member for a while, so that it can be restarted.
         /// </summary>
         public void Outlive(Record old, double now)
         {
@@ -169,7 +167,7 @@ namespace ZmqAgents.Members
             return weight / -Math.Log(uniform);
         }
 
-        /// <summary>Full members before quiet ones, of which the oldest has all agents.</summary>
+        /// <summary>Prefers full members. Among quiet ones, the oldest is the home of all agents.</summary>
         public static NodeId? KeyedHome(string agent, string type, IEnumerable<Record> hosts)
         {
             var full = hosts.Where(host => !host.Quiet).ToList();
@@ -222,7 +220,7 @@ namespace ZmqAgents.Members
             return hosts;
         }
 
-        /// <summary>It answers with an error.</summary>
+        /// <summary>The lowest node that pins an agent of the type. It responds with an error.</summary>
         private NodeId? LowestPinning(string type)
         {
             var pinning = _pins.Where(pin => Texts.TypeOf(pin.Key) == type).Select(pin => pin.Value).ToList();
@@ -261,7 +259,8 @@ namespace ZmqAgents.Members
         }
 
         /// <summary>
-        /// Smooth weighted round robin: each turn, every host earns its weight; the richest pays the sum.
+        /// Smooth weighted round robin: in each turn, every host earns its weight, and the one with the most credit is
+        /// selected and pays the sum.
         /// </summary>
         private NodeId Turn(string type, Dictionary<NodeId, long> shares)
         {

@@ -5,7 +5,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Members
 {
-    /// <summary>The nodes of the cluster, as far as this one knows (SPEC.md section 6.2).</summary>
+    /// <summary>The membership table (SPEC.md section 6.2).</summary>
     internal sealed class Table
     {
         private const int MaxNodes = 8192;
@@ -15,7 +15,7 @@ namespace ZmqAgents.Members
         private readonly Dictionary<NodeId, Entry> _live = new Dictionary<NodeId, Entry>();
         private readonly Dictionary<NodeId, Tombstone> _gone = new Dictionary<NodeId, Tombstone>();
 
-        /// <summary>Grows with every change.</summary>
+        /// <summary>Increases with every change.</summary>
         public long Version { get; private set; }
 
         public int Count => _live.Count;
@@ -23,8 +23,8 @@ namespace ZmqAgents.Members
         public IEnumerable<Record> Members => _live.Values.Select(entry => entry.Record);
 
         /// <summary>
-        /// A member has joined (the first is null), changed, has left (the second says so), or is dead (the second is
-        /// null).
+        /// Raised with the old and the new record when a member joins (the old one is null), changes, leaves (the new
+        /// one has that phase), or dies (the new one is null).
         /// </summary>
         public Action<Record, Record> Changed { get; set; }
 
@@ -41,14 +41,14 @@ namespace ZmqAgents.Members
             return _live.TryGetValue(node, out entry) && entry.Record.Version == version ? entry.Encoded : null;
         }
 
-        /// <summary>What this node holds, for a SYNC_PULL.</summary>
+        /// <summary>The entries of this table, for a SYNC_PULL.</summary>
         public VersionEntry[] Entries() =>
             _live.Values.Select(entry => new VersionEntry
             {
                 Node = entry.Record.NodeId, Version = entry.Record.Version,
             }).Take(FieldReader.MaxArrayItems).ToArray();
 
-        /// <summary>The records that are newer than what somebody holds.</summary>
+        /// <summary>The records that are newer than a peer's entries.</summary>
         public List<byte[]> NewerThan(VersionEntry[] entries)
         {
             var held = new Dictionary<NodeId, long>();
@@ -62,7 +62,7 @@ namespace ZmqAgents.Members
                 .Select(entry => entry.Encoded).ToList();
         }
 
-        /// <summary>Takes a record if it is news. Raises <see cref="ProtocolException"/> for an illegal one.</summary>
+        /// <summary>Stores a record if it is newer. Throws <see cref="ProtocolException"/> if it is invalid.</summary>
         public void Merge(ArraySegment<byte> data, double now)
         {
             if (Record.IsChanges(data))
@@ -70,7 +70,7 @@ namespace ZmqAgents.Members
                 var whole = Record.Apply(data, Encoded);
                 if (whole == null)
                 {
-                    return;  // a pull will bring it
+                    return; // a pull will fetch it
                 }
                 data = whole.Value;
             }
@@ -103,7 +103,7 @@ namespace ZmqAgents.Members
             Changed(known?.Record, record);
         }
 
-        /// <summary>A node is dead at that version, or has left, as its last record says.</summary>
+        /// <summary>Records that a node is dead at that version, or has left.</summary>
         public void MarkGone(NodeId node, long version, double now, Record last = null)
         {
             Tombstone tombstone;
@@ -119,7 +119,9 @@ namespace ZmqAgents.Members
             Remove(node, last);
         }
 
-        /// <summary>Nobody can tell whether the node lives: it is a member again as soon as somebody says so.</summary>
+        /// <summary>
+        /// Removes a node of unknown liveness without a tombstone, so that any record of it restores it.
+        /// </summary>
         public void Forget(NodeId node) => Remove(node, null);
 
         private void Remove(NodeId node, Record last)

@@ -5,7 +5,7 @@ using System.Text;
 
 namespace ZmqAgents.Messages
 {
-    /// <summary>A text is not the JSON that was expected. <c>Path</c> names the field.</summary>
+    /// <summary>The JSON is invalid or has an unexpected shape. <c>Path</c> names the field.</summary>
     internal sealed class JsonException : Exception
     {
         public JsonException(string text)
@@ -15,7 +15,7 @@ namespace ZmqAgents.Messages
 
         public string Path { get; private set; } = "";
 
-        /// <summary>The problem is in this field, or at this place, of what is being read or written.</summary>
+        /// <summary>Adds the enclosing field or index to the path.</summary>
         public void Within(string name)
         {
             bool isPlace = Path.Length == 0 || Path[0] == '[';
@@ -23,7 +23,7 @@ namespace ZmqAgents.Messages
         }
     }
 
-    /// <summary>Reads JSON (RFC 8259) from a stranger, value by value. Raises <see cref="JsonException"/>.</summary>
+    /// <summary>Reads untrusted JSON (RFC 8259), value by value. Throws <see cref="JsonException"/>.</summary>
     internal sealed class JsonReader
     {
         private const int MaxDepth = 200;
@@ -60,7 +60,7 @@ namespace ZmqAgents.Messages
             return next == 't';
         }
 
-        /// <summary>A number, as it is written.</summary>
+        /// <summary>Reads a number as text.</summary>
         public string Number()
         {
             char next = Peek();
@@ -106,7 +106,9 @@ namespace ZmqAgents.Messages
             return Next('"') ? plain : Escaped(new StringBuilder(plain));
         }
 
-        /// <summary>Calls <paramref name="item"/> before each element of an array, which it has to read.</summary>
+        /// <summary>
+        /// Calls <paramref name="item"/> for each element of an array. The callback must read the element.
+        /// </summary>
         public void Array(Action item)
         {
             Open('[', "an array");
@@ -135,7 +137,9 @@ namespace ZmqAgents.Messages
             _depth--;
         }
 
-        /// <summary>Calls <paramref name="field"/> with each name of an object; it has to read the value.</summary>
+        /// <summary>
+        /// Calls <paramref name="field"/> with each member name of an object. The callback must read the value.
+        /// </summary>
         public void Object(Action<string> field)
         {
             Open('{', "an object");
@@ -203,7 +207,7 @@ namespace ZmqAgents.Messages
             }
         }
 
-        /// <summary>Raises <see cref="JsonException"/> for a number that is too large.</summary>
+        /// <summary>Throws <see cref="JsonException"/> for a number that is too large.</summary>
         public static double ToDouble(string number)
         {
             double value;
@@ -224,7 +228,7 @@ namespace ZmqAgents.Messages
             }
         }
 
-        /// <summary>The error that something else stands here; it shows what.</summary>
+        /// <summary>An error that shows what was expected and what was found.</summary>
         public JsonException Expected(string what)
         {
             if (_at >= _text.Length)

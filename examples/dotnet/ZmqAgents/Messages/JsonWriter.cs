@@ -4,7 +4,7 @@ using System.Text;
 
 namespace ZmqAgents.Messages
 {
-    /// <summary>Writes JSON. The caller sees to it that arrays and objects are well formed.</summary>
+    /// <summary>Writes JSON. The caller must ensure that arrays and objects are well formed.</summary>
     internal sealed class JsonWriter
     {
         private const int MaxDepth = 200;
@@ -19,7 +19,7 @@ namespace ZmqAgents.Messages
 
         public void Boolean(bool value) => Word(value ? "true" : "false");
 
-        /// <summary>A number that is written as JSON writes it.</summary>
+        /// <summary>Writes a number that is already formatted as JSON.</summary>
         public void Number(string digits) => Word(digits);
 
         public void Number(double value) => Finite(value, value.ToString("R", CultureInfo.InvariantCulture));

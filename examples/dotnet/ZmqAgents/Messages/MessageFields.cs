@@ -18,7 +18,7 @@ namespace ZmqAgents.Messages
         public ParameterInfo Parameter;
     }
 
-    /// <summary>The public properties and fields of a message class that a setter or its constructor takes.</summary>
+    /// <summary>The public properties and fields of a message class that a setter or its constructor can set.</summary>
     internal sealed class MessageFields
     {
         private readonly Type _type;
@@ -52,7 +52,7 @@ namespace ZmqAgents.Messages
         public List<MessageField> All { get; } = new List<MessageField>();
 
         /// <summary>
-        /// The field that JSON calls so; null if there is none. <c>data_points</c> finds <c>DataPoints</c>.
+        /// The field with this JSON name; null if there is none. <c>data_points</c> finds <c>DataPoints</c>.
         /// </summary>
         public MessageField Find(string name)
         {
@@ -60,7 +60,7 @@ namespace ZmqAgents.Messages
             return _byKey.TryGetValue(name, out field) || _byKey.TryGetValue(Key(name), out field) ? field : null;
         }
 
-        /// <summary>An instance with these values. Raises <see cref="JsonException"/>.</summary>
+        /// <summary>Creates an instance with these values. Throws <see cref="JsonException"/>.</summary>
         public object Make(Dictionary<MessageField, object> values)
         {
             if (_constructor == null && !_type.IsValueType)
@@ -88,7 +88,7 @@ namespace ZmqAgents.Messages
             }
         }
 
-        /// <summary>What names that mean the same have in common.</summary>
+        /// <summary>Normalises a name, so that its different spellings are equal.</summary>
         public static string Key(string name) => name.Replace("_", "").ToLowerInvariant();
 
         /// <summary>The name as Python writes it: <c>data_points</c> for <c>DataPoints</c>.</summary>

@@ -8,7 +8,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Messages
 {
-    /// <summary>A message as it travels.</summary>
+    /// <summary>A serialized message.</summary>
     internal struct Payload
     {
         public string TypeName;
@@ -16,7 +16,7 @@ namespace ZmqAgents.Messages
         public ArraySegment<byte> Data;
     }
 
-    /// <summary>The names that message classes have on the wire, and payloads in JSON.</summary>
+    /// <summary>Maps message classes to their wire names, and converts messages to and from JSON payloads.</summary>
     internal static class MessageTypes
     {
         public const string Json = "application/json";
@@ -31,7 +31,7 @@ namespace ZmqAgents.Messages
         /// </summary>
         public static string NameOf(Type type) => Names.GetOrAdd(type, FindName);
 
-        /// <summary>Raises <see cref="SerializationException"/>, which names the field.</summary>
+        /// <summary>Throws <see cref="SerializationException"/>, which names the field.</summary>
         public static Payload Encode(object message)
         {
             if (message is byte[])
@@ -52,7 +52,7 @@ namespace ZmqAgents.Messages
             return new Payload { TypeName = name, ContentType = Json, Data = ToJson(message, name) };
         }
 
-        /// <summary>Any value as JSON. Raises <see cref="SerializationException"/>.</summary>
+        /// <summary>Any value as JSON. Throws <see cref="SerializationException"/>.</summary>
         public static ArraySegment<byte> ToJson(object value, string name)
         {
             try
@@ -69,7 +69,7 @@ namespace ZmqAgents.Messages
 
         /// <summary>
         /// The message, as an instance of <paramref name="wanted"/>; plain values if that is <see cref="object"/>.
-        /// Raises <see cref="SerializationException"/>, which names the field.
+        /// Throws <see cref="SerializationException"/>, which names the field.
         /// </summary>
         public static object Decode(string typeName, string contentType, ArraySegment<byte> data, Type wanted)
         {

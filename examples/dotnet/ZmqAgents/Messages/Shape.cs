@@ -8,7 +8,7 @@ using System.Reflection;
 
 namespace ZmqAgents.Messages
 {
-    /// <summary>How the values of one type stand in JSON.</summary>
+    /// <summary>How the values of one type are represented in JSON.</summary>
     internal sealed class Shape
     {
         private static readonly ConcurrentDictionary<Type, Shape> Known = new ConcurrentDictionary<Type, Shape>();
@@ -26,7 +26,7 @@ namespace ZmqAgents.Messages
             Write = write;
         }
 
-        /// <summary>Raises <see cref="JsonException"/> for what doesn't fit.</summary>
+        /// <summary>Throws <see cref="JsonException"/> for a value that does not match the type.</summary>
         public Func<JsonReader, object> Read { get; }
 
         /// <summary>As <see cref="Read"/>.</summary>
@@ -123,7 +123,7 @@ namespace ZmqAgents.Messages
             return null;
         }
 
-        /// <summary>What Python's messages write as text: times, UUIDs and bytes.</summary>
+        /// <summary>The types that Python serializes as strings: times, UUIDs and bytes.</summary>
         private static Shape Standard(Type type)
         {
             if (type == typeof(byte[]))
@@ -340,7 +340,7 @@ namespace ZmqAgents.Messages
             throw new JsonException("expected one of " + string.Join(", ", Enum.GetNames(type)) + ", got " + text);
         }
 
-        /// <summary>The arguments of the generic interface that the type is or has; null if it has none.</summary>
+        /// <summary>The type arguments of the generic interface that the type is or implements; null if none.</summary>
         private static Type[] Generic(Type type, Type wanted)
         {
             foreach (var candidate in new List<Type>(type.GetInterfaces()) { type })

@@ -6,7 +6,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Nodes
 {
-    /// <summary>An event that came, until all its recipients have handled it.</summary>
+    /// <summary>Tracks a received event until all its recipients have handled it.</summary>
     internal sealed class Receipt
     {
         /// <summary>The previous hop; null if this process has published it.</summary>
@@ -18,9 +18,7 @@ namespace ZmqAgents.Nodes
         public Action Ended;
     }
 
-    /// <summary>
-    /// Events for agents of this process, from others and from itself (SPEC.md sections 8.5 and 8.6).
-    /// </summary>
+    /// <summary>Local and remote events for the agents of this process (SPEC.md sections 8.5 and 8.6).</summary>
     internal sealed class Arrivals
     {
         private const double Remembered = 60;
@@ -62,7 +60,7 @@ namespace ZmqAgents.Nodes
             _loads.TryGetValue(peer, out load);
             if (frame.Hops > 0)
             {
-                load.Add(receipt.Weight);  // it may have had room for its hops alone
+                load.Add(receipt.Weight); // it may have been admitted only because of its hops
             }
             else
             {
@@ -75,7 +73,7 @@ namespace ZmqAgents.Nodes
 
         public Receipt Find(Peer peer, long number) => _receipts[Tuple.Create(peer, number)];
 
-        /// <summary>Each recipient handles the event, or it is sent on to where the recipient is.</summary>
+        /// <summary>Dispatches the event to each recipient, or forwards it to the recipient's location.</summary>
         public void Take(Receipt receipt, Event frame)
         {
             foreach (string agent in frame.Recipients)
@@ -97,7 +95,7 @@ namespace ZmqAgents.Nodes
             Finish(receipt);
         }
 
-        /// <summary>One recipient more has the event behind it.</summary>
+        /// <summary>Marks the event as finished for one more recipient.</summary>
         public void Finish(Receipt receipt)
         {
             if (--receipt.Left > 0)
@@ -121,7 +119,7 @@ namespace ZmqAgents.Nodes
         public void AbandonRunning() => _abandoned.UnionWith(_running.Values.Where(part => IsAwaited(part.Receipt))
             .Select(part => Tuple.Create(part.Receipt.Peer, part.Agent)));
 
-        /// <summary>Its events are handled all the same, but nobody is told.</summary>
+        /// <summary>The peer's events are still handled, but no EVENT_DONE is sent.</summary>
         public void LinkLost(Peer peer)
         {
             _loads.Remove(peer);
@@ -140,8 +138,8 @@ namespace ZmqAgents.Nodes
         }
 
         /// <summary>
-        /// Whether the recipient handles this very event, or has. Only those that were sent on, or again after a loss,
-        /// have copies.
+        /// Whether the recipient is handling or has handled this event. Only forwarded or resent events can be
+        /// duplicates.
         /// </summary>
         private bool IsCopy(Event frame, string part, Receipt receipt)
         {
@@ -209,7 +207,9 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>The agent is not here, and whoever has sent the event is told where it is.</summary>
+        /// <summary>
+        /// Forwards the event for an agent that is not here, and sends the agent's location to the previous hop.
+        /// </summary>
         private void Redirect(Receipt receipt, string agent, Event frame)
         {
             var place = _node.Traffic.PlaceOf(agent);
@@ -229,7 +229,7 @@ namespace ZmqAgents.Nodes
         private static string PartOf(Event frame, string agent) =>
             string.Join("\n", frame.MessageId, frame.TopicType, frame.TopicSource, frame.Sender, agent);
 
-        /// <summary>What one recipient has to do with one event, and the copies that came meanwhile.</summary>
+        /// <summary>The delivery of one event to one recipient, and the duplicates that arrived meanwhile.</summary>
         private sealed class Part
         {
             public Receipt Receipt;

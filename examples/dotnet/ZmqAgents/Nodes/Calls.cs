@@ -8,7 +8,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Nodes
 {
-    /// <summary>How a call ended without an answer.</summary>
+    /// <summary>How a call ended without a response.</summary>
     internal enum Fate
     {
         Undeliverable,
@@ -17,7 +17,7 @@ namespace ZmqAgents.Nodes
         Closed,
     }
 
-    /// <summary>A call without an answer; the text is for people.</summary>
+    /// <summary>A call ended without a response. The message is meant for users.</summary>
     internal sealed class CallEndedException : Exception
     {
         public CallEndedException(Fate fate, string text)
@@ -29,7 +29,7 @@ namespace ZmqAgents.Nodes
         public Fate Fate { get; }
     }
 
-    /// <summary>A call that this process makes.</summary>
+    /// <summary>An outgoing call.</summary>
     internal sealed class Call
     {
         /// <summary>A REQUEST or AGENT; its call id, hops and timeout are set when it is sent.</summary>
@@ -38,10 +38,10 @@ namespace ZmqAgents.Nodes
         /// <summary>The agent that is called; null for an operation on the node <see cref="Peer"/>.</summary>
         public string Agent;
 
-        /// <summary>How logs call the process that has answered.</summary>
+        /// <summary>The log label of the process that responded.</summary>
         public string Answerer = "";
 
-        /// <summary>The REPLY or ERROR. Raises <see cref="CallEndedException"/>.</summary>
+        /// <summary>The REPLY or ERROR. Throws <see cref="CallEndedException"/>.</summary>
         public readonly TaskCompletionSource<Frame> Answer =
             new TaskCompletionSource<Frame>(TaskCreationOptions.RunContinuationsAsynchronously);
 
@@ -57,11 +57,11 @@ namespace ZmqAgents.Nodes
 
         public bool IsOver => Answer.Task.IsCompleted;
 
-        /// <summary>The node has ended.</summary>
+        /// <summary>Fails the call because the node has stopped.</summary>
         public void Refuse() => Answer.TrySetException(new CallEndedException(Fate.Closed, "this process has stopped"));
     }
 
-    /// <summary>The calls that this process makes (SPEC.md section 8.2).</summary>
+    /// <summary>Outgoing calls (SPEC.md section 8.2).</summary>
     internal sealed class Calls
     {
         private const int RedirectsInARow = 4;
@@ -86,7 +86,7 @@ namespace ZmqAgents.Nodes
 
         public int Count => _calls.Count + _homeless.Count;
 
-        /// <summary>The calls that the node has yet to answer.</summary>
+        /// <summary>The number of calls awaiting a response from the node.</summary>
         public int LoadOf(NodeId node)
         {
             Load[] loads;
@@ -105,7 +105,7 @@ namespace ZmqAgents.Nodes
             Route(call);
         }
 
-        /// <summary>The caller waits no more: the handler is asked to stop.</summary>
+        /// <summary>Abandons the call, and asks its handler to stop.</summary>
         public void Cancel(Call call)
         {
             if (!call.IsOver)
@@ -171,7 +171,7 @@ namespace ZmqAgents.Nodes
             homeless.ForEach(Route);
         }
 
-        /// <summary>The node ends.</summary>
+        /// <summary>Fails all calls because the node is stopping.</summary>
         public void End()
         {
             foreach (var call in _calls.Values.ToList())
@@ -181,7 +181,7 @@ namespace ZmqAgents.Nodes
             _calls.Clear();
         }
 
-        /// <summary>Further messages for the agent go there.</summary>
+        /// <summary>Caches the agent's location for further messages.</summary>
         public void Learn(string agent, NodeId node)
         {
             if (_moved.Count >= MaxMoved)
@@ -191,7 +191,7 @@ namespace ZmqAgents.Nodes
             _moved[agent] = node;
         }
 
-        /// <summary>Where the agent is, as far as this node knows; null if nobody hosts it.</summary>
+        /// <summary>The agent's last known location; null if its type has no host.</summary>
         public NodeId? Locate(string agent, bool isNested)
         {
             NodeId moved;
@@ -256,7 +256,7 @@ namespace ZmqAgents.Nodes
             Put(peer, call);
         }
 
-        /// <summary>Makes the frame anew, as the last one may still be on its way.</summary>
+        /// <summary>Copies the frame, since the previous one may still be queued.</summary>
         private void Renew(Call call)
         {
             _node.Timers.Cancel(call.Timer);
@@ -318,7 +318,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Whether the agent is elsewhere, and the call has been sent on.</summary>
+        /// <summary>Resends the call if the agent is elsewhere, and returns whether it did.</summary>
         private bool IsRedirected(Call call, Error error)
         {
             const int Undeliverable = 2, Cancelled = 3, Moved = 8;
@@ -348,7 +348,7 @@ namespace ZmqAgents.Nodes
             return true;
         }
 
-        /// <summary>Looks for the agent's process anew, for a while.</summary>
+        /// <summary>Locates the agent again, until a timeout.</summary>
         private void Again(Call call, string reason)
         {
             if (call.Redirects == 0)
@@ -372,16 +372,16 @@ namespace ZmqAgents.Nodes
                 Route(call);
                 return;
             }
-            RouteLater(call, Pause);  // news is on its way
+            RouteLater(call, Pause); // a membership update is about to arrive
         }
 
         private void RouteLater(Call call, double seconds)
         {
-            call.Peer = null;  // or it would be sent twice if the link with its last node ended meanwhile
+            call.Peer = null; // else it would be sent twice if the link with its last node ended meanwhile
             _node.Timers.Set(_node.Now + seconds, () => Route(call));
         }
 
-        /// <summary>Sends a call again whose outcome is unknown, if its handler may run twice.</summary>
+        /// <summary>Retries a call whose outcome is unknown, if its handler is idempotent.</summary>
         private bool MayRepeat(Call call)
         {
             var request = call.Frame as Request;

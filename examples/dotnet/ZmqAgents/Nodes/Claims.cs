@@ -7,8 +7,8 @@ using ZmqAgents.Wire;
 namespace ZmqAgents.Nodes
 {
     /// <summary>
-    /// Where agents are active, as others say, and what this node tells of its own (SPEC.md section 13). A quiet member
-    /// takes no census: it believes what it is told.
+    /// Tracks the activations that other nodes claim, and claims this node's own (SPEC.md section 13). A quiet member
+    /// takes no census: it relies on the claims that it receives.
     /// </summary>
     internal sealed class Claims
     {
@@ -26,7 +26,7 @@ namespace ZmqAgents.Nodes
 
         private IHost Host => _node.Traffic.Host;
 
-        /// <summary>The other node that has the agent; null if none says so.</summary>
+        /// <summary>The other node that claims the agent; null if there is none.</summary>
         public NodeId? ClaimantOf(string agent)
         {
             NodeId claimant;
@@ -68,7 +68,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Tells the homes of the agents here about them, where those have changed.</summary>
+        /// <summary>Claims the local agents whose homes have changed.</summary>
         public void MembersChanged()
         {
             var news = new Dictionary<NodeId, List<string>>();
@@ -97,8 +97,8 @@ namespace ZmqAgents.Nodes
         }
 
         /// <summary>
-        /// Tells the agent's home that it isn't here: whoever the home has sent here was sent by mistake. If the link is
-        /// full, the next one tells.
+        /// Notifies the agent's home that it is not here, so that the home stops redirecting to this node. If the link
+        /// is full, the next misdirected message does so.
         /// </summary>
         public void Disclaim(string agent)
         {
@@ -111,7 +111,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>The peer may have forgotten what it was told.</summary>
+        /// <summary>The peer may have lost the claims that it was sent.</summary>
         public void LinkLost(Peer peer)
         {
             foreach (string agent in _told.Where(one => one.Value == peer.Id).Select(one => one.Key).ToList())
@@ -159,7 +159,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>A CLAIM of the agents, or several, as long lists are divided.</summary>
+        /// <summary>Claims the agents, in several frames if the list is long.</summary>
         private void Tell(Peer peer, long token, List<string> agents)
         {
             int at = 0;

@@ -6,9 +6,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Nodes
 {
-    /// <summary>
-    /// Whom this node dials: members, processes that discovery shows, and seeds, of which only the endpoint is known.
-    /// </summary>
+    /// <summary>Dials members, discovered processes, and seeds, of which only the endpoint is known.</summary>
     internal sealed class Dialling
     {
         private const int MaxDialled = 64;
@@ -20,7 +18,7 @@ namespace ZmqAgents.Nodes
         private const int Helpers = 3;
 
         /// <summary>
-        /// After a handshake that the other side ended: a wrong key stays wrong until a person changes it.
+        /// Delays after a rejected handshake. They grow, since a wrong key stays wrong until it is changed.
         /// </summary>
         private static readonly double[] Waits = { 0, 0.05, 0.1, 0.2, 10, 20, 40, 60 };
 
@@ -36,7 +34,7 @@ namespace ZmqAgents.Nodes
             _seeds = new Seeds(node, DialSeed);
         }
 
-        /// <summary>Whether a seed may answer soon.</summary>
+        /// <summary>Whether a seed may respond soon.</summary>
         public bool IsAwaited => _seeds.IsLooking
             || _dials.Values.Any(dial =>
                 dial.Node == null && !dial.Connection.IsRefused && dial.Since + SeedAwaited > _node.Now);
@@ -56,7 +54,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Discovery shows a process.</summary>
+        /// <summary>Handles a discovered process.</summary>
         public void Sighted(NodeId id, List<string> endpoints)
         {
             bool isStranger = id != _node.Id && _node.Table.Find(id) == null && _node.Peers.Find(id) == null;
@@ -67,7 +65,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Dials a member, if that is not done already.</summary>
+        /// <summary>Dials a member, unless it is already being dialled.</summary>
         public void Reach(Peer peer)
         {
             var record = _node.Table.Find(peer.Id);
@@ -83,7 +81,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>A member was lost, and nobody can tell whether it lives: it may be there again.</summary>
+        /// <summary>Keeps redialling a lost member of unknown liveness, since it may return.</summary>
         public void LookFor(Record record) => _seeds.Add(record.Endpoints.Where(Seeds.IsNumeric).ToList());
 
         /// <summary>A connection is up or down.</summary>
@@ -120,7 +118,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>PONG came: at a seed's endpoint, that tells who is there.</summary>
+        /// <summary>Handles a PONG, which identifies the node at a seed's endpoint.</summary>
         public void Answered(Connection by, NodeId id)
         {
             Dial dial;
@@ -150,7 +148,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Who is expected at the other end.</summary>
+        /// <summary>The node expected at the other end.</summary>
         public NodeId NodeAt(Connection by)
         {
             Dial dial;
@@ -179,7 +177,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>PING to whoever is there.</summary>
+        /// <summary>Sends a wildcard PING.</summary>
         private void Ask(Dial dial)
         {
             dial.AskedAt = _node.Now;
@@ -277,7 +275,7 @@ namespace ZmqAgents.Nodes
             _node.Timers.Set(_node.Now + (isAllUp ? LookSeldom : LookEvery), Look);
         }
 
-        /// <summary>Goes on to the next endpoint, or makes a connection anew that libzmq has given up.</summary>
+        /// <summary>Tries the next endpoint, or recreates a connection that libzmq has abandoned.</summary>
         private void Look(Dial dial)
         {
             var connection = dial.Connection;

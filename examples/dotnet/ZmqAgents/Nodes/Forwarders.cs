@@ -34,7 +34,7 @@ namespace ZmqAgents.Nodes
             _node = node;
         }
 
-        /// <summary>Whether a forwarder may say soon who is attached to it.</summary>
+        /// <summary>Whether a forwarder's roster may arrive soon.</summary>
         public bool IsAwaited => _node.Settings.Forwarders.Length > 0 && _began + Awaited > _node.Now
             && !_all.Values.Any(one => one.IsAttached);
 
@@ -49,10 +49,10 @@ namespace ZmqAgents.Nodes
 
         public bool Owns(Connection connection) => connection != null && _all.ContainsKey(connection);
 
-        /// <summary>A node refused us: it is not greeted again before it has gone.</summary>
+        /// <summary>Stops greeting a node that has refused us, until it has detached.</summary>
         public void Shun(NodeId id) => _shunned.Add(id);
 
-        /// <summary>Finds a forwarder that has the peer.</summary>
+        /// <summary>Finds a forwarder to which the peer is attached.</summary>
         public void Place(Peer peer)
         {
             bool hadPath = peer.HasPath;
@@ -82,7 +82,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Takes an envelope of the forwarder itself; false if it is another node's.</summary>
+        /// <summary>Handles an envelope from the forwarder itself. Returns false if it is from another node.</summary>
         public bool Takes(Connection by, Envelope envelope)
         {
             Forwarder forwarder;
@@ -106,7 +106,7 @@ namespace ZmqAgents.Nodes
             return true;
         }
 
-        /// <summary>This node leaves.</summary>
+        /// <summary>Detaches from all forwarders.</summary>
         public void SayBye()
         {
             foreach (var forwarder in _all.Values)
@@ -162,7 +162,7 @@ namespace ZmqAgents.Nodes
             forwarder.AskAt = isRefused ? double.PositiveInfinity : isForgotten ? _node.Now : _node.Now + AskLater;
         }
 
-        /// <summary>Greets nodes of the forwarder that are no members yet.</summary>
+        /// <summary>Greets the attached nodes that are not members yet.</summary>
         private void Meet(Forwarder forwarder)
         {
             _meetAt = _node.Now + MeetEvery;

@@ -11,8 +11,9 @@ using ZmqAgents.Wire;
 namespace ZmqAgents.Nodes
 {
     /// <summary>
-    /// Finds processes on the local network by a one-shot question (RFC 6762, section 5.1), which is answered at once.
-    /// It is asked again while this node is alone. Nothing is announced: who comes later is found by its answer.
+    /// Discovers processes on the local network with a one-shot query (RFC 6762, section 5.1), which is answered
+    /// immediately. The query is repeated while this node is alone. This node does not announce itself, so it finds
+    /// later processes by their responses.
     /// </summary>
     internal sealed class Mdns
     {
@@ -36,7 +37,7 @@ namespace ZmqAgents.Nodes
 
         public void Start() => new Thread(Run) { IsBackground = true, Name = "zmqagents-mdns" }.Start();
 
-        /// <summary>The question for instances of the service.</summary>
+        /// <summary>The query for instances of the service.</summary>
         public static byte[] Question()
         {
             var query = new List<byte> { 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0 };
@@ -49,7 +50,7 @@ namespace ZmqAgents.Nodes
             return query.ToArray();
         }
 
-        /// <summary>The keys and values of each TXT record in an answer. What is malformed ends the reading.</summary>
+        /// <summary>The keys and values of each TXT record in a response. Parsing stops at malformed data.</summary>
         public static List<Dictionary<string, byte[]>> ReadTexts(byte[] answer)
         {
             const int Head = 12, Txt = 16;
@@ -82,7 +83,7 @@ namespace ZmqAgents.Nodes
             return texts;
         }
 
-        /// <summary>Asks by each interface, and reads the answers, until the node ends.</summary>
+        /// <summary>Queries on each interface and reads the responses, until the node stops.</summary>
         private void Run()
         {
             while (!_node.Ended.IsCompleted)
@@ -143,7 +144,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>One TXT record: anybody may have sent it.</summary>
+        /// <summary>Handles one TXT record, which is untrusted.</summary>
         private void Sighted(Dictionary<string, byte[]> text)
         {
             byte[] node, cluster;
@@ -174,8 +175,8 @@ namespace ZmqAgents.Nodes
         }
 
         /// <summary>
-        /// Leaves out addresses that lead to the wrong host, or off the networks of this one: a stranger's packet must
-        /// not make us connect to any address of the internet.
+        /// Omits addresses that lead to the wrong host or outside this host's networks: a forged packet must not make
+        /// us connect to an arbitrary internet address.
         /// </summary>
         private List<string> Reachable(List<string> endpoints)
         {
@@ -218,7 +219,7 @@ namespace ZmqAgents.Nodes
 
         private static int Number(byte[] data, int at) => data[at] << 8 | data[at + 1];
 
-        /// <summary>Where the name ends; -1 if it doesn't.</summary>
+        /// <summary>The offset after the name; -1 if it is truncated.</summary>
         private static int SkipName(byte[] data, int at)
         {
             while (at >= 0 && at < data.Length)
@@ -227,7 +228,7 @@ namespace ZmqAgents.Nodes
                 {
                     return at + 1;
                 }
-                if ((data[at] & 0xc0) == 0xc0)  // the rest stands elsewhere
+                if ((data[at] & 0xc0) == 0xc0) // a compression pointer
                 {
                     return at + 2;
                 }

@@ -10,7 +10,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Nodes
 {
-    /// <summary>What a node has to know; see <see cref="RuntimeSettings"/>.</summary>
+    /// <summary>The settings of a node; see <see cref="RuntimeSettings"/>.</summary>
     internal sealed class NodeSettings
     {
         public string Cluster;
@@ -25,8 +25,8 @@ namespace ZmqAgents.Nodes
     }
 
     /// <summary>
-    /// One quiet member of a cluster: its thread, which owns the sockets and everything below. Other threads use
-    /// <see cref="Post"/> only.
+    /// A quiet member of a cluster. Its thread owns the sockets and all protocol state; other threads use only
+    /// <see cref="Post"/>.
     /// </summary>
     internal sealed class Node
     {
@@ -42,7 +42,7 @@ namespace ZmqAgents.Nodes
             new TaskCompletionSource<bool>(TaskCreationOptions.RunContinuationsAsynchronously);
         private bool _isOver;
 
-        /// <summary>Opens the sockets. Raises <see cref="ConfigException"/> if that fails.</summary>
+        /// <summary>Opens the sockets. Throws <see cref="ConfigException"/> if that fails.</summary>
         public Node(NodeSettings settings)
         {
             Settings = settings;
@@ -110,20 +110,20 @@ namespace ZmqAgents.Nodes
 
         public Traffic Traffic { get; }
 
-        /// <summary>The time of this turn of the loop, in seconds.</summary>
+        /// <summary>The time of this iteration of the loop, in seconds.</summary>
         public double Now { get; private set; }
 
-        /// <summary>The time, in seconds. Any thread may ask.</summary>
+        /// <summary>The current time, in seconds. Thread-safe.</summary>
         public double Time => _clock.Elapsed.TotalSeconds;
 
-        /// <summary>Ends when the sockets are closed.</summary>
+        /// <summary>Completes when the sockets are closed.</summary>
         public Task Ended => _ended.Task;
 
         public void Start() => _thread.Start();
 
         /// <summary>
-        /// Runs something in the node's thread, soon and in order; or, if the node has ended, <paramref
-        /// name="instead"/>. Any thread may call it.
+        /// Queues an action for the node's thread, in order. If the node has stopped, it runs
+        /// <paramref name="instead"/>. Thread-safe.
         /// </summary>
         public void Post(Action act, Action instead = null)
         {
@@ -138,7 +138,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Tells everybody that <see cref="Own"/> has changed.</summary>
+        /// <summary>Sends <see cref="Own"/> to all peers after a change.</summary>
         public void Publish()
         {
             Own.Version++;
@@ -147,7 +147,7 @@ namespace ZmqAgents.Nodes
             Peers.TouchAll();
         }
 
-        /// <summary>Begins to look for others.</summary>
+        /// <summary>Starts discovery.</summary>
         public void Join()
         {
             Publish();
@@ -160,7 +160,7 @@ namespace ZmqAgents.Nodes
             Sync.Join();
         }
 
-        /// <summary>The last word to everybody; the loop ends with it.</summary>
+        /// <summary>Sends BYE to all peers, and ends the loop.</summary>
         public void SayBye()
         {
             Peers.Transmit();
@@ -175,7 +175,7 @@ namespace ZmqAgents.Nodes
             _isOver = true;
         }
 
-        /// <summary>Says something to people, at most once a minute for each subject.</summary>
+        /// <summary>Logs a message, at most once a minute per subject.</summary>
         public void Report(string subject, string text)
         {
             double until;
@@ -186,7 +186,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Says something to people.</summary>
+        /// <summary>Logs a message.</summary>
         public void Log(string text)
         {
             try
@@ -195,7 +195,7 @@ namespace ZmqAgents.Nodes
             }
             catch (Exception)
             {
-                // a program that can't log still works
+                // a failing logger must not stop the node
             }
         }
 
@@ -242,8 +242,8 @@ namespace ZmqAgents.Nodes
         }
 
         /// <summary>
-        /// Runs what was posted. Where that was the answer of a handler, others may be about to answer: they get a moment,
-        /// because answers that travel together cost their reader less.
+        /// Runs the posted actions. After a handler's response it waits briefly for more, because batched responses
+        /// cost their receiver less.
         /// </summary>
         private void RunPosted()
         {

@@ -5,7 +5,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Nodes
 {
-    /// <summary>What a node keeps about another one: the link, and the paths to it.</summary>
+    /// <summary>The state of a peer: its link, and the paths to it.</summary>
     internal sealed class Peer
     {
         private readonly bool _yields;
@@ -21,55 +21,55 @@ namespace ZmqAgents.Nodes
 
         public Link Link { get; }
 
-        /// <summary>Its large frames that are on their way here.</summary>
+        /// <summary>Its partly received large frames.</summary>
         public Reassembler Incoming { get; set; } = new Reassembler();
 
         /// <summary>The connection that we have dialled.</summary>
         public Connection Dialled { get; set; }
 
-        /// <summary>Whether its own connection to our ROUTER took what we sent last.</summary>
+        /// <summary>Whether its connection to our ROUTER accepted our last message.</summary>
         public bool IsAccepted { get; set; }
 
-        /// <summary>The connection with a forwarder that has it attached.</summary>
+        /// <summary>The connection with a forwarder to which it is attached.</summary>
         public Connection Forwarded { get; set; }
 
         public bool HasPath => UsesDialled || IsAccepted || Forwarded != null;
 
         /// <summary>
-        /// The best path (SPEC.md section 1): a connection, or null for the peer's own to our ROUTER.
+        /// The best path (SPEC.md section 1): a connection, or null for the peer's connection to our ROUTER.
         /// </summary>
         public Connection Path => UsesDialled ? Dialled : IsAccepted ? null : Forwarded;
 
-        /// <summary>When HELLO is repeated; null if none is unanswered.</summary>
+        /// <summary>The timer that repeats HELLO; null if none is outstanding.</summary>
         public Timers.Timer Greeting { get; set; }
 
         public double GreetingWait { get; set; }
 
-        /// <summary>The version of our record that it was last sent.</summary>
+        /// <summary>The version of our record that was last sent to it.</summary>
         public long ToldVersion { get; set; }
 
-        /// <summary>Whether it was asked for its table since its link came up, and whether it has answered.</summary>
+        /// <summary>Whether it has been sent SYNC_PULL since its link came up.</summary>
         public bool IsPulled { get; set; }
 
-        /// <summary>As <see cref="IsPulled"/>.</summary>
+        /// <summary>Whether it has responded to that SYNC_PULL.</summary>
         public bool HasTold { get; set; }
 
-        /// <summary>Since when there is no path; infinity if there is one.</summary>
+        /// <summary>When the last path was lost; infinity if there is one.</summary>
         public double LostAt { get; set; } = double.PositiveInfinity;
 
         /// <summary>Whether a path was ever up.</summary>
         public bool WasReached { get; set; }
 
-        /// <summary>When others are asked next to have it dial us, and how long after the last time.</summary>
+        /// <summary>When the next SEEK for it is due.</summary>
         public double SeekAt { get; set; }
 
-        /// <summary>As <see cref="SeekAt"/>.</summary>
+        /// <summary>The current interval between SEEKs.</summary>
         public double SeekWait { get; set; }
 
-        /// <summary>Control frames that leave next.</summary>
+        /// <summary>Control frames waiting to be sent.</summary>
         public List<Frame> Controls { get; } = new List<Frame>();
 
-        /// <summary>Numbers of its events that have ended here, and of which it was not told.</summary>
+        /// <summary>The numbers of its finished events for which EVENT_DONE has yet to be sent.</summary>
         public List<long> Done { get; } = new List<long>();
 
         private bool UsesDialled => Dialled != null && Dialled.IsUp && !(_yields && IsAccepted);

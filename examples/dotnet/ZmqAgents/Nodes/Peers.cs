@@ -7,7 +7,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Nodes
 {
-    /// <summary>Greets peers, and sends what their links have for them (SPEC.md section 4).</summary>
+    /// <summary>Greets peers, and transmits the frames of their links (SPEC.md section 4).</summary>
     internal sealed class Peers
     {
         private const double GreetAgain = 0.5;
@@ -25,7 +25,7 @@ namespace ZmqAgents.Nodes
 
         public IEnumerable<Peer> All => _peers.Values;
 
-        /// <summary>Whether everything that was sent has arrived, where there is a way.</summary>
+        /// <summary>Whether all frames to peers that have a path are acknowledged.</summary>
         public bool IsQuiet =>
             _peers.Values.All(peer => (peer.Link.IsQuiet && peer.Done.Count == 0) || !peer.HasPath);
 
@@ -47,7 +47,7 @@ namespace ZmqAgents.Nodes
             return peer;
         }
 
-        /// <summary>Its link may have something to send.</summary>
+        /// <summary>Schedules the peer's link for transmission.</summary>
         public void Touch(Peer peer) => _dirty.Add(peer);
 
         public void TouchAll()
@@ -58,7 +58,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Sends a data frame, in its turn; returns its number.</summary>
+        /// <summary>Queues a data frame, and returns its sequence number.</summary>
         public long Send(Peer peer, Frame frame, long weight)
         {
             Touch(peer);
@@ -94,7 +94,7 @@ namespace ZmqAgents.Nodes
             GreetLater(peer);
         }
 
-        /// <summary>Sends HELLO on a path that is new.</summary>
+        /// <summary>Sends HELLO on a new path.</summary>
         public void GreetAnew(Peer peer)
         {
             peer.GreetingWait = 0;
@@ -114,11 +114,11 @@ namespace ZmqAgents.Nodes
             peer.Greeting = null;
         }
 
-        /// <summary>Sends control frames at once, on that path.</summary>
+        /// <summary>Sends control frames immediately, on the given path.</summary>
         public void Direct(Peer peer, Connection path, params Frame[] frames) =>
             Put(peer, path, peer.Link.Envelope(frames).Encode());
 
-        /// <summary>Ends the link, and starts anew. What was under way ends as SPEC.md section 8.2 says.</summary>
+        /// <summary>Resets the link. Calls in flight end as described in SPEC.md section 8.2.</summary>
         public void Reset(Peer peer, bool saidBye = false)
         {
             var left = peer.Link.Reset(++_sessions);
@@ -130,7 +130,7 @@ namespace ZmqAgents.Nodes
             _node.Traffic.LinkLost(peer, saidBye ? left.Item1.Concat(left.Item2).ToList() : left.Item2);
         }
 
-        /// <summary>The node is gone for good.</summary>
+        /// <summary>Removes a peer permanently.</summary>
         public void Forget(Peer peer, bool saidBye = false)
         {
             _peers.Remove(peer.Id);
@@ -139,7 +139,7 @@ namespace ZmqAgents.Nodes
             _node.Dialling.Close(peer);
         }
 
-        /// <summary>A path has come or gone.</summary>
+        /// <summary>Handles a new or lost path.</summary>
         public void PathChanged(Peer peer, bool isNew)
         {
             peer.WasReached |= peer.HasPath;
@@ -150,7 +150,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Sends what is due, and to whom something new has to be told.</summary>
+        /// <summary>Transmits all frames that are due, including updates of our record.</summary>
         public void Transmit()
         {
             foreach (var peer in _dirty.ToList())
@@ -163,7 +163,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Marks those whose links have an ACK or PING due; returns when the next one is.</summary>
+        /// <summary>Schedules the links that have an ACK or PING due, and returns the next deadline.</summary>
         public double Tick()
         {
             double next = double.PositiveInfinity;
@@ -184,7 +184,7 @@ namespace ZmqAgents.Nodes
 
         private void Transmit(Peer peer)
         {
-            if (peer.ToldVersion < _node.Own.Version)  // never after what depends on it
+            if (peer.ToldVersion < _node.Own.Version) // the update must precede data that depends on it
             {
                 peer.ToldVersion = _node.Own.Version;
                 peer.Controls.Insert(0, new SyncPush
@@ -208,7 +208,7 @@ namespace ZmqAgents.Nodes
             {
                 if (!Put(peer, peer.Path, message))
                 {
-                    return;  // the link sends it again
+                    return; // the link retransmits it
                 }
             }
         }
@@ -219,7 +219,7 @@ namespace ZmqAgents.Nodes
             {
                 return true;
             }
-            if (path == null && peer.IsAccepted)  // its own connection is lost
+            if (path == null && peer.IsAccepted) // its inbound connection is lost
             {
                 peer.IsAccepted = false;
                 PathChanged(peer, isNew: true);

@@ -9,15 +9,15 @@ using ZmqAgents.Wire;
 namespace ZmqAgents.Nodes
 {
     /// <summary>
-    /// Events on their way from here (SPEC.md sections 8.5 and 8.6): each is kept until its handlers have ended, and is
-    /// sent again if its process is lost. The events for one agent take one way at a time, so that they stay in order.
+    /// Outgoing events (SPEC.md sections 8.5 and 8.6). Each is retained until its handlers have finished, and is resent
+    /// if its process is lost. The events for one agent take one route at a time, so that they stay in order.
     /// </summary>
     internal sealed class Publishing
     {
         private const int MaxLosses = 8;
         private const int MaxHeld = 8192;
 
-        /// <summary>Where events wait whose agents nobody hosts.</summary>
+        /// <summary>The pseudo-node at which events wait while their agents have no host.</summary>
         private static readonly NodeId Nowhere = default(NodeId);
 
         private readonly Node _node;
@@ -32,7 +32,7 @@ namespace ZmqAgents.Nodes
             _node = node;
         }
 
-        /// <summary>Events that have not ended everywhere.</summary>
+        /// <summary>The number of unfinished events.</summary>
         public int Count => _held + _publishers.Values.Sum(waiting => waiting.Count)
             + _outboxes.Values.Sum(outbox => outbox.Sent.Count + outbox.Later.Count);
 
@@ -43,18 +43,19 @@ namespace ZmqAgents.Nodes
         }
 
         /// <summary>
-        /// Publishes an event of this process; its recipients are set. The task ends when it has left.
+        /// Publishes a local event whose recipients are set. The task completes when it has been sent.
         /// </summary>
         public void Publish(Event frame, TaskCompletionSource<bool> left) =>
             Admit(new Waiting { Frame = frame, Left = left }, turn: null);
 
         /// <summary>
-        /// Whether an earlier event of that sender, with as many hops, has been sent on to the agent and is not done.
+        /// Whether an earlier event from that sender, with the same hops, has been forwarded to the agent and is
+        /// unfinished.
         /// </summary>
         public bool IsUnderWay(Receipt origin, string agent) =>
             _ways.Count > 0 && _ways.ContainsKey(KeyOf(origin, agent));
 
-        /// <summary>An event that came here goes to where its recipient is.</summary>
+        /// <summary>Forwards a received event to its recipient's location.</summary>
         public void SendOn(Receipt origin, string agent, Event frame)
         {
             var onward = For(frame, new[] { agent });
@@ -62,7 +63,7 @@ namespace ZmqAgents.Nodes
             Send(new Outgoing { Frame = onward, Origin = origin, Since = _node.Now });
         }
 
-        /// <summary>EVENT_DONE came.</summary>
+        /// <summary>Handles EVENT_DONE.</summary>
         public void Done(NodeId node, params long[] numbers)
         {
             Outbox outbox;
@@ -89,7 +90,7 @@ namespace ZmqAgents.Nodes
             AdmitWaiting(node);
         }
 
-        /// <summary>What was unfinished there takes its way anew, in order.</summary>
+        /// <summary>Reroutes the events that were unfinished on the link, in order.</summary>
         public void LinkLost(Peer peer)
         {
             Outbox outbox;
@@ -116,7 +117,7 @@ namespace ZmqAgents.Nodes
             AdmitWaiting(peer.Id);
         }
 
-        /// <summary>What waits for a host may have one now.</summary>
+        /// <summary>Retries the events that are waiting for a host.</summary>
         public void MembersChanged()
         {
             foreach (var way in _ways.Where(one => one.Value.Node == null && Locate(one.Value.Agent) != null).ToList())
@@ -135,7 +136,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Sends the event, or has it wait for the first of its readers that has no room.</summary>
+        /// <summary>Sends the event, or queues it at the first of its destinations that has no capacity.</summary>
         private void Admit(Waiting one, NodeId? turn)
         {
             foreach (string agent in one.Frame.Recipients)
@@ -156,7 +157,7 @@ namespace ZmqAgents.Nodes
             one.Left.TrySetResult(true);
         }
 
-        /// <summary>The node may have room again.</summary>
+        /// <summary>Sends waiting events, since the node may have capacity again.</summary>
         private void AdmitWaiting(NodeId node)
         {
             Queue<Waiting> waiting;
@@ -188,7 +189,7 @@ namespace ZmqAgents.Nodes
                 bool isKnown = _ways.TryGetValue(key, out way);
                 if (isKnown && way.Node != null && (one.Origin != null || _node.Homes.IsKeyless(agent)))
                 {
-                    node = way.Node;  // it follows those before it
+                    node = way.Node; // it follows its predecessors
                 }
                 if (isKnown && (way.Held.Count > 0 || way.Node != node))
                 {
@@ -273,7 +274,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Nobody has hosted the agent's type for long enough.</summary>
+        /// <summary>Drops the events that have waited too long for a host, as dead letters.</summary>
         private void GiveUp(string key, Way way)
         {
             Way known;
@@ -320,7 +321,7 @@ namespace ZmqAgents.Nodes
             Finish(one);
         }
 
-        /// <summary>Tells the previous hop, if there is one.</summary>
+        /// <summary>Notifies the previous hop, if there is one.</summary>
         private void Finish(Outgoing one)
         {
             for (int i = 0; one.Origin != null && i < one.Frame.Recipients.Length; i++)
@@ -331,7 +332,7 @@ namespace ZmqAgents.Nodes
 
         private NodeId? Locate(string agent) => _node.Traffic.Calls.Locate(agent, isNested: false);
 
-        /// <summary>Events of this node and those that were sent on take ways of their own.</summary>
+        /// <summary>Local events and forwarded ones have separate routes.</summary>
         private static string KeyOf(Receipt origin, string agent) =>
             origin == null ? agent : agent + "\n" + origin.Peer?.Id + " " + origin.Hops;
 
@@ -342,14 +343,14 @@ namespace ZmqAgents.Nodes
             return copy;
         }
 
-        /// <summary>An event whose publisher waits until it has left.</summary>
+        /// <summary>An event whose publisher is waiting for it to be sent.</summary>
         private struct Waiting
         {
             public Event Frame;
             public TaskCompletionSource<bool> Left;
         }
 
-        /// <summary>An event that is sent, or will be.</summary>
+        /// <summary>An event that has been sent, or is queued.</summary>
         private sealed class Outgoing
         {
             public Event Frame;
@@ -360,28 +361,34 @@ namespace ZmqAgents.Nodes
             public Outgoing With(Event frame) => new Outgoing { Frame = frame, Origin = Origin, Since = Since };
         }
 
-        /// <summary>Where the events for one agent go now, and those that wait until they have ended there.</summary>
+        /// <summary>
+        /// The current route of one agent's events, and the events held until those on it have finished.
+        /// </summary>
         private sealed class Way
         {
             public string Agent;
 
-            /// <summary>Null while nobody hosts the agent's type.</summary>
+            /// <summary>Null while the agent's type has no host.</summary>
             public NodeId? Node;
             public int Unfinished;
             public readonly Queue<Outgoing> Held = new Queue<Outgoing>();
         }
 
-        /// <summary>The unfinished events at one node, by number, and those that wait for room in its window.</summary>
+        /// <summary>
+        /// The unfinished events at one node, by number, and those waiting for capacity in its window.
+        /// </summary>
         private sealed class Outbox
         {
             public readonly Dictionary<long, Outgoing> Sent = new Dictionary<long, Outgoing>();
             public readonly List<Outgoing> Later = new List<Outgoing>();
             public Load Load;
 
-            /// <summary>Those that have come farthest go first.</summary>
+            /// <summary>Events with the most hops are sent first.</summary>
             public Outgoing Next => Later.OrderByDescending(one => one.Frame.Hops).First();
 
-            /// <summary>One that was sent on always has room if none that came farther is unfinished.</summary>
+            /// <summary>
+            /// A forwarded event is always admitted if none with at least as many hops is unfinished.
+            /// </summary>
             public bool HasRoom(long hops) => Load.Fits(Windows.Events, Windows.EventBytes)
                 || (hops > 0 && !Sent.Values.Any(one => one.Frame.Hops >= hops));
         }

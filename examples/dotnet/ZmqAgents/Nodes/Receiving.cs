@@ -6,7 +6,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Nodes
 {
-    /// <summary>Reads what comes: who sent it, whether it is legal, and whose business it is.</summary>
+    /// <summary>Validates incoming envelopes, identifies their sender, and routes their frames.</summary>
     internal sealed class Receiving
     {
         private readonly Node _node;
@@ -16,7 +16,7 @@ namespace ZmqAgents.Nodes
             _node = node;
         }
 
-        /// <summary>A message came by a connection of ours, or by the ROUTER, from that routing id.</summary>
+        /// <summary>Handles a message from one of our connections, or from the ROUTER with that routing id.</summary>
         public void Message(Connection by, NodeId from, List<ArraySegment<byte>> parts)
         {
             Envelope envelope = null;
@@ -81,7 +81,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>Greets the peer if the two ends disagree about the link.</summary>
+        /// <summary>Greets the peer if the two ends disagree about the link's state.</summary>
         private void SeeToGreeting(Peer peer, Envelope envelope, bool wasUp, bool greets)
         {
             var link = peer.Link;
@@ -253,7 +253,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>An envelope for another node, or for whoever reads it.</summary>
+        /// <summary>Handles an envelope for another node, or for the wildcard id.</summary>
         private void Misdirected(Connection by, Envelope envelope)
         {
             var first = envelope.Frames[0];
@@ -282,7 +282,9 @@ namespace ZmqAgents.Nodes
             _node.Sockets.Send(by, to, envelope.Encode());
         }
 
-        /// <summary>The peer to be that sent it; null if that was all.</summary>
+        /// <summary>
+        /// Handles an unidentified sender. Returns its new peer, or null if nothing remains to be done.
+        /// </summary>
         private Peer Stranger(Connection by, Envelope envelope)
         {
             var first = envelope.Frames[0];
@@ -313,7 +315,7 @@ namespace ZmqAgents.Nodes
             return null;
         }
 
-        /// <summary>What breaks a rule is dropped and reported; it ends the link of the peer that sent it.</summary>
+        /// <summary>Drops and reports invalid input, and ends the link of the peer that sent it.</summary>
         private void Strayed(Connection by, Envelope envelope, NodeId from, ProtocolException error)
         {
             var author = envelope != null ? envelope.Source : by == null ? from : _node.Dialling.NodeAt(by);

@@ -8,9 +8,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Nodes
 {
-    /// <summary>
-    /// Endpoints at which somebody may be: those of the settings, and those of members that were lost.
-    /// </summary>
+    /// <summary>Endpoints to dial: the configured seeds, and those of lost members.</summary>
     internal sealed class Seeds
     {
         private const double Every = 1;
@@ -23,7 +21,7 @@ namespace ZmqAgents.Nodes
         private readonly Dictionary<string, NodeId> _known = new Dictionary<string, NodeId>();
 
         /// <summary>
-        /// <paramref name="dial"/> gets each endpoint again and again, and dials it if nobody there is known.
+        /// <paramref name="dial"/> is called repeatedly with each endpoint, and dials it if no node is known there.
         /// </summary>
         public Seeds(Node node, Action<string> dial)
         {
@@ -31,11 +29,11 @@ namespace ZmqAgents.Nodes
             _dial = dial;
         }
 
-        /// <summary>Whether the names of seeds have yet to be looked up.</summary>
+        /// <summary>Whether the host names of seeds are still being resolved.</summary>
         public bool IsLooking { get; private set; }
 
         /// <summary>
-        /// Whether it is <c>tcp://address:port</c>, without a name. Others don't come from honest peers.
+        /// Whether it is <c>tcp://address:port</c> with a numeric address, as honest peers always send.
         /// </summary>
         public static bool IsNumeric(string endpoint)
         {
@@ -45,7 +43,7 @@ namespace ZmqAgents.Nodes
             return Split(endpoint, out host, out port) && IPAddress.TryParse(host, out address);
         }
 
-        /// <summary>Splits <c>tcp://host:port</c>; an IPv6 address stands in brackets.</summary>
+        /// <summary>Splits <c>tcp://host:port</c>; an IPv6 address is in brackets.</summary>
         public static bool Split(string endpoint, out string host, out int port)
         {
             const string Scheme = "tcp://";
@@ -63,7 +61,7 @@ namespace ZmqAgents.Nodes
                 && host.Length > 0 && (isIPv6 || host.IndexOf(':') < 0) && host.IndexOfAny("/@ ;".ToCharArray()) < 0;
         }
 
-        /// <summary>The endpoints of all addresses that the host name stands for.</summary>
+        /// <summary>The endpoints of all addresses to which the host name resolves.</summary>
         public static async Task<List<string>> Resolve(string endpoint)
         {
             string host;
@@ -84,7 +82,7 @@ namespace ZmqAgents.Nodes
             }
             catch (SocketException)
             {
-                // the name may be known later
+                // the name may resolve later
             }
             return found;
         }
@@ -95,7 +93,7 @@ namespace ZmqAgents.Nodes
             Look();
         }
 
-        /// <summary>Somebody was there.</summary>
+        /// <summary>Adds the endpoint of a lost member.</summary>
         public void Add(List<string> endpoints)
         {
             foreach (string endpoint in endpoints.Take(MaxLost - _lost.Count))
@@ -104,7 +102,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>That node answers there: no need to ask as long as it is known.</summary>
+        /// <summary>Records the node at an endpoint, which need not be dialled while that node is known.</summary>
         public void Known(string endpoint, NodeId id) => _known[endpoint] = id;
 
         private async void Look()

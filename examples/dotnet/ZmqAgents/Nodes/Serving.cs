@@ -21,7 +21,7 @@ namespace ZmqAgents.Nodes
         Moved = 8,
     }
 
-    /// <summary>A call that is handled here.</summary>
+    /// <summary>An incoming call.</summary>
     internal sealed class Served
     {
         /// <summary>The caller; null if that is this process.</summary>
@@ -33,7 +33,7 @@ namespace ZmqAgents.Nodes
         public readonly CancellationTokenSource Cancellation = new CancellationTokenSource();
     }
 
-    /// <summary>The calls that are handled here (SPEC.md section 8.2).</summary>
+    /// <summary>Incoming calls (SPEC.md section 8.2).</summary>
     internal sealed class Serving
     {
         private readonly Node _node;
@@ -47,11 +47,11 @@ namespace ZmqAgents.Nodes
 
         public int Count => _calls.Count;
 
-        /// <summary>A call came whole: it is handled, or answered that the agent is elsewhere.</summary>
+        /// <summary>Dispatches a complete call, or redirects it if the agent is elsewhere.</summary>
         public void Take(Peer peer, CallFrame frame) =>
             Start(Register(peer, frame, frame.Payload.Count), frame, _node.Now);
 
-        /// <summary>A call counts in its window from when it begins to come.</summary>
+        /// <summary>Counts a call against its window, from its first frame on.</summary>
         public Served Register(Peer peer, CallFrame frame, long payloadBytes)
         {
             long weight = Windows.Weigh(frame) - frame.Payload.Count + payloadBytes;
@@ -109,9 +109,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>
-        /// Answers the call with a REPLY or ERROR, unless nobody waits any more. Its call id is set here.
-        /// </summary>
+        /// <summary>Sends the call's REPLY or ERROR, unless the caller is gone. Sets the frame's call id.</summary>
         public void Answer(Served served, Frame answer)
         {
             var key = KeyOf(served.Peer, served.CallId);
@@ -138,7 +136,7 @@ namespace ZmqAgents.Nodes
             _node.Peers.Send(served.Peer, answer);
         }
 
-        /// <summary>CANCEL came: the handler is asked to stop, and answers.</summary>
+        /// <summary>Handles CANCEL: the handler is asked to stop, and still responds.</summary>
         public void Cancel(Peer peer, long callId)
         {
             var served = Find(peer, callId);
@@ -151,12 +149,10 @@ namespace ZmqAgents.Nodes
                 Answer(served, new Error { Code = (long)ErrorCode.Cancelled });
                 return;
             }
-            ThreadPool.QueueUserWorkItem(_ => served.Cancellation.Cancel());  // it runs the program's code
+            ThreadPool.QueueUserWorkItem(_ => served.Cancellation.Cancel()); // it runs application code
         }
 
-        /// <summary>
-        /// Nobody waits for these calls any more. Their handlers go on, as they may have other effects.
-        /// </summary>
+        /// <summary>The callers are gone. Their handlers continue, since they may have other effects.</summary>
         public void LinkLost(Peer peer)
         {
             _loads.Remove(peer);
@@ -166,7 +162,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>This node leaves: what has not ended is stopped.</summary>
+        /// <summary>Cancels all unfinished calls at shutdown.</summary>
         public void StopAll()
         {
             foreach (var served in _calls.Values.ToList())

@@ -7,8 +7,8 @@ using ZmqAgents.Wire;
 namespace ZmqAgents.Nodes
 {
     /// <summary>
-    /// Learns who is in the cluster. A quiet member hears no gossip: it asks one full member after the other for what
-    /// is new, and takes from them who is dead. Only if none of them is left does it judge for itself.
+    /// Synchronises the membership table. A quiet member receives no gossip: it pulls updates and dead marks from the
+    /// full members in rotation. It detects failures itself only if no full member is left.
     /// </summary>
     internal sealed class Sync
     {
@@ -35,11 +35,11 @@ namespace ZmqAgents.Nodes
             _node = node;
         }
 
-        /// <summary>Ends when this node is active.</summary>
+        /// <summary>Completes when this node is active.</summary>
         public Task Joined => _joined.Task;
 
         /// <summary>
-        /// Begins to look for others; becomes active when those that were found have told what they know.
+        /// Starts discovery. The node becomes active when the discovered peers have sent their tables.
         /// </summary>
         public void Join()
         {
@@ -63,7 +63,7 @@ namespace ZmqAgents.Nodes
             Tick();
         }
 
-        /// <summary>How logs call a node.</summary>
+        /// <summary>The log label of a node.</summary>
         public string LabelOf(NodeId id)
         {
             var record = LastRecordOf(id);
@@ -71,7 +71,7 @@ namespace ZmqAgents.Nodes
                 + ")";
         }
 
-        /// <summary>The record of a node, also of the one that has gone last; null if unknown.</summary>
+        /// <summary>The record of a member, or of the one that was lost last; null if unknown.</summary>
         public Record LastRecordOf(NodeId id) => _node.Table.Find(id) ?? (_lastGone?.NodeId == id ? _lastGone : null);
 
         /// <summary>A greeting carries the sender's record.</summary>
@@ -89,7 +89,7 @@ namespace ZmqAgents.Nodes
             }
         }
 
-        /// <summary>A connection was lost: somebody may know why.</summary>
+        /// <summary>Pulls after a lost connection, since other members may know the reason.</summary>
         public void ConnectionBroke()
         {
             _pullAt = Math.Min(_pullAt, _node.Now);
@@ -106,7 +106,7 @@ namespace ZmqAgents.Nodes
             {
                 return;
             }
-            if (hasLeft && peer.HasPath && peer.Link.IsUp)  // its last answers may be on their way
+            if (hasLeft && peer.HasPath && peer.Link.IsUp) // its last responses may be in flight
             {
                 _node.Timers.Set(_node.Now + LeftLinks, () =>
                 {
@@ -120,7 +120,7 @@ namespace ZmqAgents.Nodes
             _node.Peers.Forget(peer);
         }
 
-        /// <summary>A control frame about members.</summary>
+        /// <summary>Handles a membership control frame.</summary>
         public void Control(Peer peer, Frame frame)
         {
             if (frame is SyncPull)
@@ -140,7 +140,7 @@ namespace ZmqAgents.Nodes
                     _node.Dialling.Reach(seeker);
                     if (seeker.HasPath && seeker.Link.IsUp)
                     {
-                        _node.Peers.Control(seeker, new Ping());  // it may have forgotten whose that connection is
+                        _node.Peers.Control(seeker, new Ping()); // it may no longer know whose connection that is
                     }
                 }
             }
@@ -167,7 +167,7 @@ namespace ZmqAgents.Nodes
             _node.Peers.Control(peer, new SyncPull { Token = 1, Entries = _node.Table.Entries() });
         }
 
-        /// <summary>Answers with all that is newer here, which may be the only copy.</summary>
+        /// <summary>Responds with every record that is newer here, since this may be the only copy.</summary>
         private void Pulled(Peer peer, SyncPull frame)
         {
             var page = new List<byte[]>();
@@ -250,7 +250,9 @@ namespace ZmqAgents.Nodes
                 : Math.Max(_pullAt, _node.Now + PullAfterLoss), Tick);
         }
 
-        /// <summary>Only sending tells whether a peer's own connection to our ROUTER still works.</summary>
+        /// <summary>
+        /// Pings a peer on its connection to our ROUTER, since only sending shows whether that works.
+        /// </summary>
         private void TestAccepted()
         {
             foreach (var peer in _node.Peers.All.Where(peer => peer.IsAccepted && !(peer.Dialled?.IsUp ?? false))
@@ -266,7 +268,7 @@ namespace ZmqAgents.Nodes
             return record != null && !record.Quiet;
         }
 
-        /// <summary>Nobody else can tell whether a member that is lost is gone.</summary>
+        /// <summary>Decides whether a lost member is gone, when there is no full member to do so.</summary>
         private void Judge(Peer peer)
         {
             bool isRefused = peer.WasReached && peer.Dialled != null && peer.Dialled.IsRefused;

@@ -3,7 +3,7 @@ using System.Collections.Generic;
 
 namespace ZmqAgents.Nodes
 {
-    /// <summary>What is to be done later, in the node's thread.</summary>
+    /// <summary>Timers that run on the node's thread.</summary>
     internal sealed class Timers
     {
         private readonly SortedSet<Timer> _timers = new SortedSet<Timer>();
@@ -19,7 +19,7 @@ namespace ZmqAgents.Nodes
             return timer;
         }
 
-        /// <summary>Does nothing if it is null or was run.</summary>
+        /// <summary>Does nothing if the timer is null or has fired.</summary>
         public void Cancel(Timer timer)
         {
             if (timer != null)

@@ -7,35 +7,35 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Nodes
 {
-    /// <summary>The agents of this process. The node's thread calls it.</summary>
+    /// <summary>The agents of this process. Called on the node's thread.</summary>
     internal interface IHost
     {
         /// <summary>Whether the agent's type is registered here, or the agent itself.</summary>
         bool Hosts(string agent);
 
-        /// <summary>Whether the agent exists here.</summary>
+        /// <summary>Whether the agent is active here.</summary>
         bool IsActive(string agent);
 
-        /// <summary>The agents of the type that exist here.</summary>
+        /// <summary>The agents of the type that are active here.</summary>
         IEnumerable<string> Active(string agentType);
 
-        /// <summary>Another process has the agent, and keeps it: it ends here after its handlers.</summary>
+        /// <summary>Yields to the activation in another process: the agent ends here after its handlers.</summary>
         void GiveWay(string agent);
 
         /// <summary>
-        /// Whether a message for the agent has to wait, as this process leaves. If so, <paramref name="again"/> takes
-        /// it later.
+        /// Whether a message for the agent is held because this process is leaving. If so, <paramref name="again"/>
+        /// dispatches it later.
         /// </summary>
         bool Holds(string agent, bool isNested, Action again);
 
-        /// <summary>Starts the handler of a REQUEST or AGENT, which has to answer.</summary>
+        /// <summary>Starts the handler of a REQUEST or AGENT, which must respond.</summary>
         void Handle(Served call, CallFrame frame);
 
-        /// <summary>Starts the handler of an event; it has to call <see cref="Arrivals.Ended"/>.</summary>
+        /// <summary>Starts the handler of an event, which must call <see cref="Arrivals.Ended"/>.</summary>
         void Handle(Receipt receipt, string agent, Event frame);
     }
 
-    /// <summary>The data frames: calls, events, and questions about where agents are.</summary>
+    /// <summary>Routes data frames: calls, events, and those of the activation directory.</summary>
     internal sealed class Traffic
     {
         private readonly Node _node;
@@ -66,7 +66,8 @@ namespace ZmqAgents.Nodes
         public int LoadOf(NodeId node) => Calls.LoadOf(node) + Publishing.LoadOf(node);
 
         /// <summary>
-        /// Whether this process handles messages for the agent; a handler that leaves may need it yet.
+        /// Whether this process handles messages for the agent. While it is leaving, a handler may still need the
+        /// agent.
         /// </summary>
         public bool IsHere(string agent, bool isNested = false)
         {
@@ -84,9 +85,7 @@ namespace ZmqAgents.Nodes
             return isKeyless || PlaceOf(agent) == _node.Id;
         }
 
-        /// <summary>
-        /// The agent's home, or the node that claims the agent if this is its home; null if nobody hosts it.
-        /// </summary>
+        /// <summary>The agent's home, or its claimant if this node is the home; null if its type has no host.</summary>
         public NodeId? PlaceOf(string agent)
         {
             var home = _node.Homes.Find(agent);
@@ -156,7 +155,7 @@ namespace ZmqAgents.Nodes
             Claims.MembersChanged();
         }
 
-        /// <summary>The node ends.</summary>
+        /// <summary>Ends all traffic because the node is stopping.</summary>
         public void End()
         {
             Calls.End();

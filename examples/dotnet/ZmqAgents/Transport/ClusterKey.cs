@@ -31,7 +31,9 @@ namespace ZmqAgents.Transport
 
         public byte[] Public { get; }
 
-        /// <summary>Raises <see cref="ConfigException"/>, without the key, if it is none.</summary>
+        /// <summary>
+        /// Throws <see cref="ConfigException"/> if the key is invalid. The message does not contain the key.
+        /// </summary>
         public static ClusterKey Parse(string key, string cluster, string setting)
         {
             if (!key.StartsWith(Prefix, StringComparison.Ordinal))
@@ -65,7 +67,7 @@ namespace ZmqAgents.Transport
             }
         }
 
-        /// <summary>Whether the public keys are equal, told in constant time.</summary>
+        /// <summary>Compares the public keys in constant time.</summary>
         public bool IsOf(ArraySegment<byte> publicKey)
         {
             int difference = publicKey.Count ^ Public.Length;
@@ -102,7 +104,7 @@ namespace ZmqAgents.Transport
             return Crc32(data) == check;
         }
 
-        /// <summary>That of zlib.</summary>
+        /// <summary>The CRC-32 of zlib.</summary>
         private static uint Crc32(byte[] data)
         {
             uint crc = uint.MaxValue;

@@ -4,8 +4,8 @@ using ZmqAgents.Wire;
 namespace ZmqAgents.Transport
 {
     /// <summary>
-    /// A DEALER connected to one endpoint. libzmq dials again by itself; where it gives up, or a handshake failed,
-    /// <see cref="IsOver"/> says that this connection has to be made anew.
+    /// A DEALER connected to one endpoint. libzmq reconnects automatically. If it gives up, or a handshake fails,
+    /// <see cref="IsOver"/> indicates that the connection must be recreated.
     /// </summary>
     internal sealed class Connection
     {
@@ -37,19 +37,19 @@ namespace ZmqAgents.Transport
         /// <summary>Whether it was ever up.</summary>
         public bool WasUp { get; private set; }
 
-        /// <summary>When it was lost, or begun if it never was up.</summary>
+        /// <summary>When it was lost, or created if it was never up.</summary>
         public double DownSince { get; private set; }
 
-        /// <summary>Whether nobody listens there.</summary>
+        /// <summary>Whether the endpoint refuses connections.</summary>
         public bool IsRefused { get; private set; }
 
-        /// <summary>Why the other side ended the handshake; null if it did not.</summary>
+        /// <summary>Why the other side rejected the handshake; null if it did not.</summary>
         public string Complaint { get; private set; }
 
-        /// <summary>Whether it leads nowhere unless it is closed and dialled again.</summary>
+        /// <summary>Whether it must be closed and dialled again.</summary>
         public bool IsOver(double now) => _hasFailed || now > _endedAt + GivesUpAfter;
 
-        /// <summary>Reads an event of the monitor; whether <see cref="IsUp"/> has changed.</summary>
+        /// <summary>Reads a monitor event, and returns whether <see cref="IsUp"/> has changed.</summary>
         public bool Read(double now, bool hasKey)
         {
             bool wasUp = IsUp;
@@ -101,7 +101,7 @@ namespace ZmqAgents.Transport
             Socket.Close();
         }
 
-        /// <summary>What a failed handshake means, for people.</summary>
+        /// <summary>Explains a failed handshake to the user.</summary>
         public static string Explain(int code, int value, bool hasKey)
         {
             const int Mismatch = 0x11000002;

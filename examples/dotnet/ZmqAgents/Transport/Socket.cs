@@ -6,7 +6,7 @@ using ZmqAgents.Wire;
 
 namespace ZmqAgents.Transport
 {
-    /// <summary>A socket of libzmq, for one thread.</summary>
+    /// <summary>A libzmq socket. Not thread-safe.</summary>
     internal sealed class Socket
     {
         /// <summary>The largest part that is read; CURVE adds a little to each.</summary>
@@ -53,7 +53,7 @@ namespace ZmqAgents.Transport
 
         public void Close() => Zmq.zmq_close(Handle);
 
-        /// <summary>False if nobody takes it now.</summary>
+        /// <summary>Returns false if the message cannot be sent now.</summary>
         public bool Send(ArraySegment<byte> part, bool more)
         {
             int flags = Zmq.DontWait | (more ? Zmq.SendMore : 0);
@@ -68,7 +68,7 @@ namespace ZmqAgents.Transport
             return sent >= 0;
         }
 
-        /// <summary>False if nobody takes it now; then nothing of it leaves.</summary>
+        /// <summary>Returns false if the message cannot be sent now, in which case no part is sent.</summary>
         public bool Send(IList<ArraySegment<byte>> parts)
         {
             for (int i = 0; i < parts.Count; i++)
@@ -82,8 +82,8 @@ namespace ZmqAgents.Transport
         }
 
         /// <summary>
-        /// The next message, or null. The part at <paramref name="headerAt"/> is valid until the next call of any
-        /// socket with the same buffers. One with too many parts comes as an empty list.
+        /// The next message, or null. The part at <paramref name="headerAt"/> is valid until the next call on any
+        /// socket with the same buffers. A message with too many parts is returned as an empty list.
         /// </summary>
         public List<ArraySegment<byte>> Receive(int headerAt)
         {
@@ -140,7 +140,7 @@ namespace ZmqAgents.Transport
         }
     }
 
-    /// <summary>libzmq refused something.</summary>
+    /// <summary>A libzmq call failed.</summary>
     internal sealed class TransportException : Exception
     {
         public TransportException(string text)

@@ -38,7 +38,7 @@ namespace ZmqAgents.Transport
         private int _monitors;
 
         /// <summary>
-        /// Binds the ROUTER to each address. The first key is the one that it has; it admits clients of all.
+        /// Binds the ROUTER to each address. It listens with the first key, and admits clients with any.
         /// </summary>
         public Sockets(NodeId own, IEnumerable<string> listen, int port, ClusterKey[] keys)
         {
@@ -70,14 +70,14 @@ namespace ZmqAgents.Transport
         public List<string> Endpoints { get; } = new List<string>();
 
         /// <summary>
-        /// A message came, by a connection, or by the ROUTER if that is null: then with the routing id.
+        /// Raised for a message from a connection or, if that is null, from the ROUTER with its routing id.
         /// </summary>
         public Action<Connection, NodeId, List<ArraySegment<byte>>> Received { get; set; }
 
         /// <summary>A connection is up or down.</summary>
         public Action<Connection> Changed { get; set; }
 
-        /// <summary>Somebody could not connect here; the text says why.</summary>
+        /// <summary>Raised with the reason when an inbound connection is rejected.</summary>
         public Action<string> TurnedAway { get; set; }
 
         public Connection Dial(string endpoint, int attempt, double now)
@@ -114,12 +114,14 @@ namespace ZmqAgents.Transport
             }
         }
 
-        /// <summary>Sends by a connection, or by the peer's own to the ROUTER. False if that is lost or full.</summary>
+        /// <summary>
+        /// Sends on a connection, or on the peer's connection to the ROUTER. Returns false if that is lost or full.
+        /// </summary>
         public bool Send(Connection by, NodeId to, IList<ArraySegment<byte>> parts) => by != null
             ? by.Socket.Send(parts)
             : _router.Send(new ArraySegment<byte>(to.ToBytes()), more: true) && _router.Send(parts);
 
-        /// <summary>Ends the next or present <see cref="Poll"/>. Any thread may call it.</summary>
+        /// <summary>Interrupts the current or next <see cref="Poll"/>. Thread-safe.</summary>
         public void Wake()
         {
             if (Interlocked.Exchange(ref _sleeps, 0) == 1)
@@ -134,7 +136,7 @@ namespace ZmqAgents.Transport
             }
         }
 
-        /// <summary>Waits for messages, unless <paramref name="hasWork"/> says so, and passes them on.</summary>
+        /// <summary>Waits for messages, unless <paramref name="hasWork"/> returns true, and dispatches them.</summary>
         public void Poll(double seconds, Func<bool> hasWork, double now)
         {
             if (_itemsAreOld)
@@ -181,7 +183,7 @@ namespace ZmqAgents.Transport
             }
         }
 
-        /// <summary>Closes everything. What was sent leaves within half a second.</summary>
+        /// <summary>Closes all sockets. Queued messages get up to half a second to be sent.</summary>
         public void Close()
         {
             foreach (var connection in _connections)
@@ -263,7 +265,7 @@ namespace ZmqAgents.Transport
             }
         }
 
-        /// <summary>Answers libzmq's question whether a client may connect (ZeroMQ RFC 27).</summary>
+        /// <summary>Answers libzmq's authentication request for a client (ZAP, ZeroMQ RFC 27).</summary>
         private void Admit()
         {
             const int Parts = 7, Credentials = 6;
@@ -291,15 +293,15 @@ namespace ZmqAgents.Transport
                 throw new TransportException("no monitor");
             }
             var monitor = Make(Zmq.Pair);
-            monitor.Set(Zmq.ReceiveHwm, 0);  // a full one would stop libzmq
+            monitor.Set(Zmq.ReceiveHwm, 0); // a full queue would block libzmq
             monitor.Set(Zmq.Linger, 0);
             monitor.Connect(address);
             return monitor;
         }
 
         /// <summary>
-        /// Sets what SPEC.md section 1 asks for. A ROUTER sends no ZMTP PINGs, and a DEALER has no limit for what it
-        /// receives, because libzmq may abort the process otherwise.
+        /// Sets the options of SPEC.md section 1. A ROUTER sends no ZMTP PINGs, and a DEALER has no receive high-water
+        /// mark, because libzmq may otherwise abort the process.
         /// </summary>
         private void Prepare(Socket socket, bool isBound, ClusterKey key)
         {

@@ -3,7 +3,7 @@ using System.Runtime.InteropServices;
 
 namespace ZmqAgents.Transport
 {
-    /// <summary>The functions and numbers of libzmq that are used here; its manual explains them.</summary>
+    /// <summary>The libzmq functions and constants that are used here; see its manual.</summary>
     internal static class Zmq
     {
         public const int Pair = 0, Rep = 4, Dealer = 5, Router = 6;
@@ -40,7 +40,7 @@ namespace ZmqAgents.Transport
             public short Revents;
         }
 
-        /// <summary>Raises <see cref="ConfigException"/>, which says what to install, if libzmq is missing.</summary>
+        /// <summary>Throws <see cref="ConfigException"/>, which says what to install, if libzmq is missing.</summary>
         public static IntPtr MakeContext()
         {
             try

@@ -1,6 +1,6 @@
 namespace ZmqAgents.Wire
 {
-    /// <summary>Greets a peer, and names the sender's record.</summary>
+    /// <summary>Greets a peer, and carries the sender's record.</summary>
     internal sealed class Hello : Frame
     {
         public long Lowest;
@@ -20,7 +20,7 @@ namespace ZmqAgents.Wire
         }
     }
 
-    /// <summary>Answers HELLO.</summary>
+    /// <summary>The response to HELLO.</summary>
     internal sealed class Welcome : Frame
     {
         public long Version;
@@ -38,7 +38,7 @@ namespace ZmqAgents.Wire
         }
     }
 
-    /// <summary>Acknowledges by its header.</summary>
+    /// <summary>Carries only the acknowledgement in its header.</summary>
     internal sealed class Ack : Frame
     {
         public bool Gap;
@@ -77,7 +77,7 @@ namespace ZmqAgents.Wire
         }
     }
 
-    /// <summary>The last word of a session.</summary>
+    /// <summary>Ends a session.</summary>
     internal sealed class Bye : Frame
     {
         public long Code;
@@ -92,7 +92,7 @@ namespace ZmqAgents.Wire
         }
     }
 
-    /// <summary>Asks for what is newer than the sender's table.</summary>
+    /// <summary>Requests the entries that are newer than the sender's.</summary>
     internal sealed class SyncPull : Frame
     {
         public long Token;
@@ -107,7 +107,7 @@ namespace ZmqAgents.Wire
         }
     }
 
-    /// <summary>Records and deaths.</summary>
+    /// <summary>Carries records and dead marks.</summary>
     internal sealed class SyncPush : Frame
     {
         public long Token;
@@ -174,7 +174,7 @@ namespace ZmqAgents.Wire
         }
     }
 
-    /// <summary>Who is attached to a forwarder.</summary>
+    /// <summary>Lists the nodes that are attached to a forwarder.</summary>
     internal sealed class Roster : Frame
     {
         public long Token;

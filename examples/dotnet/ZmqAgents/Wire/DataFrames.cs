@@ -2,13 +2,13 @@ using System.Collections.Generic;
 
 namespace ZmqAgents.Wire
 {
-    /// <summary>What an agent is asked, and has to answer.</summary>
+    /// <summary>A frame that requires a REPLY or ERROR.</summary>
     internal abstract class CallFrame : Frame
     {
         public long CallId;
         public string Agent = "";
 
-        /// <summary>What remains of its time when it is sent.</summary>
+        /// <summary>The time remaining when it is sent.</summary>
         public long? TimeoutMs;
 
         /// <summary>
@@ -208,7 +208,7 @@ namespace ZmqAgents.Wire
         }
     }
 
-    /// <summary>The agent is active at the sender, too, and has to end at the receiver.</summary>
+    /// <summary>The agent is also active at the sender, and must end at the receiver.</summary>
     internal sealed class Yield : Frame
     {
         public string Agent = "";

@@ -44,7 +44,7 @@ namespace ZmqAgents.Wire
             return parts;
         }
 
-        /// <summary>Raises <see cref="ProtocolException"/> for everything that breaks a rule.</summary>
+        /// <summary>Throws <see cref="ProtocolException"/> for invalid input.</summary>
         public static Envelope Decode(IList<ArraySegment<byte>> parts, long largestPayload = DefaultLargestPayload)
         {
             if (parts.Count > 0 && parts[0].Count > MaxHeaderBytes)

@@ -11,7 +11,9 @@ namespace ZmqAgents.Wire
         public bool Dead;
     }
 
-    /// <summary>Reads or writes the fields of a frame, in order. So each frame names its fields once.</summary>
+    /// <summary>
+    /// Reads or writes the fields of a frame in order, so that each frame lists its fields only once.
+    /// </summary>
     internal abstract class Fields
     {
         public abstract void Uint(ref long value);
@@ -45,13 +47,13 @@ namespace ZmqAgents.Wire
         /// <summary>The frame that a LARGE announces.</summary>
         public abstract void Announced(ref Frame value);
 
-        /// <summary>A field that senders may leave out, as all that follow.</summary>
+        /// <summary>An optional field, as are all that follow it.</summary>
         public abstract void Chain(ref long? value);
 
         /// <summary>As <see cref="Chain"/>.</summary>
         public abstract void Losses(ref long value);
 
-        /// <summary>Raises BAD_FIELD for what a peer sent, where a type can't say what is legal.</summary>
+        /// <summary>Throws BAD_FIELD for a received value that its type alone cannot validate.</summary>
         public static void Check(bool isLegal, string rule)
         {
             if (!isLegal)
@@ -63,10 +65,10 @@ namespace ZmqAgents.Wire
 
     internal sealed class FieldWriter : Fields
     {
-        /// <summary>Copying so much is cheaper than a part of its own, at both ends.</summary>
+        /// <summary>Up to this size, copying is cheaper than a separate part, at both ends.</summary>
         public const int InlineBytes = 4096;
 
-        /// <summary>ZMTP's timeout runs for each part: each must arrive in time, even on a slow line.</summary>
+        /// <summary>ZMTP's timeout applies to each part, which must arrive in time even on a slow network.</summary>
         public const int SplitBytes = 1 << 18;
 
         private readonly MsgpackWriter _to;
@@ -329,7 +331,7 @@ namespace ZmqAgents.Wire
             {
                 var data = _from.Binary();
                 CheckSize(data.Count);
-                value = new ArraySegment<byte>(Copy(data));  // the header's memory is used again
+                value = new ArraySegment<byte>(Copy(data)); // the header's buffer is reused
                 return;
             }
             long count = _from.Nil() ? 1 : _from.Uint();

@@ -2,22 +2,22 @@ using System;
 
 namespace ZmqAgents.Wire
 {
-    /// <summary>One frame of the protocol (SPEC.md section 3): its kind, and fields in the order of the wire.</summary>
+    /// <summary>One frame of the protocol (SPEC.md section 3): its kind, and its fields in wire order.</summary>
     internal abstract class Frame
     {
         public const int FirstDataKind = 16;
 
-        /// <summary>Empty where a kind has none.</summary>
+        /// <summary>Empty if the kind has no payload.</summary>
         public ArraySegment<byte> Payload = new ArraySegment<byte>(new byte[0]);
 
         public abstract int Kind { get; }
 
         public bool IsData => Kind >= FirstDataKind;
 
-        /// <summary>Whether a large payload of it travels in pieces.</summary>
+        /// <summary>Whether a large payload of this kind is fragmented.</summary>
         public bool IsDividable => this is CallFrame || this is Reply || this is Event;
 
-        /// <summary>A copy, for one that has been sent must not change.</summary>
+        /// <summary>A copy, since a frame must not change after it has been sent.</summary>
         public Frame Clone() => (Frame)MemberwiseClone();
 
         /// <summary>A copy with an empty payload, for a LARGE.</summary>

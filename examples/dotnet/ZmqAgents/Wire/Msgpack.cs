@@ -56,7 +56,7 @@ namespace ZmqAgents.Wire
 
         public void Text(string value)
         {
-            int size = Encoding.UTF8.GetByteCount(value);  // which writes half a character as a question mark
+            int size = Encoding.UTF8.GetByteCount(value); // encodes a lone surrogate as a question mark
             if (size < 32)
             {
                 Byte(0xa0 | size);
@@ -120,7 +120,7 @@ namespace ZmqAgents.Wire
             }
         }
 
-        /// <summary>Values that are encoded already.</summary>
+        /// <summary>Writes values that are already encoded.</summary>
         public void Raw(ArraySegment<byte> encoded)
         {
             Reserve(encoded.Count);
@@ -131,7 +131,9 @@ namespace ZmqAgents.Wire
             }
         }
 
-        /// <summary>Corrects the head of an array that was begun at that place with fewer than 16 elements.</summary>
+        /// <summary>
+        /// Patches the length of an array that was started at that offset with fewer than 16 elements.
+        /// </summary>
         public void SetArray(int at, int count)
         {
             _data[at] = (byte)(0x90 | count);
@@ -174,10 +176,10 @@ namespace ZmqAgents.Wire
         }
     }
 
-    /// <summary>Reads msgpack from a stranger. Everything illegal is a <see cref="ProtocolException"/>.</summary>
+    /// <summary>Reads untrusted msgpack. Throws <see cref="ProtocolException"/> for invalid input.</summary>
     internal sealed class MsgpackReader
     {
-        /// <summary>As many elements as there are.</summary>
+        /// <summary>Accepts any number of elements.</summary>
         public const int Any = int.MaxValue;
 
         private const int MaxDepth = 64;
@@ -243,7 +245,7 @@ namespace ZmqAgents.Wire
             return value;
         }
 
-        /// <summary>Any integer; those over 2^63 - 1 come out negative, as no field takes either.</summary>
+        /// <summary>Reads any integer. Those over 2^63 - 1 become negative, since no field accepts either.</summary>
         public long Integer()
         {
             int head = Byte();
@@ -296,7 +298,7 @@ namespace ZmqAgents.Wire
             }
         }
 
-        /// <summary>Bytes, uncopied.</summary>
+        /// <summary>Reads bytes without copying them.</summary>
         public ArraySegment<byte> Binary()
         {
             int head = Byte();
@@ -308,7 +310,7 @@ namespace ZmqAgents.Wire
             return new ArraySegment<byte>(_data, Take(size), (int)size);
         }
 
-        /// <summary>Bytes of that size.</summary>
+        /// <summary>Reads bytes of exactly that size.</summary>
         public ArraySegment<byte> Binary(int size)
         {
             var value = Binary();
@@ -319,7 +321,7 @@ namespace ZmqAgents.Wire
             return value;
         }
 
-        /// <summary>A node id, also one that is no node's.</summary>
+        /// <summary>Reads a node id, without checking that it is valid.</summary>
         public NodeId AnyId()
         {
             var value = Binary(NodeId.Size);
@@ -340,7 +342,7 @@ namespace ZmqAgents.Wire
 
         public int Map(int most) => Length("a map", 0x80, 0xde, most);
 
-        /// <summary>Reads any value, and forgets it.</summary>
+        /// <summary>Skips one value of any type.</summary>
         public void Skip(int depth = 0)
         {
             if (depth > MaxDepth)

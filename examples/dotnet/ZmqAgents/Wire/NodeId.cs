@@ -2,7 +2,7 @@ using System;
 
 namespace ZmqAgents.Wire
 {
-    /// <summary>16 random bytes that name one life of one process (SPEC.md section 2).</summary>
+    /// <summary>16 random bytes that identify one incarnation of a process (SPEC.md section 2).</summary>
     internal struct NodeId : IEquatable<NodeId>, IComparable<NodeId>
     {
         public const int Size = 16;
@@ -16,13 +16,13 @@ namespace ZmqAgents.Wire
             _low = Read(data, at + 8);
         }
 
-        /// <summary>Whether it may name a node: ZeroMQ reserves ids that begin with a zero.</summary>
+        /// <summary>Whether it is valid for a node: ZeroMQ reserves ids that start with a zero.</summary>
         public bool IsNode => _high >> 56 != 0;
 
-        /// <summary>Whether it means "whoever reads this".</summary>
+        /// <summary>Whether it is the wildcard id.</summary>
         public bool IsAnyone => _high == 0 && _low == 0;
 
-        /// <summary>The last 8 bytes, from which the numbers of call chains begin.</summary>
+        /// <summary>The last 8 bytes, from which call chains are numbered.</summary>
         public ulong Low => _low;
 
         public static NodeId Make()

@@ -18,7 +18,7 @@ namespace ZmqAgents.Wire
         Full = 10,
     }
 
-    /// <summary>A peer sent something illegal.</summary>
+    /// <summary>A peer sent invalid input.</summary>
     internal sealed class ProtocolException : Exception
     {
         public ProtocolException(WireCode code, string text)

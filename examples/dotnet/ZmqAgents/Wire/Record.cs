@@ -17,7 +17,7 @@ namespace ZmqAgents.Wire
         Exact,
         Prefix,
 
-        /// <summary>Only the node that published the subscription can tell.</summary>
+        /// <summary>Only the node that published the subscription can evaluate it.</summary>
         Opaque,
     }
 
@@ -44,7 +44,7 @@ namespace ZmqAgents.Wire
             : Kind == SubscriptionKind.Prefix && topicType.StartsWith(Match, StringComparison.Ordinal);
     }
 
-    /// <summary>What a node tells of itself (SPEC.md section 6.1).</summary>
+    /// <summary>A node's member record (SPEC.md section 6.1).</summary>
     internal sealed class Record
     {
         public const int MaxRecordBytes = 4 << 20;
@@ -73,7 +73,7 @@ namespace ZmqAgents.Wire
         public long MaxPayloadBytes;
         public long StartedMs;
 
-        /// <summary>Whether it is a quiet member, which hears and sends no gossip.</summary>
+        /// <summary>Whether it is a quiet member, which neither sends nor receives gossip.</summary>
         public bool Quiet;
 
         public byte[] Encode()
@@ -117,7 +117,7 @@ namespace ZmqAgents.Wire
             return to.ToArray();
         }
 
-        /// <summary>Raises <see cref="ProtocolException"/>.</summary>
+        /// <summary>Throws <see cref="ProtocolException"/>.</summary>
         public static Record Decode(ArraySegment<byte> data)
         {
             var from = Open(data);
@@ -188,12 +188,12 @@ namespace ZmqAgents.Wire
             return new ArraySegment<byte>(to.ToArray());
         }
 
-        /// <summary>Whether it encodes changes of a record, an array of two, and not a whole one.</summary>
+        /// <summary>Whether it encodes the changes to a record (an array of two) rather than a whole record.</summary>
         public static bool IsChanges(ArraySegment<byte> data) => data.Count > 0 && data.Array[data.Offset] == 0x92;
 
         /// <summary>
-        /// The record that the changes make of another one; null if <paramref name="find"/> doesn't know that one at
-        /// that version. Raises <see cref="ProtocolException"/>.
+        /// Applies the changes to their base record. Returns null if <paramref name="find"/> does not have that record
+        /// at that version. Throws <see cref="ProtocolException"/>.
         /// </summary>
         public static ArraySegment<byte>? Apply(ArraySegment<byte> changes, Func<NodeId, long, byte[]> find)
         {

@@ -2,15 +2,15 @@ using System.Text;
 
 namespace ZmqAgents.Wire
 {
-    /// <summary>What the protocol says about texts.</summary>
+    /// <summary>The protocol's rules for strings.</summary>
     internal static class Texts
     {
         public const int MaxAgentIdLength = 1024;
 
-        /// <summary>UTF-8 that refuses what is none.</summary>
+        /// <summary>A UTF-8 encoding that rejects invalid input.</summary>
         public static readonly UTF8Encoding Utf8 = new UTF8Encoding(false, true);
 
-        /// <summary>The number of characters, where .NET counts some twice.</summary>
+        /// <summary>The number of code points; .NET counts a surrogate pair as two.</summary>
         public static int Length(string text)
         {
             int length = text.Length;
@@ -28,7 +28,7 @@ namespace ZmqAgents.Wire
         public static bool IsAgentId(string text) =>
             text.IndexOf('/') > 0 && (text.Length <= MaxAgentIdLength || Length(text) <= MaxAgentIdLength);
 
-        /// <summary>Whether it could stand before the slash of an agent id.</summary>
+        /// <summary>Whether it is valid as the type in an agent id.</summary>
         public static bool IsAgentType(string text) =>
             text.Length > 0 && text.IndexOf('/') < 0
                 && (text.Length < MaxAgentIdLength || Length(text) < MaxAgentIdLength);
@@ -36,7 +36,7 @@ namespace ZmqAgents.Wire
         /// <summary>The type in <c>type/key</c>.</summary>
         public static string TypeOf(string agent) => agent.Substring(0, agent.IndexOf('/'));
 
-        /// <summary>Whether a label would forge lines in a log, or steer a terminal.</summary>
+        /// <summary>Whether a label has characters that could forge log lines or control a terminal.</summary>
         public static bool HasControl(string text)
         {
             foreach (char one in text)
@@ -50,7 +50,7 @@ namespace ZmqAgents.Wire
             return false;
         }
 
-        /// <summary>A peer's text, fit for a log.</summary>
+        /// <summary>Makes a peer's text safe for a log.</summary>
         public static string Printable(string text)
         {
             var result = new StringBuilder();
