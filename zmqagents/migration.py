@@ -1,6 +1,6 @@
-"""AutoGen agents in workflows of Microsoft Agent Framework, and the other way round.
+"""Adapters that put AutoGen agents into Microsoft Agent Framework workflows, and vice versa.
 
-So a team moves from one to the other agent by agent. Each class takes an agent of this process, or a ``RemoteAgent``::
+They let a team migrate one agent at a time. Each takes a local agent or a ``RemoteAgent``::
 
     team = RoundRobinGroupChat([writer, TeamParticipant(new_editor)], max_turns=4)
     workflow = SequentialBuilder(participants=[WorkflowParticipant(writer), new_editor]).build()
@@ -43,9 +43,12 @@ from zmqagents.agentchat.seat import History, Seat
 
 
 class WorkflowParticipant(StreamedAgent):
-    """An AgentChat agent as an agent of Agent Framework.
+    """Wraps an AgentChat agent as an Agent Framework agent.
 
-    Its state is part of the caller's session, so it can serve several ones; they wait for each other's turns.
+    The agent's state is stored in the caller's session, so it can serve several sessions, one turn at a time.
+
+    Args:
+        agent: A local AgentChat agent, or a ``zmqagents.agentchat.RemoteAgent``.
     """
 
     def __init__(self, agent: ChatAgent) -> None:
@@ -54,11 +57,11 @@ class WorkflowParticipant(StreamedAgent):
         self._turn = asyncio.Lock()
         self._seat = Seat(agent, is_shared=True)
 
-    async def _updates(self, asked: Asked, said: list[AgentResponse[Any]]) -> AsyncIterator[AgentResponseUpdate]:
-        """What the model streams, or else the response. An AgentChat agent ignores the other arguments."""
+    async def _updates(self, asked: Asked, responses: list[AgentResponse[Any]]) -> AsyncIterator[AgentResponseUpdate]:
+        """Yield the model's chunks, or else the whole response. AgentChat ignores the other arguments."""
         if "options" in asked.arguments:
             raise TypeError(f"{self.name!r} is an agent of AgentChat, which takes no options")
-        heard: list[BaseChatMessage] = [
+        inputs: list[BaseChatMessage] = [
             TextMessage(content=message.text, source=message.author_name or message.role)
             for message in asked.messages
             if message.text
@@ -69,7 +72,7 @@ class WorkflowParticipant(StreamedAgent):
             history = History(state.get(key), state.get(f"{key}/inner"))
             async with (
                 self._seat.taken_by(history, token),
-                aclosing(self._agent.on_messages_stream(heard, token)) as messages,
+                aclosing(self._agent.on_messages_stream(inputs, token)) as messages,
             ):
                 async for message in messages:
                     if isinstance(message, ModelClientStreamingChunkEvent):
@@ -79,7 +82,7 @@ class WorkflowParticipant(StreamedAgent):
                         text = message.chat_message.to_model_text()
                         if not is_streamed:
                             yield self._update(text)
-                        said.append(AgentResponse(messages=[Message("assistant", [text], author_name=self.name)]))
+                        responses.append(AgentResponse(messages=[Message("assistant", [text], author_name=self.name)]))
             state[key] = history.state
             if history.inner:
                 state[f"{key}/inner"] = history.inner
@@ -89,9 +92,12 @@ class WorkflowParticipant(StreamedAgent):
 
 
 class TeamParticipant(BaseChatAgent):
-    """An agent of Agent Framework as a participant of AgentChat's teams.
+    """Wraps an Agent Framework agent as a participant in an AgentChat team.
 
-    AgentChat wants names that are identifiers: "Research Agent" becomes ``Research_Agent``.
+    AgentChat requires names to be identifiers, so "Research Agent" becomes ``Research_Agent``.
+
+    Args:
+        agent: A local Agent Framework agent, or a ``zmqagents.agent_framework.RemoteAgent``.
     """
 
     def __init__(self, agent: SupportsAgentRun) -> None:
@@ -107,15 +113,15 @@ class TeamParticipant(BaseChatAgent):
 
     async def on_messages(self, messages: Sequence[BaseChatMessage], cancellation_token: CancellationToken) -> Response:
         """See ChatAgent."""
-        with _stopped_by(cancellation_token):
-            return self._response(await self._agent.run(_heard(messages), session=self._session))
+        with _cancelled_by(cancellation_token):
+            return self._response(await self._agent.run(_to_framework(messages), session=self._session))
 
     async def on_messages_stream(
         self, messages: Sequence[BaseChatMessage], cancellation_token: CancellationToken
     ) -> AsyncGenerator[BaseAgentEvent | BaseChatMessage | Response, None]:
         """See ChatAgent."""
-        with _stopped_by(cancellation_token):
-            given = self._agent.run(_heard(messages), stream=True, session=self._session)
+        with _cancelled_by(cancellation_token):
+            given = self._agent.run(_to_framework(messages), stream=True, session=self._session)
             async with await as_stream(given) as stream:
                 async for update in stream:
                     if update.text:
@@ -140,13 +146,13 @@ class TeamParticipant(BaseChatAgent):
         self._session = AgentSession.from_dict(state["session"])
 
 
-def _heard(messages: Sequence[BaseChatMessage]) -> list[Message]:
+def _to_framework(messages: Sequence[BaseChatMessage]) -> list[Message]:
     return [Message("user", [message.to_model_text()], author_name=message.source) for message in messages]
 
 
 @contextmanager
-def _stopped_by(token: CancellationToken) -> Iterator[None]:
-    """Cancels the block's task with the token, which Agent Framework doesn't know."""
+def _cancelled_by(token: CancellationToken) -> Iterator[None]:
+    """Cancel the block's task when the token is cancelled, since Agent Framework has no such tokens."""
     task, is_over = asyncio.current_task(), False
 
     def stop() -> None:

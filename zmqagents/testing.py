@@ -1,8 +1,8 @@
 """A pytest plugin that gives each test an isolated cluster, and always stops its runtimes.
 
-It is loaded where a conftest.py or a test module says ``pytest_plugins = ["zmqagents.testing"]``, and nowhere else::
+Enable it with ``pytest_plugins = ["zmqagents.testing"]`` in a conftest.py or a test module::
 
-    async def test_worker_answers(agent_cluster):
+    async def test_worker_responds(agent_cluster):
         host, caller = agent_cluster.runtime(), agent_cluster.runtime()
 
 The runtimes communicate as separate processes would. They find each other at reserved ports, without multicast, so
@@ -41,20 +41,24 @@ __all__ = ["AgentCluster", "agent_cluster"]
 
 
 class AgentCluster:
-    """A cluster of its own. Without pytest, use ``async with AgentCluster() as cluster``."""
+    """An isolated cluster for one test. Without pytest, use ``async with AgentCluster() as cluster``."""
 
     def __init__(self) -> None:
         self.name = f"test-{uuid.uuid4().hex[:16]}"
         self._runtimes: list[ZmqAgentRuntime] = []
-        self._ports = [_TakenPort()]
+        self._ports = [_ReservedPort()]
 
     def runtime(self, **settings: Unpack[Settings]) -> ZmqAgentRuntime:
-        """A new runtime, not yet started. ``settings`` apply to it alone; the environment is ignored."""
+        """Create a runtime in this cluster, without starting it.
+
+        Args:
+            **settings: Settings for this runtime alone. Environment variables are ignored.
+        """
         from zmqagents.runtime.runtime import ZmqAgentRuntime  # noqa: PLC0415 - AutoGen only where it is used
 
         number = len(self._runtimes)
         if number == len(self._ports):
-            self._ports.append(_TakenPort())
+            self._ports.append(_ReservedPort())
         defaults = RuntimeConfig()
         chosen: dict[str, Any] = {name: getattr(defaults, name) for name in VARIABLES}
         chosen |= {
@@ -70,7 +74,7 @@ class AgentCluster:
 
     @property
     def environment(self) -> dict[str, str]:
-        """Environment variables with which a program that a test starts joins the cluster."""
+        """The environment variables that make a subprocess join this cluster."""
         return {
             **dict.fromkeys((*VARIABLES.values(), "ZMQAGENTS_CLUSTER_KEY_FILE"), ""),
             "ZMQAGENTS_CLUSTER": self.name,
@@ -86,7 +90,7 @@ class AgentCluster:
             outcomes = await asyncio.gather(*(one.close() for one in self._runtimes), return_exceptions=True)
         finally:
             for port in self._ports:
-                port.give_back()
+                port.release()
         for outcome in outcomes:
             if isinstance(outcome, BaseException):
                 raise outcome
@@ -100,7 +104,7 @@ class AgentCluster:
         await self.close()
 
 
-class _TakenPort:
+class _ReservedPort:
     """Reserves a port of 127.0.0.1.
 
     Linux lets ZeroMQ listen on a port that another socket has bound, as long as that socket doesn't listen itself.
@@ -114,9 +118,9 @@ class _TakenPort:
         self.number: int = self._socket.getsockname()[1]
         self.endpoint = f"tcp://127.0.0.1:{self.number}"
         if sys.platform != "linux":
-            self.give_back()
+            self.release()
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         self._socket.close()
 
 

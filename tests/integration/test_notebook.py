@@ -12,7 +12,7 @@ from tests.integration.agents import agent
 from tests.integration.clusters import Cluster, eventually, joined_peers, within
 from tests.integration.messages import Text
 from zmqagents import ZmqAgentRuntime
-from zmqagents.testing import _TakenPort
+from zmqagents.testing import _ReservedPort
 
 pytestmark = pytest.mark.integration
 
@@ -51,7 +51,7 @@ async def cell(cluster: Cluster, said: str, *, late: bool = False, **settings: A
 async def test_rerun_cell_gets_a_runtime_with_its_new_code(
     cluster: Cluster, caplog: pytest.LogCaptureFixture, given: dict[str, Any]
 ) -> None:
-    port = _TakenPort()
+    port = _ReservedPort()
     settings = {"instance_id": "", **given, **({"port": port.number} if "port" in given else {})}
     runtimes = [await cell(cluster, said, **settings) for said in ("first", "second", "third")]
     keys = [f"key-{number}" for number in range(20)]
@@ -62,7 +62,7 @@ async def test_rerun_cell_gets_a_runtime_with_its_new_code(
     told = [text for text in caplog.messages if "was not stopped" in text]
     assert len(told) == 2
     assert runtimes[0].config.instance_id in told[0]
-    port.give_back()
+    port.release()
 
 
 @pytest.mark.usefixtures("notebook")

@@ -53,11 +53,23 @@ async def host(
     max_queued: int | None = None,
     expire_s: float | None = None,
 ) -> None:
-    """Serve an agent under its name, for ``RemoteAgent``.
+    """Serve an Agent Framework agent under its name, for ``RemoteAgent``.
 
-    A factory creates an agent per session, which workflows need. Several processes can host one name. The limits are
-    those of ``@concurrency``, and count turns; ``per_agent`` is always 1. A named conversation that is unused for
-    ``expire_s`` is deleted. Raises TypeError, ConfigError, or ValueError if the name is missing or taken.
+    Several processes can host the same name.
+
+    Args:
+        runtime: The runtime that hosts the sessions and conversations.
+        agent: An agent, or a factory that creates one per session. Workflows need a factory.
+        per_agent: Must be 1 or None: a conversation takes one turn at a time.
+        per_process: The maximum number of concurrent turns in this process, as in ``@concurrency``.
+        per_cluster: The maximum number of concurrent turns in all hosts together.
+        max_queued: The maximum number of queued turns, as in ``@concurrency``.
+        expire_s: Delete a named conversation after it has been unused for this long.
+
+    Raises:
+        TypeError: ``agent`` is neither an agent nor a function that returns one, or sessions would share a workflow.
+        ValueError: The agent has no name, or the name is taken.
+        ConfigError: A limit or ``expire_s`` is invalid.
     """
     check_per_agent(per_agent)
     limits = Concurrency(per_process=per_process, per_cluster=per_cluster, max_queued=max_queued)
@@ -103,13 +115,13 @@ def _check_name(hosted: str, asked: str) -> None:
 
 
 @dataclass
-class _Held:
+class _CachedSession:
     """The copy of a caller's session."""
 
     session: AgentSession
     runner: Runner
     revision: str
-    """Empty after a failed turn: the caller's state is what counts."""
+    """Empty after a failed turn, which makes the caller's state authoritative."""
 
 
 class FrameworkAgent(HostedAgent):
@@ -119,7 +131,7 @@ class FrameworkAgent(HostedAgent):
         super().__init__(description)
         self._name = name
         self._make = make
-        self._held: OrderedDict[str, _Held] = OrderedDict()
+        self._sessions: OrderedDict[str, _CachedSession] = OrderedDict()
 
     @rpc
     async def on_text(self, message: str, ctx: MessageContext) -> str:
@@ -143,27 +155,27 @@ class FrameworkAgent(HostedAgent):
         try:
             answer = await held.runner.run(message, session, turn, ctx.cancellation_token)
         finally:
-            self._held[session.session_id] = held
-            if len(self._held) > MAX_SESSIONS:
-                self._held.popitem(last=False)
+            self._sessions[session.session_id] = held
+            if len(self._sessions) > MAX_SESSIONS:
+                self._sessions.popitem(last=False)
         changes, held.revision = write_state(changes_between(before, session.state)), uuid.uuid4().hex
         answer.session = FrameworkSession(session.session_id, session.service_session_id, held.revision, changes)
         return answer
 
-    def _take(self, given: FrameworkSession) -> _Held | None:
+    def _take(self, given: FrameworkSession) -> _CachedSession | None:
         """The session as the caller has it; None if the caller has to send all of it."""
-        held = self._held.get(given.session_id)
+        held = self._sessions.get(given.session_id)
         if not given.revision:
             session = AgentSession(session_id=given.session_id)
             session.state = read_state(given.state)
             if held is None or (held.session.state and not session.state):  # a new session may reuse an id
-                held = _Held(session, Runner(self._make), "")
+                held = _CachedSession(session, Runner(self._make), "")
             held.session = session
         elif held is None or held.revision != given.revision:
             return None
         else:
             apply_changes(held.session.state, read_state(given.state))
-        self._held.pop(given.session_id, None)
+        self._sessions.pop(given.session_id, None)
         held.session.service_session_id = given.service_session_id
         return held
 

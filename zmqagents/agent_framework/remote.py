@@ -51,22 +51,26 @@ SLOTS = 64
 
 
 @dataclass
-class _Known:
-    """What the host has of a session."""
+class _HostCopy:
+    """The host's copy of a session."""
 
     revision: str
     state: Any
 
 
 class RemoteAgent(StreamedAgent):
-    """An agent that another process hosts under this name, for everything that takes an agent of the framework.
+    """A proxy for a hosted agent. Use it wherever Agent Framework takes an agent.
 
     ``await RemoteAgent(...)`` fetches the description, which some workflows use to choose the next speaker; it fails as
-    a call does if the name has no host. With ``conversation``, the hosts persist the history under that name, and the
-    ``session`` of ``run`` is not used.
+    a call does if the name has no host.
 
     ``run`` takes the framework's ``options``, except ``tools``. It raises what a call raises, and the framework's own
     exceptions as a local agent would.
+
+    Args:
+        runtime: The runtime that makes the calls.
+        name: The name under which the agent is hosted.
+        conversation: If given, the hosts persist the history under this name, and ``run`` ignores its ``session``.
     """
 
     def __init__(self, runtime: ZmqAgentRuntime, name: str, *, conversation: str | None = None) -> None:
@@ -75,7 +79,7 @@ class RemoteAgent(StreamedAgent):
         runtime.register_exception(*EXCEPTIONS)
         self._runtime = runtime
         self._remote_name = name
-        self._known: WeakKeyDictionary[AgentSession, _Known] = WeakKeyDictionary()
+        self._known: WeakKeyDictionary[AgentSession, _HostCopy] = WeakKeyDictionary()
         self._turn_id = ""
         self.conversation = conversation
 
@@ -87,7 +91,14 @@ class RemoteAgent(StreamedAgent):
         return self
 
     def with_turn_id(self, turn_id: str) -> Self:
-        """A proxy for one turn of the conversation. A second send gets the first one's response, without updates."""
+        """Return a proxy for one turn of the conversation.
+
+        Args:
+            turn_id: Identifies the turn. Sending it again returns the first response, without updates.
+
+        Raises:
+            ValueError: This proxy has no named conversation.
+        """
         self._conversation_id()
         proxy = copy.copy(self)
         proxy._turn_id = check_turn_id(turn_id)  # noqa: SLF001
@@ -102,9 +113,22 @@ class RemoteAgent(StreamedAgent):
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
     ) -> TurnJob[AgentResponse[Any]]:
-        """Run a turn of the conversation as a job, which outlives this process and its host. Returns once it is stored.
+        """Run a turn of the conversation as a job, which outlives both this process and the agent's host.
 
-        ``turn_id`` is the job's id, so a second send joins the first. See ``ZmqAgentRuntime.submit`` for the rest.
+        Args:
+            messages: The input, as for ``run``.
+            turn_id: The job's id. Submitting the same turn again returns the existing job.
+            options: The framework's options, except ``tools``.
+            retry: Which exceptions are retried; by default none.
+            retention_s: How long the outcome is retained.
+
+        Returns:
+            A handle to the stored job.
+
+        Raises:
+            ValueError: This proxy has no named conversation.
+            JobConflictError: The conversation has a turn with this id and another input.
+            StateError: The agent's hosts have no store, or the store failed.
         """
         turn_id = (self._turn_id or uuid.uuid4().hex) if turn_id is None else turn_id
         job = self.job(turn_id, response_format=(options or {}).get("response_format"))
@@ -114,7 +138,12 @@ class RemoteAgent(StreamedAgent):
         return job
 
     def job(self, turn_id: str, *, response_format: Any = None) -> TurnJob[AgentResponse[Any]]:
-        """A handle to a turn of the conversation that any process has submitted."""
+        """Return a handle to a turn of the conversation that any process has submitted.
+
+        Args:
+            turn_id: The id under which the turn was submitted.
+            response_format: The class as which the response's ``value`` is parsed.
+        """
         self._runtime.add_message_serializer(RESPONSE_SERIALIZERS)
         return TurnJob(
             self._runtime.job(self._conversation_id(), check_turn_id(turn_id)),
@@ -146,11 +175,11 @@ class RemoteAgent(StreamedAgent):
             arguments = arguments | {"options": options | {"response_format": schema}}
         return FrameworkTurn(self._remote_name, list(map(to_dict, asked.messages)), None, arguments, asked.streamed)
 
-    def _updates(self, asked: Asked, said: list[AgentResponse[Any]]) -> AsyncIterator[AgentResponseUpdate]:
-        return self._answers(asked, self._turn(asked), said)
+    def _updates(self, asked: Asked, responses: list[AgentResponse[Any]]) -> AsyncIterator[AgentResponseUpdate]:
+        return self._answers(asked, self._turn(asked), responses)
 
     async def _answers(
-        self, asked: Asked, turn: FrameworkTurn, said: list[AgentResponse[Any]]
+        self, asked: Asked, turn: FrameworkTurn, responses: list[AgentResponse[Any]]
     ) -> AsyncIterator[AgentResponseUpdate]:
         message: FrameworkTurn | FrameworkTask = turn
         session, agent = asked.session, self._slot_of(asked.session)
@@ -166,7 +195,9 @@ class RemoteAgent(StreamedAgent):
                 answer = await parts.answer()
             if not _is_incomplete(answer):
                 break
-        said.append(self._response(answer, session, sent, asked.arguments.get("options", {}).get("response_format")))
+        responses.append(
+            self._response(answer, session, sent, asked.arguments.get("options", {}).get("response_format"))
+        )
 
     def _slot_of(self, session: AgentSession | None) -> AgentId:
         return self._slot(uuid.uuid4().hex if session is None else session.session_id)
@@ -177,7 +208,7 @@ class RemoteAgent(StreamedAgent):
     def _send_session(self, turn: FrameworkTurn, session: AgentSession | None) -> Any:
         """Put the session into the turn: what has changed, if the host has the rest. Returns a snapshot of it.
 
-        The host's copy is taken for lost until its answer has come.
+        The host's copy is considered lost until its response has arrived.
         """
         if session is None:
             return None
@@ -197,12 +228,12 @@ class RemoteAgent(StreamedAgent):
             apply_changes(session.state, read_state(answer.session.state))
             session.service_session_id = answer.session.service_session_id
             if is_as_sent:
-                self._known[session] = _Known(answer.session.revision, snapshot(session.state))
+                self._known[session] = _HostCopy(answer.session.revision, snapshot(session.state))
         return response_of(answer, expected)
 
 
 class _StrictSchema(GenerateJsonSchema):
-    """As OpenAI's strict mode demands it: each field is given, and no other. Locally, their client sees to that."""
+    """For OpenAI's strict mode: all fields required, no others allowed. Locally, OpenAI's client does this."""
 
     def field_is_required(self, *_: Any, **__: Any) -> bool:
         """See GenerateJsonSchema."""

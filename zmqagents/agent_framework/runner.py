@@ -52,7 +52,7 @@ class Runner:
     ) -> FrameworkAnswer:
         """Take a turn. If this raises, the caller must discard ``session``."""
         agent, self._agent = self._agent or await self._restored(), None
-        # A workflow that has asked something would take the session's history for answers.
+        # A workflow with a pending request would mistake the session's history for responses.
         waits = _status_of(agent) == WorkflowRunState.IDLE_WITH_PENDING_REQUESTS
         response = await TurnToken().run(turn, partial(_respond, agent, request, None if waits else session), token)
         answer = answer_of(response)

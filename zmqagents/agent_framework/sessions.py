@@ -19,7 +19,7 @@ class _SeenMessage(NamedTuple):
 
 
 def snapshot(value: Any) -> Any:
-    """What a state is compared with later: dictionaries and lists copied, everything else as it is."""
+    """A copy for later comparison. Only dictionaries and lists are copied."""
     if type(value) is dict:
         return {key: snapshot(item) for key, item in value.items()}
     if type(value) is list:
@@ -43,7 +43,7 @@ def is_same(before: Any, now: Any) -> bool:
 
 
 def changes_between(before: Any, now: Any, path: tuple[str | int, ...] = ()) -> list[list[Any]]:
-    """What leads from a snapshot to this state: ``["set" | "drop" | "extend", path, value]`` each."""
+    """The changes from a snapshot to this state: ``["set" | "drop" | "extend", path, value]`` each."""
     if type(before) is dict and type(now) is dict:
         found = [["drop", [*path, key], None] for key in before if key not in now]
         for key, item in now.items():

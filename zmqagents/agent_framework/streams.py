@@ -22,7 +22,7 @@ Stream: TypeAlias = ResponseStream[AgentResponseUpdate, AgentResponse[Any]]
 
 
 async def as_stream(given: Any) -> Stream:
-    """What ``run(stream=True)`` of any agent gives: the framework allows for other iterators, also to be awaited."""
+    """Normalise the result of ``run(stream=True)``, which may also be another iterator, or an awaitable."""
     if not isinstance(given, ResponseStream) and inspect.isawaitable(given):
         given = await given
     if isinstance(given, ResponseStream):
@@ -31,7 +31,7 @@ async def as_stream(given: Any) -> Stream:
 
 
 class Asked(NamedTuple):
-    """What ``run`` was given."""
+    """The arguments of ``run``."""
 
     messages: list[Message]
     session: AgentSession | None
@@ -41,7 +41,7 @@ class Asked(NamedTuple):
 
 
 class StreamedAgent(BaseAgent):
-    """An agent whose answers are streams. ``run`` waits for their end, unless it is asked for the stream itself."""
+    """An agent that always streams. Without ``stream=True``, ``run`` waits for the final response."""
 
     @overload
     def run(
@@ -84,14 +84,14 @@ class StreamedAgent(BaseAgent):
             "client_kwargs": client_kwargs,
         }
         arguments = {name: dict(value) for name, value in given.items() if value}
-        said: list[AgentResponse[Any]] = []
+        responses: list[AgentResponse[Any]] = []
         answer: Stream = ResponseStream(
-            self._updates(Asked(normalize_messages(messages), session, arguments, stream), said),
-            # A reader that has stopped half-way gets what there is.
-            finalizer=lambda read: said[0] if said else AgentResponse.from_updates(read),
+            self._updates(Asked(normalize_messages(messages), session, arguments, stream), responses),
+            # A reader that stopped early gets the partial response.
+            finalizer=lambda read: responses[0] if responses else AgentResponse.from_updates(read),
         )
         return answer if stream else answer.get_final_response()
 
-    def _updates(self, asked: Asked, said: list[AgentResponse[Any]]) -> AsyncIterator[AgentResponseUpdate]:
-        """What comes ahead of the response, which goes to ``said``."""
+    def _updates(self, asked: Asked, responses: list[AgentResponse[Any]]) -> AsyncIterator[AgentResponseUpdate]:
+        """Yield the updates, and append the final response to ``responses``."""
         raise NotImplementedError

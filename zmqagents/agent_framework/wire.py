@@ -30,7 +30,7 @@ class FrameworkSession:
     session_id: str
     service_session_id: Any
     revision: str
-    """Of a turn: what the changes are based on, empty for all of the state. Of an answer: what the host has now."""
+    """In a turn, the base of the changes (empty for a whole state). In a response, the host's new revision."""
     state: Any
 
 
@@ -47,7 +47,7 @@ class FrameworkTurn:
 
 @dataclass
 class FrameworkUpdate:
-    """A part of a streamed answer."""
+    """A part of a streamed response."""
 
     update: dict[str, Any]
 

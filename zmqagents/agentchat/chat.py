@@ -41,9 +41,21 @@ async def host(
 ) -> None:
     """Serve an AgentChat agent or team under its name, for ``RemoteAgent``.
 
-    A factory creates an agent per conversation, so conversations run concurrently. A single object serves one at a
-    time. Several processes can host one name. The limits are those of ``@concurrency``, and count turns; ``per_agent``
-    is always 1. A conversation that is unused for ``expire_s`` is deleted. Raises TypeError or ConfigError.
+    Several processes can host the same name.
+
+    Args:
+        runtime: The runtime that hosts the conversations.
+        agent: A factory, which creates an agent per conversation so that they run concurrently; or a single agent or
+            team, which serves one conversation at a time.
+        per_agent: Must be 1 or None: a conversation takes one turn at a time.
+        per_process: The maximum number of concurrent turns in this process, as in ``@concurrency``.
+        per_cluster: The maximum number of concurrent turns in all hosts together.
+        max_queued: The maximum number of queued turns, as in ``@concurrency``.
+        expire_s: Delete a conversation after it has been unused for this long.
+
+    Raises:
+        TypeError: ``agent`` is neither an agent or team, nor a function that returns one.
+        ConfigError: A limit or ``expire_s`` is invalid.
     """
     check_per_agent(per_agent)
     limits = Concurrency(per_process=per_process, per_cluster=per_cluster, max_queued=max_queued)
@@ -175,7 +187,7 @@ async def _ask_agent(agent: ChatAgent, messages: Sequence[BaseChatMessage], toke
 
 
 async def _ask_team(team: Team, messages: Sequence[BaseChatMessage], token: CancellationToken) -> ChatTurnAnswer:
-    """The team's last message is its answer."""
+    """The team's last message is its response."""
     said: list[BaseAgentEvent | BaseChatMessage] = []
     last: BaseChatMessage | None = None  # not sent ahead, as it may be the answer
     stream = team.run_stream(task=messages or None, cancellation_token=token, output_task_messages=False)

@@ -21,17 +21,17 @@ logger = logging.getLogger("zmqagents")
 
 @dataclass(eq=False)
 class Occupancy:
-    """Who uses an agent object. It is stored on the object, which several factories and hosts may share."""
+    """Tracks the user of an agent object. It is stored on the object, which several factories and hosts may share."""
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     handler: RunningHandler | None = None
     """The holder of the lock."""
     conversation: object = None
-    """Whose history the object has."""
+    """The conversation whose history is loaded."""
     aborted: ChatToken | None = None
     """Set from a failed turn until its changes are rolled back."""
     initial: Mapping[str, Any] | None = None
-    """The state with which conversations begin."""
+    """The state with which conversations start."""
     is_paused: bool = False
     factory_uses: int = 0
     """How many results of factories have included it."""

@@ -32,13 +32,18 @@ from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 
 class RemoteAgent(BaseChatAgent):
-    """An agent or team that another process hosts under this name. It joins any team, or responds to ``run``.
+    """A proxy for a hosted agent or team. Add it to any team, or call its ``run``.
 
     ``await RemoteAgent(...)`` fetches the description, which some teams use to choose the next speaker; it fails as a
-    call does if the name has no host. ``conversation`` names one to continue; by default each object starts its own.
+    call does if the name has no host.
 
     A hosted team responds with its last message. Declare an agent's custom message types to the team that it joins, as
     ``custom_message_types``.
+
+    Args:
+        runtime: The runtime that makes the calls.
+        name: The name under which the agent is hosted.
+        conversation: The conversation to continue. By default, each proxy starts its own.
     """
 
     def __init__(self, runtime: ZmqAgentRuntime, name: str, *, conversation: str | None = None) -> None:
@@ -59,7 +64,11 @@ class RemoteAgent(BaseChatAgent):
         return self._agent.key
 
     def with_turn_id(self, turn_id: str) -> Self:
-        """A proxy for one turn of this conversation. A second send gets the first one's response, without parts."""
+        """Return a proxy for one turn of this conversation.
+
+        Args:
+            turn_id: Identifies the turn. Sending it again returns the first response, without parts.
+        """
         proxy = copy.copy(self)
         proxy._turn_id = check_turn_id(turn_id)  # noqa: SLF001
         return proxy
@@ -72,9 +81,20 @@ class RemoteAgent(BaseChatAgent):
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
     ) -> TurnJob[Response]:
-        """Run a turn as a job, which outlives this process and its host. Returns once it is stored.
+        """Run a turn as a job, which outlives both this process and the agent's host.
 
-        ``turn_id`` is the job's id, so a second send joins the first. See ``ZmqAgentRuntime.submit`` for the rest.
+        Args:
+            task: A text, a chat message, or a list of chat messages.
+            turn_id: The job's id. Submitting the same turn again returns the existing job.
+            retry: Which exceptions are retried; by default none.
+            retention_s: How long the outcome is retained.
+
+        Returns:
+            A handle to the stored job.
+
+        Raises:
+            JobConflictError: The conversation has a turn with this id and another task.
+            StateError: The agent's hosts have no store, or the store failed.
         """
         job = self.job((self._turn_id or uuid.uuid4().hex) if turn_id is None else turn_id)
         message = ChatTask.of(job.id, _messages_of(task), is_job=True)
@@ -82,7 +102,7 @@ class RemoteAgent(BaseChatAgent):
         return job
 
     def job(self, turn_id: str) -> TurnJob[Response]:
-        """A handle to a turn of this conversation that any process has submitted."""
+        """Return a handle to a turn of this conversation that any process has submitted."""
         self._runtime.add_message_serializer(RESPONSE_SERIALIZERS)
         job = self._runtime.job(self._agent, check_turn_id(turn_id))
         return TurnJob(job, lambda part: read(part.message), self._response)

@@ -48,7 +48,7 @@ class Seat:
         return all(one.occupancy.conversation is chat and one.occupancy.aborted is None for one in self._members)
 
     def leave(self, chat: History) -> None:
-        """The conversation has ended here, or has got another history."""
+        """The conversation has ended here, or its history was replaced."""
         for member in self._members:
             if member.occupancy.conversation is chat:
                 member.occupancy.conversation = None

@@ -33,7 +33,7 @@ class ChatTurn:
     """Asks for the next response in a conversation."""
 
     messages: list[Written]
-    """Those since the last turn."""
+    """The messages since the last turn."""
     goes_on: bool
     """Whether there was a turn before."""
 

@@ -33,8 +33,16 @@ class BlockingClient:
     Create one and share it between threads. It joins the cluster on first use, separately in each process, so it may
     be created before a fork. It is closed when the process exits.
 
-    The arguments are those of ``ZmqAgentRuntime``, except that ``instance_id`` is only a prefix. ``serializers`` takes
-    the place of ``add_message_serializer``. Raises ConfigError for an invalid setting.
+    Args:
+        serializers: Replaces ``ZmqAgentRuntime.add_message_serializer``.
+        exceptions: Exception classes that keep their class when a remote handler raises them.
+        intervention_handlers: As for ``ZmqAgentRuntime``.
+        tracer_provider: As for ``ZmqAgentRuntime``.
+        on_dead_letter: Called, in the client's thread, for each event that could not be delivered.
+        **settings: Those of ``ZmqAgentRuntime``, except that ``instance_id`` is only a prefix.
+
+    Raises:
+        ConfigError: A setting is invalid.
     """
 
     def __init__(
@@ -83,7 +91,18 @@ class BlockingClient:
         message_id: str | None = None,
         timeout_s: float | None = None,
     ) -> Any:
-        """Call an agent and return its response, as ``ZmqAgentRuntime.send_message``. Ctrl-C cancels the call."""
+        """Call an agent and return its response. Ctrl-C cancels the call.
+
+        Args:
+            message: The message for the agent's handler.
+            recipient: The agent to call.
+            sender: The agent to name as the sender.
+            message_id: An id to reuse in retries, so that a persisted agent applies the call once.
+            timeout_s: The call's deadline; by default the setting ``call_timeout_s``.
+
+        Raises:
+            Exception: The same as ``ZmqAgentRuntime.send_message``: the handler's exception, or a delivery error.
+        """
         return self._run(
             lambda runtime: runtime.send_message(
                 message, recipient, sender=sender, message_id=message_id, timeout_s=timeout_s
@@ -99,7 +118,18 @@ class BlockingClient:
         message_id: str | None = None,
         timeout_s: float | None = None,
     ) -> BlockingStream:
-        """As ``call``, for an agent that responds in parts. The call starts when the stream is entered or read."""
+        """Call an agent that responds in parts.
+
+        Args:
+            message: The message for the agent's handler.
+            recipient: The agent to call.
+            sender: The agent to name as the sender.
+            message_id: An id to reuse in retries, so that a persisted agent applies the call once.
+            timeout_s: The call's deadline; by default the setting ``call_timeout_s``.
+
+        Returns:
+            The stream of parts. The call starts when it is entered or read.
+        """
         return BlockingStream(
             self._connect,
             lambda runtime: runtime.stream(
@@ -116,7 +146,19 @@ class BlockingClient:
         message_id: str | None = None,
         durable: bool = False,
     ) -> None:
-        """Publish an event, as ``ZmqAgentRuntime.publish_message``."""
+        """Publish an event, as ``ZmqAgentRuntime.publish_message`` does.
+
+        Args:
+            message: The event.
+            topic_id: The topic whose subscribers receive it.
+            sender: The agent to name as the sender.
+            message_id: The event's id. With ``durable``, a repeated id is recognised as a duplicate.
+            durable: Whether to store the event before returning.
+
+        Raises:
+            BackpressureError: A subscriber's process accepted nothing for ``send_timeout_s``.
+            StateError: A durable event could not be stored.
+        """
         self._run(
             lambda runtime: runtime.publish_message(
                 message, topic_id, sender=sender, message_id=message_id, durable=durable
@@ -134,7 +176,24 @@ class BlockingClient:
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
     ) -> BlockingJob:
-        """Store a call as a job, as ``ZmqAgentRuntime.submit``."""
+        """Store a call as a job, as ``ZmqAgentRuntime.submit`` does.
+
+        Args:
+            message: The message for the agent's handler.
+            recipient: The agent that runs the job.
+            job_id: Identifies the job within its agent, so that repeating ``submit`` is harmless. Random by default.
+            sender: The agent to name as the sender.
+            in_s: The delay before the first attempt.
+            retry: Which exceptions are retried; by default none.
+            retention_s: How long the outcome is retained.
+
+        Returns:
+            A handle to the stored job.
+
+        Raises:
+            JobConflictError: The agent has a job with this id and another message.
+            StateError: The agent's hosts have no store, or the store failed.
+        """
         job = self._run(
             lambda runtime: runtime.submit(
                 message, recipient, job_id=job_id, sender=sender, in_s=in_s, retry=retry, retention_s=retention_s
@@ -143,11 +202,15 @@ class BlockingClient:
         return BlockingJob(self._connect, job)
 
     def job(self, agent: AgentId, job_id: str) -> BlockingJob:
-        """A handle to a job that any process has submitted."""
+        """Return a handle to a job that any process has submitted."""
         return BlockingJob(self._connect, self._connect().runtime.job(agent, job_id))
 
     def wait_for_agents(self, agent_type: str | AgentType, /, count: int = 1, timeout_s: float = 30.0) -> None:
-        """Wait until ``count`` processes host the type, or raise TimeoutError."""
+        """Wait until ``count`` processes host the agent type.
+
+        Raises:
+            TimeoutError: There are fewer after ``timeout_s``.
+        """
         self._run(lambda runtime: runtime.wait_for_agents(agent_type, count, timeout_s))
 
     def close(self) -> None:

@@ -20,9 +20,10 @@ _END = object()
 
 
 class BlockingStream:
-    """The parts of a response, from ``BlockingClient.stream``. Iterate over it, alone or in a ``with`` block.
+    """The parts of a response, from ``BlockingClient.stream``.
 
-    Leaving the block, or the loop if there is no block, stops the handler. A slow reader slows it.
+    Iterate over it, alone or in a ``with`` block. Leaving the block, or the loop if there is no block, stops the
+    handler. A slow reader slows the handler down.
     """
 
     def __init__(self, connect: Callable[[], RuntimeThread], create: Callable[[ZmqAgentRuntime], Stream]) -> None:
@@ -44,12 +45,12 @@ class BlockingStream:
             yield from _iterate(self._thread, self._stream)
 
     def answer(self) -> Any:
-        """Wait for what the handler returns. Drops the parts that have not been read."""
+        """Wait for the handler's return value, and discard any unread parts."""
         with nullcontext() if self._entered else self:
             return self._thread.run(self._stream.answer)
 
     def close(self) -> None:
-        """Stop the handler if it still runs. Doesn't wait for it."""
+        """Stop the handler if it is still running, without waiting for it."""
         if self._entered:
             self._thread.schedule(lambda: self._stream.__aexit__(None, None, None))
 
@@ -66,23 +67,45 @@ class BlockingJob:
         return f"BlockingJob({str(self.agent)!r}, {self.id!r})"
 
     def status(self) -> JobStatus:
-        """As ``Job.status``."""
+        """Return the job's state, attempts and last error."""
         return self._run(Job.status)
 
     def result(self, timeout_s: float | None = None) -> Any:
-        """As ``Job.result``. A timeout or an interruption doesn't cancel the job."""
+        """Wait for the job to finish, and return the handler's response.
+
+        Args:
+            timeout_s: How long to wait. Neither a timeout nor Ctrl-C cancels the job.
+
+        Raises:
+            JobCancelledError: The job was cancelled.
+            JobFailedError: The job is a dead letter.
+            JobNotFoundError: There is no such job.
+            Exception: Whatever the handler raised in its last attempt.
+        """
         return self._run(lambda job: job.result(timeout_s))
 
     def cancel(self) -> bool:
-        """As ``Job.cancel``."""
+        """Cancel the job, and interrupt its handler if it is running.
+
+        Returns:
+            False if the job has already succeeded or failed.
+        """
         return self._run(Job.cancel)
 
     def retry(self) -> bool:
-        """As ``Job.retry``."""
+        """Queue a failed or cancelled job again.
+
+        Returns:
+            False if the job is in any other state.
+        """
         return self._run(Job.retry)
 
     def parts(self, after: int = 0) -> Generator[JobPart, None, None]:
-        """As ``Job.parts``."""
+        """Iterate over the parts that the handler sends, as ``Job.parts`` does.
+
+        Args:
+            after: The number of the last part already read, to resume after it.
+        """
         thread = self._connect()
         yield from _iterate(thread, thread.runtime.job(self.agent, self.id).parts(after))
 

@@ -21,22 +21,44 @@ class TurnJob(Generic[ResponseT]):
         self.id = job.id
 
     async def parts(self, after: int = 0) -> AsyncIterator[JobPart]:
-        """What the agent streams, from the part after number ``after``. Leaving the loop doesn't cancel the turn."""
+        """Iterate over what the agent streams. Leaving the loop doesn't cancel the turn.
+
+        Args:
+            after: The number of the last part already read, to resume after it.
+        """
         async for part in self._job.parts(after):
             yield replace(part, message=self._read_part(part.message))
 
     async def result(self, timeout_s: float | None = None) -> ResponseT:
-        """Wait for the agent's response. Raises as ``Job.result`` does."""
+        """Wait for the turn to finish, and return the agent's response.
+
+        Args:
+            timeout_s: How long to wait. A timeout doesn't cancel the turn.
+
+        Raises:
+            JobCancelledError: The job was cancelled.
+            JobFailedError: The job is a dead letter.
+            JobNotFoundError: There is no such job.
+            Exception: Whatever the handler raised in its last attempt.
+        """
         return self._read_response(await self._job.result(timeout_s))
 
     async def status(self) -> JobStatus:
-        """The turn's state, attempts and last error."""
+        """Return the turn's state, attempts and last error."""
         return await self._job.status()
 
     async def cancel(self) -> bool:
-        """Cancel the turn and roll it back. Returns False if it has succeeded or failed already."""
+        """Cancel the turn and roll it back.
+
+        Returns:
+            False if the turn has already succeeded or failed.
+        """
         return await self._job.cancel()
 
     async def retry(self) -> bool:
-        """Queue a failed or cancelled turn again. Returns False for any other turn."""
+        """Queue a failed or cancelled turn again.
+
+        Returns:
+            False if the turn is in any other state.
+        """
         return await self._job.retry()

@@ -16,7 +16,7 @@ AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
 
 
 def check_per_agent(per_agent: int | None) -> None:
-    """Raises ConfigError unless it is 1 or left open."""
+    """Raises ConfigError unless it is 1 or None."""
     if per_agent not in (None, 1):
         raise ConfigError(f"per_agent={per_agent!r}: a conversation takes one turn at a time; write 1, or leave it out")
 

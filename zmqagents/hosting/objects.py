@@ -1,4 +1,4 @@
-"""Looks into the application's objects."""
+"""Copies and inspects the application's objects."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ class RecentTurns:
         return None
 
     def add(self, turn_id: str, digest: str, response: Any) -> None:
-        """A turn has succeeded."""
+        """Record the response of a successful turn."""
         self._turns = [*self._turns, [turn_id, digest, response]][-MAX_RECENT:]
 
     def state(self) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from zmqagents._tasks import Exit, catch_exit, create_task, result_or_exit
 
 T = TypeVar("T")
 
-CLEANUP_S = 2.0  # what a cancelled agent gets for its `finally` blocks
+CLEANUP_S = 2.0  # the time that a cancelled agent has for its `finally` blocks
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,11 @@ _turn: ContextVar[Turn | None] = ContextVar("zmqagents_turn", default=None)
 
 
 def current_turn() -> Turn:
-    """The turn that has called this tool. Raises RuntimeError outside of a hosted agent."""
+    """Return the turn that has called this tool.
+
+    Raises:
+        RuntimeError: No turn of a hosted agent is running.
+    """
     turn = _turn.get()
     if turn is None:
         raise RuntimeError("current_turn() works only during a turn of an agent that was passed to host()")
