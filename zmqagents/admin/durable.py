@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import starmap
 from typing import Any
 
 import msgspec
 
-from zmqagents.runtime.durable.message import PREFIX, DurableMessage, Kind, prefix_of, queue_of, split_key
+from zmqagents.runtime.durable.message import DEAD_QUEUE, PREFIX, DurableMessage, Kind, prefix_of, queue_of, split_key
 from zmqagents.runtime.durable.reminders.rows import ReminderRow
 from zmqagents.runtime.durable.storage import NOTICE_QUEUE, MessageStore, message_of, new_version
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
@@ -21,6 +24,69 @@ class _Exported(msgspec.Struct):
     due_ms: int
     header: bytes
     body: bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MessageFilter:
+    """Selects the messages that meet all conditions which are set."""
+
+    prefix: str = ""
+    """Of ``type/key``."""
+    agent: str | None = None
+    kind: Kind | None = None
+    state: str | None = None
+    message_type: str | None = None
+    error: str | None = None
+    """A part of the last error, in any case."""
+    submitted_before_ms: int | None = None
+    submitted_after_ms: int | None = None
+
+    def matches(self, message: DurableMessage) -> bool:
+        """Whether the message is selected."""
+        submitted_ms = message.created_us // 1_000
+        return (
+            message.agent.startswith(self.prefix)
+            and self.agent in (None, message.agent)
+            and self.kind in (None, message.kind)
+            and self.state in (None, message.state)
+            and self.message_type in (None, message.type_name)
+            and (self.error is None or self.error.casefold() in (message.error or "").casefold())
+            and (self.submitted_before_ms is None or submitted_ms < self.submitted_before_ms)
+            and (self.submitted_after_ms is None or submitted_ms >= self.submitted_after_ms)
+        )
+
+
+async def dead_letters(store: RecordStore) -> AsyncIterator[DurableMessage]:
+    """All dead letters, without bodies."""
+    async for page in MessageStore(store).in_queue(DEAD_QUEUE):
+        for message in page:
+            yield message
+
+
+async def pending_messages(store: RecordStore, prefix: str) -> AsyncIterator[DurableMessage]:
+    """The unfinished messages of the agent types that have this prefix, without bodies. No finished one is read."""
+    async for agent_type in _agent_types(store, prefix):
+        async for page in MessageStore(store).in_queue(queue_of(agent_type)):
+            for message in page:
+                yield message
+
+
+async def _agent_types(store: RecordStore, prefix: str) -> AsyncIterator[str]:
+    """The types that have messages, with one read each: keys are sorted, and "0" follows "/"."""
+    after = ""
+    while records := await store.list_records(_key_prefix(prefix), after, 1):
+        agent_type = records[0].key.removeprefix(PREFIX).partition("/")[0]
+        yield agent_type
+        after = f"{PREFIX}{agent_type}0"
+
+
+async def change_all(
+    store: RecordStore, changes: Sequence[tuple[DurableMessage, DurableMessage | None]]
+) -> AsyncIterator[int]:
+    """Replace or delete messages in this order, a page at a time. Yields how many of each page were still unchanged."""
+    records = MessageStore(store)
+    for start in range(0, len(changes), PAGE):
+        yield sum(await asyncio.gather(*starmap(records.swap_with_notice, changes[start : start + PAGE])))
 
 
 async def messages_of(store: RecordStore, prefix: str) -> AsyncIterator[DurableMessage]:

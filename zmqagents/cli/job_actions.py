@@ -1,4 +1,4 @@
-"""What ``zmqagents jobs`` and ``zmqagents dead-letters`` do."""
+"""What ``zmqagents jobs``, ``dead-letters`` and ``events`` do."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import base64
 import heapq
 import json
 import textwrap
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from datetime import datetime, timezone
+from enum import Enum
 from typing import Any
 
 import msgspec
@@ -15,53 +16,100 @@ import typer
 
 from zmqagents._text import counted, printable
 from zmqagents.admin import durable
+from zmqagents.admin.durable import MessageFilter
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.messages import read_id
-from zmqagents.cli.output import print_json, print_note, print_table
+from zmqagents.cli.output import print_json, print_note, print_table, progress
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
-from zmqagents.runtime.durable.message import DEAD_QUEUE, DurableMessage, Kind, Payload, decode_body, key_of
-from zmqagents.runtime.durable.storage import MessageStore, now_ms
+from zmqagents.runtime.durable.message import DurableMessage, Kind, Payload, decode_body, key_of
+from zmqagents.runtime.durable.storage import MessageStore
 from zmqagents.runtime.serialization.tagged.document import simplified
+from zmqagents.state.records import RecordStore
+
+
+class Subject(Enum):
+    """What a command is about."""
+
+    JOBS = "job"
+    DEAD_LETTERS = "dead letter"
+    EVENTS = "waiting event"
+
+    def covers(self, message: DurableMessage) -> bool:
+        """Whether the message is one of these."""
+        if self is Subject.EVENTS:
+            return message.kind is Kind.EVENT and message.is_pending
+        return message.dead if self is Subject.DEAD_LETTERS else message.kind is Kind.JOB
 
 
 class Actions:
-    """The commands on either the jobs or the dead letters of a store. They raise CommandError."""
+    """The commands on the jobs, dead letters or waiting events of a store. They raise CommandError."""
 
-    def __init__(self, url: str | None, cluster: str | None, *, dead_letters: bool, as_json: bool) -> None:
-        self._target = StoreTarget(url, cluster)
-        self._dead_letters = dead_letters
-        self._noun = "dead letter" if dead_letters else "job"
+    def __init__(self, target: StoreTarget, subject: Subject, *, as_json: bool) -> None:
+        self._target = target
+        self._subject = subject
+        self._noun = subject.value
         self._as_json = as_json
 
-    async def list(self, prefix: str, state: str | None, limit: int) -> None:
+    async def list(self, selection: MessageFilter, limit: int) -> None:
         """Print the newest ``limit`` messages, without payloads."""
         newest: list[tuple[int, int, DurableMessage]] = []
         total = 0
         async with self._target.opened() as (store, name):
-            records = MessageStore(store)
-            dead = (one async for page in records.in_queue(DEAD_QUEUE) for one in page)
-            async for one in dead if self._dead_letters else durable.messages_of(store, prefix):
-                if self._covers(one) and one.agent.startswith(prefix) and state in (None, one.state):
-                    total += 1
-                    heapq.heappush(newest, (one.created_us, total, one))
-                    if 0 < limit < total:
-                        heapq.heappop(newest)
+            async for one in self._select(store, selection):
+                total += 1
+                heapq.heappush(newest, (one.created_us, total, one))
+                if 0 < limit < total:
+                    heapq.heappop(newest)
         found = [one for _, _, one in sorted(newest)]
         if self._as_json:
-            field = "dead_letters" if self._dead_letters else "jobs"
-            print_json({"store": name, "total": total, field: [_summary(one) for one in found]})
+            print_json({"store": name, "total": total, self._subject.name.lower(): [_summary(one) for one in found]})
             return
         if found:
-            headings = "SUBMITTED", "AGENT", "ID", "MESSAGE", "KIND" if self._dead_letters else "STATE", "ATTEMPTS"
-            print_table((*headings, "LAST ERROR"), [self._row(one) for one in found])
+            status = "KIND" if self._subject is Subject.DEAD_LETTERS else "STATE"
+            headings = "SUBMITTED", "AGENT", "ID", "MESSAGE", status, "ATTEMPTS", "LAST ERROR"
+            print_table(headings, [self._row(one) for one in found])
         print_note(f"{counted(total, self._noun)} in {name}" + ("; --limit 0 shows all" if total > len(found) else ""))
+
+    async def _select(self, store: RecordStore, selection: MessageFilter) -> AsyncIterator[DurableMessage]:
+        if self._subject is Subject.DEAD_LETTERS:
+            candidates = durable.dead_letters(store)
+        elif self._subject is Subject.EVENTS or selection.state in ("queued", "running"):
+            candidates = durable.pending_messages(store, selection.prefix)
+        else:
+            candidates = durable.messages_of(store, selection.prefix)
+        async for message in candidates:
+            if self._subject.covers(message) and selection.matches(message):
+                yield message
 
     def _row(self, one: DurableMessage) -> tuple[str, ...]:
         submitted = _time(one.created_us // 1_000).astimezone().strftime("%Y-%m-%d %H:%M:%S")
-        status = one.kind.value if self._dead_letters else one.state
+        status = one.kind.value if self._subject is Subject.DEAD_LETTERS else one.state
         error = textwrap.shorten(one.error or "-", 60, placeholder=" ...")
         return submitted, one.agent, one.id, one.type_name, status, str(one.attempts), error
+
+    async def change_all(self, selection: MessageFilter, *, retry: bool) -> None:
+        """Retry or delete the selected dead letters. They are retried in the order of their submission."""
+        done, count = "retried" if retry else "deleted", 0
+        async with self._target.opened() as (store, name):
+            await store.open()  # reads its clock
+            found = sorted([one async for one in self._select(store, selection)], key=lambda one: one.created_us)
+            start_ms = store.now_ms()
+            # Hosts restore the order of submission only within a page of messages that are due in one millisecond.
+            changes = [
+                (one, one.requeued(start_ms + index // durable.PAGE) if retry else None)
+                for index, one in enumerate(found)
+            ]
+            with progress(done, shown=not self._as_json) as advance:
+                async for changed in durable.change_all(store, changes):
+                    count += changed
+                    advance(changed)
+        if self._as_json:
+            print_json({"store": name, done: count, "skipped": len(found) - count})
+            return
+        typer.echo(f"{done} {counted(count, self._noun)}")
+        if count < len(found):
+            print_note(f"skipped {len(found) - count:,} that had changed meanwhile")
 
     async def show(self, agent: str, message_id: str) -> None:
         """Print one message with its payloads."""
@@ -78,15 +126,15 @@ class Actions:
 
     async def cancel(self, agent: str, message_id: str) -> None:
         """Cancel a job."""
-        await self._change(agent, message_id, "cancelled", ("queued", "running"), lambda one: one.cancelled(now_ms()))
+        await self._change(agent, message_id, "cancelled", ("queued", "running"), DurableMessage.cancelled)
 
     async def retry(self, agent: str, message_id: str) -> None:
         """Queue a message again."""
-        await self._change(agent, message_id, "retried", ("failed", "cancelled"), lambda one: one.requeued(now_ms()))
+        await self._change(agent, message_id, "retried", ("failed", "cancelled"), DurableMessage.requeued)
 
     async def delete(self, agent: str, message_id: str) -> None:
         """Delete a dead letter."""
-        await self._change(agent, message_id, "deleted", ("failed",), lambda _: None)
+        await self._change(agent, message_id, "deleted", ("failed",), lambda *_: None)
 
     async def _change(
         self,
@@ -94,15 +142,16 @@ class Actions:
         message_id: str,
         done: str,
         states: tuple[str, ...],
-        transition: Callable[[DurableMessage], DurableMessage | None],
+        transition: Callable[[DurableMessage, int], DurableMessage | None],
     ) -> None:
         async with self._target.opened() as (store, name):
+            await store.open()  # reads its clock
             records = MessageStore(store)
             while True:
                 message = await self._find(records, name, agent, message_id)
                 if message.state not in states:
                     raise CommandError(f"{message.label} can't be {done}: its state is {message.state}")
-                if await records.swap_with_notice(message, transition(message)):
+                if await records.swap_with_notice(message, transition(message, store.now_ms())):
                     break
         if self._as_json:
             print_json({done: {"agent": message.agent, "id": message.id}})
@@ -113,12 +162,9 @@ class Actions:
         key = str(read_id(parse_agent, agent, "AGENT"))
         for kind in Kind:
             message = await records.get(key_of(key, kind, message_id))
-            if message is not None and self._covers(message):
+            if message is not None and self._subject.covers(message):
                 return message
         raise CommandError(f"{store_name} has no {self._noun} {message_id!r} of {key}")
-
-    def _covers(self, message: DurableMessage) -> bool:
-        return message.dead if self._dead_letters else message.kind is Kind.JOB
 
 
 def _time(time_ms: int) -> datetime:

@@ -1,28 +1,41 @@
-"""The arguments and help of ``zmqagents jobs`` and ``zmqagents dead-letters``. ``job_actions.py`` does the work."""
+"""The arguments and help of ``zmqagents jobs``, ``dead-letters`` and ``events``. ``job_actions.py`` does the work."""
 
 # ruff: noqa: PLC0415 - as in main.py
 
 from __future__ import annotations
 
+import re
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
 from enum import Enum
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from zmqagents.cli.options import AsJson, Verbose
+from zmqagents.cli.options import AgentArgument, AsJson, Verbose, takes_options
 from zmqagents.cli.session import run
 from zmqagents.cli.state import Cluster, Prefix, StoreUrl
 
-jobs = typer.Typer(
-    no_args_is_help=True, rich_markup_mode=None, help="List, show, cancel and retry the jobs in a store."
-)
-dead_letters = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    help="List, show, retry and delete the messages that could not be handled.",
-)
+if TYPE_CHECKING:
+    from zmqagents.admin.durable import MessageFilter
+    from zmqagents.cli.job_actions import Actions
+
+
+def _group(text: str) -> typer.Typer:
+    return typer.Typer(no_args_is_help=True, rich_markup_mode=None, help=text)
+
+
+jobs = _group("List, show, cancel and retry the jobs in a store.")
+dead_letters = _group("List, show, retry and delete the messages that could not be handled.")
+events = _group("List and show the stored events that have not been handled yet.")
+
+_SUBJECTS = {jobs: "jobs", dead_letters: "dead-letters", events: "events"}
+_UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 Limit = Annotated[int, typer.Option("--limit", metavar="N", min=0, help="Only the newest N; 0 for all.")]
+MessageId = Annotated[str, typer.Argument(metavar="ID", help="As `list` shows it.")]
 
 
 class JobState(str, Enum):
@@ -35,15 +48,78 @@ class JobState(str, Enum):
     CANCELLED = "cancelled"
 
 
+class MessageKind(str, Enum):
+    """What a dead letter was."""
+
+    JOB = "job"
+    REMINDER = "reminder"
+    EVENT = "event"
+
+
+KindOption = Annotated[MessageKind | None, typer.Option("--kind", help="Only dead letters of this kind.")]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Filters:
+    """The options that select messages."""
+
+    message_type: Annotated[str | None, typer.Option(metavar="NAME", help="Only messages of this class.")] = None
+    error: Annotated[str | None, typer.Option(metavar="TEXT", help="Only if the last error contains this.")] = None
+    since: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="Only if submitted since then: an age such as 90m, or 2026-03-01T12:00."),
+    ] = None
+    until: Annotated[str | None, typer.Option(metavar="TIME", help="Only if submitted before then.")] = None
+
+    def select(
+        self, prefix: str, *, agent: str | None = None, kind: MessageKind | None = None, state: JobState | None = None
+    ) -> MessageFilter:
+        """The filter of these options and arguments. Raises typer.BadParameter."""
+        from zmqagents.admin.durable import MessageFilter
+        from zmqagents.runtime.durable.message import Kind
+
+        return MessageFilter(
+            prefix=prefix,
+            agent=agent,
+            kind=None if kind is None else Kind(kind.value),
+            state=None if state is None else state.value,
+            message_type=self.message_type,
+            error=self.error,
+            submitted_after_ms=None if self.since is None else _parse_time_ms(self.since, "--since"),
+            submitted_before_ms=None if self.until is None else _parse_time_ms(self.until, "--until"),
+        )
+
+
+def _parse_time_ms(text: str, option: str) -> int:
+    if age := re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([smhd])", text):
+        return round((time.time() - float(age[1]) * _UNITS_S[age[2]]) * 1_000)
+    with suppress(ValueError, OverflowError, OSError):
+        return round(datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() * 1_000)
+    hint = "write an age such as 30s, 90m, 2h or 7d, or a local time such as 2026-03-01T12:00"
+    raise typer.BadParameter(hint, param_hint=option)
+
+
+takes_filters = takes_options("filters", Filters)
+
+
 def _examples(*lines: str) -> str:
     return "\b\nExamples:\n" + "".join(f"  zmqagents {line}\n" for line in lines)
 
 
-@jobs.command("list", epilog=_examples("jobs list", "jobs list researcher/ --status failed --json"))
+def _actions(app: typer.Typer, url: str | None, cluster: str | None, *, as_json: bool) -> Actions:
+    from zmqagents.cli.job_actions import Actions, Subject
+    from zmqagents.cli.store import StoreTarget
+
+    return Actions(StoreTarget(url, cluster), Subject[_SUBJECTS[app].upper().replace("-", "_")], as_json=as_json)
+
+
+@jobs.command("list", epilog=_examples("jobs list", "jobs list researcher/ --status failed --since 2h --json"))
+@takes_filters
 def list_jobs(
     *,
     prefix: Prefix = "",
     status: Annotated[JobState | None, typer.Option("--status", help="Only jobs in this state.")] = None,
+    filters: Filters,
     limit: Limit = 1_000,
     url: StoreUrl = None,
     cluster: Cluster = None,
@@ -51,52 +127,102 @@ def list_jobs(
     verbose: Verbose = False,
 ) -> None:
     """List jobs, in the order of their submission."""
-    from zmqagents.cli.job_actions import Actions
-
-    actions = Actions(url, cluster, dead_letters=False, as_json=as_json)
-    run(actions.list(prefix, None if status is None else status.value, limit), as_json=as_json, verbose=verbose)
+    selection = filters.select(prefix, state=status)
+    run(_actions(jobs, url, cluster, as_json=as_json).list(selection, limit), as_json=as_json, verbose=verbose)
 
 
-@dead_letters.command("list", epilog=_examples("dead-letters list", "dead-letters list parser/ --json"))
+@dead_letters.command("list", epilog=_examples("dead-letters list", "dead-letters list parser/ --kind event --json"))
+@takes_filters
 def list_dead_letters(
     *,
     prefix: Prefix = "",
+    kind: KindOption = None,
+    filters: Filters,
     limit: Limit = 1_000,
     url: StoreUrl = None,
     cluster: Cluster = None,
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
-    """List dead letters, and why each was given up."""
-    from zmqagents.cli.job_actions import Actions
+    """List dead letters, and why each one failed."""
+    selection = filters.select(prefix, kind=kind)
+    run(_actions(dead_letters, url, cluster, as_json=as_json).list(selection, limit), as_json=as_json, verbose=verbose)
 
-    actions = Actions(url, cluster, dead_letters=True, as_json=as_json)
-    run(actions.list(prefix, None, limit), as_json=as_json, verbose=verbose)
+
+@events.command("list", epilog=_examples("events list", "events list billing/ --message-type Order --json"))
+@takes_filters
+def list_events(
+    *,
+    prefix: Prefix = "",
+    filters: Filters,
+    limit: Limit = 1_000,
+    url: StoreUrl = None,
+    cluster: Cluster = None,
+    as_json: AsJson = False,
+    verbose: Verbose = False,
+) -> None:
+    """List the durable and outbox events that wait for a subscriber, one line per recipient."""
+    selection = filters.select(prefix)
+    run(_actions(events, url, cluster, as_json=as_json).list(selection, limit), as_json=as_json, verbose=verbose)
 
 
 def _add_command(app: typer.Typer, name: str, text: str) -> None:
     """Add a command on one message; it calls the method of ``Actions`` that has its name."""
-    example = f"{'jobs' if app is jobs else 'dead-letters'} {name} researcher/alice r-17"
+    example = f"{_SUBJECTS[app]} {name} researcher/alice r-17"
 
     @app.command(name, help=text, epilog=_examples(example, f"{example} --state redis://db.example --json"))
     def command(
         *,
-        agent: Annotated[str, typer.Argument(metavar="TYPE/KEY", help="The agent; without /KEY its key is 'default'.")],
-        message_id: Annotated[str, typer.Argument(metavar="ID", help="As `list` shows it.")],
+        agent: AgentArgument,
+        message_id: MessageId,
         url: StoreUrl = None,
         cluster: Cluster = None,
         as_json: AsJson = False,
         verbose: Verbose = False,
     ) -> None:
-        from zmqagents.cli.job_actions import Actions
-
-        actions = Actions(url, cluster, dead_letters=app is dead_letters, as_json=as_json)
+        actions = _actions(app, url, cluster, as_json=as_json)
         run(getattr(actions, name)(agent, message_id), as_json=as_json, verbose=verbose)
+
+
+def _add_bulk_command(name: str, text: str) -> None:
+    """Add a command on one dead letter, or on all that match."""
+    examples = "researcher/alice r-17", "researcher --error timeout --since 2h", "--all"
+
+    @dead_letters.command(name, help=text, epilog=_examples(*(f"dead-letters {name} {one}" for one in examples)))
+    @takes_filters
+    def command(
+        *,
+        agent: Annotated[
+            str | None, typer.Argument(metavar="[TYPE[/KEY]]", help="One agent. Without ID, TYPE means all its agents.")
+        ] = None,
+        message_id: Annotated[str | None, typer.Argument(metavar="[ID]", help="One, as `list` shows it.")] = None,
+        everything: Annotated[bool, typer.Option("--all", help="All dead letters, or all of TYPE[/KEY].")] = False,
+        kind: KindOption = None,
+        filters: Filters,
+        url: StoreUrl = None,
+        cluster: Cluster = None,
+        as_json: AsJson = False,
+        verbose: Verbose = False,
+    ) -> None:
+        is_bulk = everything or kind is not None or filters != Filters()
+        if is_bulk == (message_id is not None):
+            raise typer.BadParameter("pass either TYPE/KEY and ID, or filters or --all")
+        if "" in (agent, filters.error):  # an unset shell variable must not select everything
+            raise typer.BadParameter("TYPE/KEY and --error can't be empty")
+        actions = _actions(dead_letters, url, cluster, as_json=as_json)
+        if is_bulk:
+            agent_type, _, key = (agent or "").partition("/")
+            selection = filters.select(f"{agent_type}/" if agent else "", agent=agent if key else None, kind=kind)
+            work = actions.change_all(selection, retry=name == "retry")
+        else:
+            work = getattr(actions, name)(agent, message_id)
+        run(work, as_json=as_json, verbose=verbose)
 
 
 _add_command(jobs, "show", "Print a job with its message, and its result or error.")
 _add_command(jobs, "cancel", "Cancel a queued or running job. Its handler is stopped within seconds.")
 _add_command(jobs, "retry", "Queue a failed or cancelled job again.")
 _add_command(dead_letters, "show", "Print a dead letter with its payload.")
-_add_command(dead_letters, "retry", "Queue a dead letter again.")
-_add_command(dead_letters, "delete", "Delete a dead letter.")
+_add_bulk_command("retry", "Queue dead letters again: one, those that match filters, or all.")
+_add_bulk_command("delete", "Delete dead letters: one, those that match filters, or all.")
+_add_command(events, "show", "Print a waiting event with its payload.")

@@ -18,7 +18,7 @@ from typer.core import TyperGroup
 from zmqagents._secrets import without_arguments
 from zmqagents._version import __version__
 from zmqagents.cli import jobs, state
-from zmqagents.cli.options import AsJson, Cluster, KeyFile, MessageType, Verbose
+from zmqagents.cli.options import AgentArgument, AsJson, Cluster, KeyFile, MessageType, Verbose
 from zmqagents.cli.session import run
 from zmqagents.cli.target import Target, takes_target
 from zmqagents.errors import ConfigError
@@ -60,6 +60,7 @@ app = typer.Typer(
 app.add_typer(state.app, name="state")
 app.add_typer(jobs.jobs, name="jobs")
 app.add_typer(jobs.dead_letters, name="dead-letters")
+app.add_typer(jobs.events, name="events")
 
 # A line with a backspace keeps click from joining the lines after it.
 _KEYGEN_EXAMPLES = """\b
@@ -266,7 +267,7 @@ def top(*, target: Target, wait: DiscoveryWait = 3.0, as_json: AsJson = False, v
 @takes_target
 def call(
     *,
-    agent: Annotated[str, typer.Argument(metavar="TYPE/KEY", help="The agent; without /KEY its key is 'default'.")],
+    agent: AgentArgument,
     message: Message,
     message_type: MessageType,
     target: Target,

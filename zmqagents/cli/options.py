@@ -1,8 +1,11 @@
-"""The options shared by all commands that join a cluster."""
+"""The options and arguments that several commands share."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Callable
+from functools import wraps
+from inspect import Parameter, Signature, signature
+from typing import Annotated, Any
 
 import typer
 
@@ -48,3 +51,26 @@ Verbose = Annotated[bool, typer.Option("--verbose", "-v", help="Show tracebacks 
 MessageType = Annotated[
     str, typer.Option("--message-type", metavar="NAME", help="Type name of the message: its class's name.")
 ]
+AgentArgument = Annotated[str, typer.Argument(metavar="TYPE/KEY", help="The agent; without /KEY its key is 'default'.")]
+
+Command = Callable[..., None]
+
+
+def takes_options(name: str, group: type) -> Callable[[Command], Command]:
+    """A decorator that gives a command the fields of a dataclass as options, in place of its parameter ``name``."""
+    options = signature(group, eval_str=True).parameters
+
+    def decorate(command: Command) -> Command:
+        @wraps(command)
+        def with_options(**given: Any) -> None:
+            grouped = group(**{option: given.pop(option) for option in options})
+            command(**{name: grouped}, **given)
+
+        parameters: list[Parameter] = []
+        for one in signature(command, eval_str=True).parameters.values():
+            parameters += options.values() if one.name == name else [one]
+        with_options.__signature__ = Signature(parameters)  # type: ignore[attr-defined]
+        with_options.__annotations__ = {one.name: one.annotation for one in parameters}
+        return with_options
+
+    return decorate

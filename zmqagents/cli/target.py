@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from dataclasses import dataclass
-from functools import wraps
-from inspect import Parameter, Signature, signature
-from typing import Any, cast
+from typing import cast
 
-from zmqagents.cli.options import Cluster, Discovery, Interfaces, KeyFile, Listen, Seeds
+from zmqagents.cli.options import Cluster, Discovery, Interfaces, KeyFile, Listen, Seeds, takes_options
 from zmqagents.config import (
     RuntimeConfig,
     Settings,
@@ -66,17 +63,4 @@ class Target:
         }
 
 
-def takes_target(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options of ``Target``, in place of its parameter ``target``."""
-    options = signature(Target, eval_str=True).parameters
-
-    @wraps(command)
-    def with_options(**given: Any) -> None:
-        command(target=Target(**{name: given.pop(name) for name in options}), **given)
-
-    parameters: list[Parameter] = []
-    for one in signature(command, eval_str=True).parameters.values():
-        parameters += options.values() if one.name == "target" else [one]
-    with_options.__signature__ = Signature(parameters)  # type: ignore[attr-defined]
-    with_options.__annotations__ = {one.name: one.annotation for one in parameters}
-    return with_options
+takes_target = takes_options("target", Target)

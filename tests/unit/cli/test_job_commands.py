@@ -2,10 +2,11 @@
 
 import asyncio
 import json
+import time
 from contextlib import suppress
 
 import pytest
-from autogen_core import UnknownPayload
+from autogen_core import TopicId, TypeSubscription, UnknownPayload
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
@@ -13,6 +14,9 @@ from tests.integration.clusters import new_cluster
 from tests.unit.runtime.durable.workers import WORKER, Work, Worker
 from zmqagents import JobFailedError
 from zmqagents.cli.main import app
+from zmqagents.runtime.durable import storage
+from zmqagents.runtime.durable.message import DurableMessage, Kind
+from zmqagents.state import open_store
 
 
 class Order(BaseModel):
@@ -73,6 +77,57 @@ def test_dead_letter_has_its_bytes_until_it_is_retried_or_deleted(verb, state):
     assert document("dead-letters show worker/1 old")["message"]["base64"] == "/w=="
     run(f"dead-letters {verb} worker/1 old")
     assert (document("dead-letters list")["total"], states().get("old")) == (0, state)
+
+
+async def add_dead_letters(url):
+    store = open_store(url)
+    for key, name in (("1", "Older"), ("10", "Old"), ("2", "Oldest")):
+        job = DurableMessage(Kind.JOB, f"worker/{key}", name, name, time.time_ns() // 1_000, 0, body=b"")
+        await storage.MessageStore(store).put(job.dead_lettered("unreadable", store.now_ms()))
+    await store.close()
+
+
+def test_dead_letters_are_retried_and_deleted_by_filter(tmp_path):
+    def remaining():
+        return [f"{one['agent']} {one['id']}" for one in document("dead-letters list")["dead_letters"]]
+
+    asyncio.run(add_dead_letters(f"sqlite://{tmp_path}/shop.db"))
+    for refused in ("", "worker/1", "worker/1 old --all", "--error=", "--since yesterday"):
+        run(f"dead-letters delete {refused}", 2)
+    for nothing in ("--kind event", "--until 1h", "--since 2999-01-01", "--error nonsense", "work --all"):
+        assert run(f"dead-letters delete {nothing}") == "deleted 0 dead letters\n"
+    assert document("dead-letters retry worker/1 --message-type Old --since 1h")["retried"] == 1
+    assert (remaining(), states()["old"]) == (["worker/1 Older", "worker/10 Old", "worker/2 Oldest"], "queued")
+    run("dead-letters delete worker/1 --all")
+    assert remaining() == ["worker/10 Old", "worker/2 Oldest"]
+    assert run("dead-letters retry --all") == "retried 2 dead letters\n"
+    assert list(states("--status queued")) == ["old", "later", "Old", "Oldest"]
+
+
+def test_waiting_events_are_listed_and_shown(tmp_path):
+    async def publish():
+        async with new_cluster() as cluster:
+            host = await cluster.host(Worker, state=f"sqlite://{tmp_path}/shop.db")
+            await host.add_subscription(TypeSubscription("orders", "worker"))
+            publisher = await cluster.host(state=f"sqlite://{tmp_path}/shop.db")
+            await publisher.wait_for_agents("worker")
+            await host.stop()
+            await publisher.publish_message(Order(item="tea"), TopicId("orders", "eu"), durable=True)
+
+    assert document("events list")["events"] == []
+    asyncio.run(publish())
+    [event] = document("events list worker/")["events"]
+    assert (event["agent"], event["message_type"], event["state"]) == ("worker/eu", "Order", "queued")
+    assert document(f"events show worker/eu {event['id']}")["message"] == {"item": "tea", "count": 1}
+
+
+def test_listing_unfinished_jobs_reads_no_finished_ones(monkeypatch):
+    decoded = []
+    message_of = storage.message_of
+    monkeypatch.setattr(storage, "message_of", lambda record: decoded.append(record.queue) or message_of(record))
+    assert states("--status queued") == {"later": "queued"}
+    assert decoded
+    assert {"finished", "dead"}.isdisjoint(decoded)
 
 
 def test_import_restores_what_forget_has_deleted(tmp_path):
