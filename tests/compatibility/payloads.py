@@ -1,4 +1,4 @@
-"""Messages for which this version writes more than 0.1.0 did. As a program, a release reads and rewrites them."""
+"""Messages for which later versions write more than 0.1.0 did. As a program, a release reads and rewrites them."""
 
 import ast
 import sys

@@ -25,7 +25,7 @@ from typing_extensions import NotRequired, ReadOnly, Required, TypeAliasType
 
 _WRAPPERS = (Final, Required, NotRequired, ReadOnly)
 # Metadata for choosing or validating in pydantic, which doesn't change the JSON.
-_HARMLESS = (SerializeAsAny, Discriminator, Tag, FieldInfo)
+_NEUTRAL_METADATA = (SerializeAsAny, Discriminator, Tag, FieldInfo)
 
 
 def is_union(annotation: Any) -> bool:
@@ -75,7 +75,7 @@ def dataclass_annotations(cls: type[Any]) -> dict[str, Any]:
 
 
 def initvars(cls: type[Any]) -> list[dataclasses.Field[Any]]:
-    """What looks like a field of the dataclass, but is only an argument of its ``__init__``."""
+    """The ``InitVar`` pseudo-fields of a dataclass: arguments of its ``__init__`` that are not stored."""
     pseudo: dict[str, dataclasses.Field[Any]] = cls.__dataclass_fields__
     return [field for field in pseudo.values() if str(field._field_type) == "_FIELD_INITVAR"]  # type: ignore[attr-defined]  # noqa: SLF001
 
@@ -109,7 +109,7 @@ def unwrap(annotation: Any) -> tuple[Any, bool]:
 
 def is_special(metadata: Any) -> bool:
     """Whether this ``Annotated`` metadata changes how pydantic reads or writes the value."""
-    return hasattr(metadata, "__get_pydantic_core_schema__") and not isinstance(metadata, _HARMLESS)
+    return hasattr(metadata, "__get_pydantic_core_schema__") and not isinstance(metadata, _NEUTRAL_METADATA)
 
 
 def union_members(annotation: Any) -> list[Any]:
@@ -117,9 +117,9 @@ def union_members(annotation: Any) -> list[Any]:
     members: list[Any] = []
     for member in get_args(annotation):
         bare, special = unwrap(member)
-        meant = alias_value(bare) or bare
-        if is_union(meant) and not special:
-            members += union_members(meant)
+        resolved = alias_value(bare) or bare
+        if is_union(resolved) and not special:
+            members += union_members(resolved)
         elif bare not in {None, types.NoneType}:
             members.append(member)
     return members
@@ -135,5 +135,5 @@ def alias_value(annotation: Any) -> Any | None:
 
 def _bound(variable: TypeVar) -> Any:
     if variable.__constraints__:
-        return Union[variable.__constraints__]  # noqa: UP007 - made at run time
+        return Union[variable.__constraints__]  # noqa: UP007 - built at run time
     return Any if variable.__bound__ is None else variable.__bound__

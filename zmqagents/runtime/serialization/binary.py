@@ -32,7 +32,15 @@ _unpack = partial(msgpack.unpackb, strict_map_key=False, timestamp=3)  # 3: a ti
 
 
 class MsgpackSerializer(StructuredSerializer[T]):
-    """MessagePack. Integers are limited to 64 bits."""
+    """MessagePack. Integers are limited to 64 bits.
+
+    Args:
+        cls: A dataclass or pydantic model.
+        type_name: Replaces the class name on the wire, to distinguish two classes of the same name.
+
+    Raises:
+        TypeError: If ``cls`` is neither a dataclass nor a pydantic model.
+    """
 
     data_content_type = content_types.MSGPACK
 
@@ -43,7 +51,15 @@ class MsgpackSerializer(StructuredSerializer[T]):
 
 
 class CborSerializer(StructuredSerializer[T]):
-    """CBOR (RFC 8949)."""
+    """CBOR (RFC 8949).
+
+    Args:
+        cls: A dataclass or pydantic model.
+        type_name: Replaces the class name on the wire, to distinguish two classes of the same name.
+
+    Raises:
+        TypeError: If ``cls`` is neither a dataclass nor a pydantic model.
+    """
 
     data_content_type = content_types.CBOR
 

@@ -86,7 +86,7 @@ class AgentNotFound(UndeliverableException, LookupError):  # noqa: N818 - a kind
 
 
 class ExceptionRegistry:
-    """The exception classes that cross between processes."""
+    """The exception classes that keep their identity across processes."""
 
     def __init__(self, classes: Iterable[type[BaseException]] = ()) -> None:
         self._classes: dict[str, type[BaseException]] = {}
@@ -99,7 +99,7 @@ class ExceptionRegistry:
             self.add(cls)
 
     def add(self, cls: type[BaseException]) -> None:
-        """Let ``cls`` cross. Raises ConfigError if it isn't an exception class, or would end its reader."""
+        """Register ``cls``. Raises ConfigError if it isn't an exception class, or is one for control flow."""
         given: object = cls
         if not isinstance(given, type) or not issubclass(given, BaseException) or issubclass(given, _CONTROL_FLOW):
             never = ", ".join(excluded.__name__ for excluded in _CONTROL_FLOW)
@@ -273,7 +273,7 @@ def undeliverable(text: str, agent: str, peer: str) -> UndeliverableException:
 
 
 def peer_lost(agent: str, peer: str) -> PeerLost:
-    """The target's process went away."""
+    """The error for a call whose target's process was lost."""
     return PeerLost(
         f"the process {peer} went away while it was handling a call to {agent}: whether the handler ran is unknown."
         " Retry only if it is idempotent.",
@@ -282,7 +282,7 @@ def peer_lost(agent: str, peer: str) -> PeerLost:
 
 
 def cancelled_itself(error: asyncio.CancelledError) -> RemoteCallError:
-    """For a caller in the same process who has cancelled nothing; the same as from another process."""
+    """The error for a local call whose handler was cancelled, but not by its caller. Same as for a remote call."""
     return RemoteCallError(_name_of(type(error)), str(error) or _CANCELLED)
 
 
@@ -352,7 +352,7 @@ def wire_text(subject: object) -> str:
     try:
         text = str(subject)
     except BaseException as failure:  # noqa: BLE001 - a user's __str__ may raise anything; the call must still end
-        text = f"(its text could not be made: {type(failure).__name__})"
+        text = f"(its text could not be formatted: {type(failure).__name__})"
     return text[:MAX_TEXT_CHARS].encode("utf-8", "backslashreplace").decode()
 
 

@@ -47,13 +47,13 @@ def msgspec_reads(cls: type[Any]) -> bool:
 def type_nodes(root: Any) -> Iterator[Any]:
     """The type as msgspec describes it, and each type in it."""
     seen: set[int] = set()
-    waiting: list[Any] = [root]
-    while waiting:
-        node = waiting.pop()
+    pending: list[Any] = [root]
+    while pending:
+        node = pending.pop()
         if id(node) not in seen:
             seen.add(id(node))
             yield node
-            waiting.extend(_children(node))
+            pending.extend(_children(node))
 
 
 def _is_simple(node: Any) -> bool:

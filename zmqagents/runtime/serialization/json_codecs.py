@@ -38,10 +38,7 @@ _encode = json.Encoder(enc_hook=plain_value).encode
 
 
 class StructuredSerializer(Serializer[T]):
-    """A serializer for one dataclass or pydantic model. ``type_name`` can tell it from another class of that name.
-
-    Raises TypeError if ``cls`` is neither.
-    """
+    """A serializer for one dataclass or pydantic model."""
 
     def __init__(self, cls: type[T], *, type_name: str | None = None) -> None:
         if not names.is_structured(cls):
@@ -51,7 +48,15 @@ class StructuredSerializer(Serializer[T]):
 
 
 class JsonSerializer(StructuredSerializer[T]):
-    """Plain JSON, as AutoGen's own serializers write it."""
+    """Plain JSON, as AutoGen's own serializers write it.
+
+    Args:
+        cls: A dataclass or pydantic model.
+        type_name: Replaces the class name on the wire, to distinguish two classes of the same name.
+
+    Raises:
+        TypeError: If ``cls`` is neither a dataclass nor a pydantic model.
+    """
 
     data_content_type = content_types.JSON
 
@@ -97,7 +102,7 @@ class TaggedJsonSerializer(StructuredSerializer[T]):
     def _load(self, data: Any, table: Any) -> Any:
         key, tables = split(table)
         if key is not None:
-            raise UnfitError("the class of the message itself is no part of the type table")
+            raise UnfitError("the class of the message itself is not part of the type table")
         return self._instance.load(data, tables)
 
 

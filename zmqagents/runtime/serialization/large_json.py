@@ -5,8 +5,8 @@ written at once, but as it is sent (``long_text``).
 
 **Reading.** ``pydantic_core.from_json`` reads the JSON, and msgspec checks and builds the message. That is faster
 for ASCII, but slower for other strings, so a sample of the payload decides. It is only used for classes whose
-annotations contain nothing that the two read differently, such as floats. What it refuses, msgspec reads, or raises the
-right error. One difference remains: of a key that is there twice, only the last value is checked.
+annotations contain nothing that the two read differently, such as floats. If it fails, msgspec reads the payload or
+raises the right error. One difference remains: of a duplicate key, only the last value is checked.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ LARGE = 32 * 1024
 """The size, of a text in characters or of a payload in bytes, from which this is tried."""
 
 LONG = 2 << 20
-"""Texts with more characters are kept apart from the rest; all such messages are sent in pieces."""
+"""Texts with more characters are encoded separately from the rest; all such messages are fragmented."""
 
 _SLICE = 1 << 18
 """Characters that orjson writes at a time. It reserves up to 16 times their number, and fresh memory is slow."""
@@ -34,7 +34,7 @@ _SLICE = 1 << 18
 _SAMPLE = 256
 """Bytes in the middle of a payload. They most likely contain a quotation mark unless the payload is one long text."""
 
-_READ_ALIKE = (
+_PARSED_IDENTICALLY = (
     inspect.StrType, inspect.IntType, inspect.BoolType, inspect.NoneType,
     inspect.DataclassType, inspect.UnionType, inspect.ListType, inspect.DictType,
 )  # fmt: skip
@@ -74,8 +74,8 @@ def _write_text(fields: dict[str, Any], name: str, encode: Callable[[Any], bytes
 
 def reader(cls: type[Any], decode: Callable[[Part], Any]) -> Callable[[Part], Any]:
     """Returns a function that reads instances of a dataclass like ``decode``, msgspec's own."""
-    alike = all(isinstance(node, _READ_ALIKE) for node in type_nodes(inspect.type_info(cls)))
-    return TextReader(cls, decode) if alike and _text_names(cls) else decode
+    is_supported = all(isinstance(node, _PARSED_IDENTICALLY) for node in type_nodes(inspect.type_info(cls)))
+    return TextReader(cls, decode) if is_supported and _text_names(cls) else decode
 
 
 class TextReader:
@@ -86,7 +86,7 @@ class TextReader:
     def __init__(self, cls: type[Any], decode: Callable[[Part], Any]) -> None:
         self._cls = cls
         self.read_small = decode
-        """What reads payloads below LARGE."""
+        """The decoder for payloads below LARGE."""
 
     def __call__(self, payload: Part) -> Any:
         if len(payload) >= LARGE and _looks_like_text(payload):

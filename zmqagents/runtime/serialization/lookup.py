@@ -12,7 +12,7 @@ from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.names import describe, is_class, is_current, is_message_class, type_name
 
 # No real class name is longer.
-_NAME_LIMIT = 512
+_MAX_NAME_CHARS = 512
 
 _SERIALIZER_NAMES = {
     content_types.JSON: "zmqagents.JsonSerializer",
@@ -44,7 +44,7 @@ def loaded_class(name: str, modules: Iterable[str]) -> type[Any] | None:
 
     Raises SerializationError, naming them, if there are several.
     """
-    if not name or len(name) > _NAME_LIMIT:
+    if not name or len(name) > _MAX_NAME_CHARS:
         return None
     found = {cls for module in modules for cls in _in_module(module, name)}
     if len(found) > 1:
@@ -85,17 +85,17 @@ def _in_module(module: str, name: str) -> Iterator[type[Any]]:
     generic, bracket, _ = name.partition("[")
     if bracket:
         origin = space.get(generic)
-        below: list[type[Any]] = type.__subclasses__(origin) if is_class(origin) else []
-        yield from (cls for cls in below if _is(cls, name))
+        parametrized: list[type[Any]] = type.__subclasses__(origin) if is_class(origin) else []
+        yield from (cls for cls in parametrized if _has_type_name(cls, name))
         return
     parts = name.split(".")
     for start in range(len(parts)):
         found: Any = space.get(parts[start])
         for part in parts[start + 1 :]:
             found = getattr(found, "__dict__", {}).get(part)
-        if _is(found, name):
+        if _has_type_name(found, name):
             yield found
 
 
-def _is(found: Any, name: str) -> bool:
+def _has_type_name(found: Any, name: str) -> bool:
     return is_message_class(found) and type_name(found) == name

@@ -1,10 +1,10 @@
 """Names of message classes: the type names of AutoGen, and the class keys in type tables.
 
 A *type name* is sent with each payload. It is the bare class name, or the full name of a Protobuf message, as in
-AutoGen. A *class key* (``module:Qualified.Name``) stands in the type table of a tagged document, for a class inside the
-payload. Neither ever causes an import: a key is only compared with loaded subclasses of the declared class. The module
-distinguishes classes of the same name. If the module is not loaded here, such as the other process's ``__main__``, a
-unique class of that name is used. The same rule finds a class that a new release of the application has moved.
+AutoGen. A *class key* (``module:Qualified.Name``) appears in the type table of a tagged document, for a class inside
+the payload. Neither ever causes an import: a key is only compared with loaded subclasses of the declared class. The
+module distinguishes classes of the same name. If the module is not loaded here, such as the other process's
+``__main__``, a unique class of that name is used. That also finds a class that a deploy has moved to another module.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from pydantic import BaseModel
 from zmqagents.runtime.serialization.shape import UnfitError
 
 # Found classes by (declared class, key). Limited, as keys come from peers and several can mean one class.
-_MEMO_LIMIT = 4096
+_MAX_MEMO_ENTRIES = 4096
 _memo: dict[tuple[type, str], type] = {}
 
 _MODULE_PART = re.compile(r"[\w.]+:")
@@ -137,10 +137,10 @@ def choose(candidates: Iterable[type[Any]], key: str) -> type[Any] | None:
 
     Raises UnfitError, naming them, if it could be several.
     """
-    everything = list(candidates)
+    classes = list(candidates)
     short = short_key(key)
-    matching = [c for c in everything if class_key(c) == key]
-    matching = matching or [c for c in everything if short_key(class_key(c)) == short]
+    matching = [c for c in classes if class_key(c) == key]
+    matching = matching or [c for c in classes if short_key(class_key(c)) == short]
     if len(matching) > 1:
         matching = [c for c in matching if is_current(c)] or matching
     if len(matching) > 1:
@@ -157,7 +157,7 @@ def loaded_subclass(declared: type[Any], key: str) -> type[Any] | None:
     if found is None or (found is not declared and latest(found) is not found):
         found = choose(filter(is_structured, subclasses(declared)), key)
         if found is not None:
-            if len(_memo) >= _MEMO_LIMIT:
+            if len(_memo) >= _MAX_MEMO_ENTRIES:
                 _memo.clear()
             _memo[declared, key] = found
     return found
@@ -166,10 +166,10 @@ def loaded_subclass(declared: type[Any], key: str) -> type[Any] | None:
 def subclasses(declared: type[Any]) -> Iterator[type[Any]]:
     """The class and all its loaded subclasses, at any depth."""
     seen: set[type[Any]] = set()
-    waiting = [declared]
-    while waiting:
-        cls = waiting.pop()
+    pending = [declared]
+    while pending:
+        cls = pending.pop()
         if cls not in seen:
             seen.add(cls)
-            waiting.extend(type.__subclasses__(cls))
+            pending.extend(type.__subclasses__(cls))
             yield cls

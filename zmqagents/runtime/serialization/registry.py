@@ -9,7 +9,7 @@ As in AutoGen's registry, serializers are found by type name and content type, a
   ``json_codecs``), which every Python process of the cluster reads.
 - An unregistered type name is looked up among the classes that are already loaded, in ``__main__`` and in the modules
   that define this process's message classes; then among AutoGen's public ones. No name from a payload is imported.
-- An UnknownPayload is passed on unchanged: type name, content type and bytes. Tools without the cluster's classes use
+- An UnknownPayload is forwarded unchanged: type name, content type and bytes. Tools without the cluster's classes use
   it.
 - Two classes with the same type name are an error that names both. AutoGen's type names are bare class names, so a
   silent choice would build the wrong one.
@@ -43,7 +43,7 @@ from zmqagents.runtime.autogen_compat import extra_handled_types
 from zmqagents.runtime.serialization import content_types, json_text
 from zmqagents.runtime.serialization.json_codecs import StructuredSerializer
 from zmqagents.runtime.serialization.large_json import LARGE, TextReader
-from zmqagents.runtime.serialization.long_text import LongText, TextGathering
+from zmqagents.runtime.serialization.long_text import LongText, TextAssembler
 from zmqagents.runtime.serialization.lookup import autogen_class, loaded_class, namesakes
 from zmqagents.runtime.serialization.names import (
     class_key,
@@ -73,7 +73,7 @@ _NULL_MESSAGE = (NULL_NAME, content_types.JSON, b"null")
 
 
 class _Entry(NamedTuple):
-    """What encoding a class needs."""
+    """The type name and codecs of a class."""
 
     type_name: str
     codecs: tuple[Codec, ...]
@@ -92,7 +92,7 @@ class PayloadRegistry:
         self._entries: dict[type[Any], _Entry] = {}
         self._readers: dict[tuple[str, str], Callable[[Part], Any]] = {}
         self._readable: dict[str, tuple[str, ...]] = {}
-        self.on_change: Callable[[], None] = _nothing
+        self.on_change: Callable[[], None] = _ignore
         """Called whenever ``readable`` has changed, so that it can be published."""
         for cls in VALUE_NAMES:
             self._prepare(cls)
@@ -105,8 +105,8 @@ class PayloadRegistry:
         """Add one or more serializers. One with the same type name and content type is replaced.
 
         If a serializer has a ``cls`` attribute, and a ``type_name`` other than that class's, the class gets
-        that name. Raises SerializationError if another class has it, or if the serializer doesn't say what it
-        is for.
+        that name. Raises SerializationError if another class has it, or if the serializer lacks a type name
+        or a content type.
         """
         check_serializers(serializer)
         if isinstance(serializer, Sequence):
@@ -130,17 +130,17 @@ class PayloadRegistry:
     def add_class(self, cls: type[Any]) -> None:
         """Make a message class readable.
 
-        Raises SerializationError if there is no way to serialize it, or if another class has its type name.
+        Raises SerializationError if it can't be serialized, or if another class has its type name.
         """
         if cls in VALUE_NAMES:
             return
         if not is_message_class(cls):
-            _refuse(cls)
+            _raise_unserializable(cls)
         self._register(cls)
         self._modules.add(cls.__module__)
 
     def add_handler_class(self, cls: type[Agent]) -> None:
-        """Make readable what the handlers of an agent class accept and return.
+        """Register the classes that the handlers of an agent class accept and return.
 
         Raises SerializationError for a message type that can't be serialized. For a return type, ``encode``
         raises it later, as it may never be sent.
@@ -166,7 +166,7 @@ class PayloadRegistry:
         entry = self._entries.get(type(message))
         if entry is not None:
             return entry[0]
-        return _named(message) if type(message) is UnknownPayload else self.name_of(type(message))
+        return _checked_type_name(message) if type(message) is UnknownPayload else self.name_of(type(message))
 
     def encode(self, message: Any, accepts: Accepts) -> tuple[str, str, bytes | LongText]:
         """Type name, content type and payload of a message, for a receiver that reads ``accepts``.
@@ -180,7 +180,7 @@ class PayloadRegistry:
         entry = self._entries.get(cls)
         if entry is None:
             if cls is UnknownPayload:
-                return _passed_on(message, accepts)
+                return _encode_unknown(message, accepts)
             if (scalar := python_scalar(message)) is not message:
                 return self.encode(scalar, accepts)
             entry = self._prepare(cls)
@@ -208,12 +208,12 @@ class PayloadRegistry:
         return name, simplified(content_type, bytes(payload))[1]
 
     def gather(self, frame: Dividable, size_bytes: int) -> Gathering:
-        """Returns what assembles a payload that arrives in pieces. ``decode`` accepts its result."""
+        """Returns an assembler for a payload that arrives in fragments. ``decode`` accepts its result."""
         if (
             not isinstance(frame, f.Agent)
             and type(self._readers.get((frame.type_name, frame.content_type))) is TextReader
         ):
-            return TextGathering(size_bytes)
+            return TextAssembler(size_bytes)
         return in_memory(frame, size_bytes)
 
     def decode(self, type_name: str, content_type: str, payload: MessagePayload) -> Any:
@@ -270,7 +270,7 @@ class PayloadRegistry:
         """The message as JSON, as AutoGen's log records have it, with secrets masked. Never raises."""
         cls: Any = type(message)
         try:
-            if isinstance(message, UnknownPayload):  # nothing tells which of its values are secrets
+            if isinstance(message, UnknownPayload):  # without its class, secrets can't be masked
                 return NOT_SERIALIZABLE
             if holds_secret(message):
                 return to_json(message, by_alias=False, bytes_mode="base64", serialize_unknown=True).decode()
@@ -293,13 +293,13 @@ class PayloadRegistry:
             if is_message_class(cls):
                 self.add_class(cls)
             elif required and not (cls in VALUE_NAMES or _is_anything(cls) or self._has_custom(cls)):
-                _refuse(cls)
+                _raise_unserializable(cls)
 
     def _has_custom(self, cls: Any) -> bool:
         return not is_class(cls) or type_name(cls) in self._custom
 
     def _prepare(self, cls: type[Any]) -> _Entry:
-        """Create the entry of a class. Raises SerializationError if there is no way to serialize it."""
+        """Create the entry of a class. Raises SerializationError if it can't be serialized."""
         if cls in VALUE_SERIALIZERS:
             name, builtin = VALUE_NAMES[cls], builtin_codecs(cls)
             self._readers.update({(name, codec.content_type): codec.read for codec in builtin})
@@ -315,7 +315,7 @@ class PayloadRegistry:
         codecs = [Codec.of(serializer)._replace(fits=None) for serializer in custom.values()]
         codecs += [codec for codec in builtin if codec.content_type not in custom]
         if not codecs:
-            _refuse(cls)
+            _raise_unserializable(cls)
         entry = self._entries[cls] = _Entry(name, tuple(codecs))
         return entry
 
@@ -335,21 +335,21 @@ class PayloadRegistry:
     def _claim(self, cls: type[Any], name: str) -> None:
         """Give a class its type name. Raises SerializationError if another class has it, or if it is reserved."""
         check_text(f"the type name of {describe(cls)}", name)
-        holder = self._classes.get(name)
+        owner = self._classes.get(name)
         if name in VALUE_NAMES.values():
             raise SerializationError(f"{describe(cls)} can't have the reserved type name {name!r}: rename it")
-        if holder is not None and holder is not cls:
-            if not _supersedes(cls, holder):
-                raise SerializationError(namesakes(name, (holder, cls)))
+        if owner is not None and owner is not cls:
+            if not _supersedes(cls, owner):
+                raise SerializationError(namesakes(name, (owner, cls)))
             self._builtin.pop(name, None)
         default = type_name(cls)
         if name != default:
             self._own_names[cls] = name
             if self._classes.get(default) is cls:
-                self._forget(default)
+                self._unregister(default)
         self._classes[name] = cls
 
-    def _forget(self, name: str) -> None:
+    def _unregister(self, name: str) -> None:
         """Remove what a class had under its default name, before it got its own."""
         del self._classes[name]
         for codec in self._builtin.pop(name, ()):
@@ -411,12 +411,12 @@ def _is_autogens(message: Any, name: str) -> bool:
     return type(message) is autogen_class(name)
 
 
-def _nothing() -> None:
+def _ignore() -> None:
     """The default for ``on_change``."""
 
 
 def _check(serializer: MessageSerializer[Any]) -> None:
-    """Raises SerializationError unless it says what it is for; AutoGen's protocol class returns None."""
+    """Raises SerializationError unless it has a type name and a content type; AutoGen's protocol class returns None."""
     for name, example in (("type_name", "the name of the message class"), ("data_content_type", "such as 'text/csv'")):
         value = getattr(serializer, name, None)
         if not isinstance(value, str) or not value:
@@ -426,12 +426,15 @@ def _check(serializer: MessageSerializer[Any]) -> None:
         check_text(f"{name} of {describe(type(serializer))}", value)
 
 
-def _passed_on(message: UnknownPayload, accepts: Accepts) -> tuple[str, str, bytes]:
+def _encode_unknown(message: UnknownPayload, accepts: Accepts) -> tuple[str, str, bytes]:
     """An UnknownPayload unchanged; a text is encoded as UTF-8.
 
     Raises SerializationError if it can't be sent, or if the receiver reads its type in other content types only.
     """
-    name, content_type = _named(message), check_text("an UnknownPayload's content type", message.data_content_type)
+    name, content_type = (
+        _checked_type_name(message),
+        check_text("an UnknownPayload's content type", message.data_content_type),
+    )
     readable = content_types.read_as(accepts, name)
     if readable and content_type not in readable:
         raise SerializationError(f"the receiver reads {name!r} as {', '.join(readable)}, and not as {content_type}")
@@ -442,11 +445,11 @@ def _passed_on(message: UnknownPayload, accepts: Accepts) -> tuple[str, str, byt
         raise SerializationError(f"the payload of an UnknownPayload {name!r} can't be sent: {error}") from error
 
 
-def _named(message: UnknownPayload) -> str:
+def _checked_type_name(message: UnknownPayload) -> str:
     return check_text("an UnknownPayload's type name", message.type_name)
 
 
-def _refuse(cls: type[Any]) -> NoReturn:
+def _raise_unserializable(cls: type[Any]) -> NoReturn:
     raise SerializationError(
         f"messages of class {describe(cls)} can't be serialized: make it a dataclass, a pydantic model or a Protobuf "
         "message, or give it a serializer with runtime.add_message_serializer(...) on both sides"

@@ -1,4 +1,4 @@
-"""Puts back what pydantic replaces when it dumps JSON: the values of secrets, and lone surrogates in keys."""
+"""Restores what pydantic replaces when it dumps JSON: the values of secrets, and lone surrogates in keys."""
 
 from __future__ import annotations
 

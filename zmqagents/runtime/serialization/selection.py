@@ -22,7 +22,7 @@ from zmqagents.runtime.serialization.values import VALUE_SERIALIZERS, ValueSeria
 
 
 class Codec(NamedTuple):
-    """One way to write and read one class."""
+    """How one class is written and read in one content type."""
 
     content_type: str
     write: Callable[[Any], bytes | LongText]
@@ -36,21 +36,21 @@ class Codec(NamedTuple):
         if isinstance(serializer, Serializer):
             return cls(serializer.data_content_type, serializer.write, serializer.read, serializer.fits)
         serialize, deserialize = serializer.serialize, serializer.deserialize
-        giver = f"{type(serializer).__name__}.serialize"
+        origin = f"{type(serializer).__name__}.serialize"
         return cls(
             serializer.data_content_type,
-            lambda message: as_bytes(serialize(message), giver),
+            lambda message: as_bytes(serialize(message), origin),
             lambda payload: deserialize(bytes(payload)),
         )
 
 
-def as_bytes(payload: object, giver: str) -> bytes:
-    """A payload from the user's code. Raises TypeError, naming ``giver``, if it is not bytes-like."""
+def as_bytes(payload: object, origin: str) -> bytes:
+    """A payload from the user's code. Raises TypeError, naming ``origin``, if it is not bytes-like."""
     if type(payload) is bytes:
         return payload
     if isinstance(payload, (bytes, bytearray, memoryview)):
         return bytes(memoryview(payload))  # a subclass may override bytes()
-    raise TypeError(f"{giver} gave {type(payload).__name__} instead of bytes")
+    raise TypeError(f"{origin} gave {type(payload).__name__} instead of bytes")
 
 
 def builtin_codecs(cls: type[Any]) -> tuple[Codec, ...]:

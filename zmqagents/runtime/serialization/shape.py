@@ -1,7 +1,7 @@
 """Shapes: how the values at one place of a message are written as plain data, and read back.
 
 A shape is compiled from a type annotation. ``dump`` converts a value to what JSON can represent. What this plain data
-doesn't tell goes into a *type table*: the class of each value that the annotation doesn't determine. ``load`` builds
+omits goes into a *type table*: the class of each value that the annotation doesn't determine. ``load`` builds
 the value from both, innermost first. ``exact`` tells whether the plain data alone would be enough.
 
 A type table mirrors the data::
@@ -29,12 +29,12 @@ Dumped = tuple[Any, TypeTable | None]
 
 
 # Pydantic lists all errors of a payload, and a hostile one can have millions.
-_MANY_ERRORS = 8
-_TEXT_LIMIT = 1000
+_MAX_LISTED_ERRORS = 8
+_MAX_TEXT_CHARS = 1000
 
 
 class UnfitError(ValueError):
-    """A value or a piece of data doesn't fit its place, to which ``path`` leads; it is extended on the way out."""
+    """A value or a piece of data doesn't fit its annotation. ``path`` locates it, and grows as the error propagates."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
@@ -153,11 +153,11 @@ def kind_of(value: Any) -> str:
 def bounded(error: BaseException) -> BaseException:
     """The error in a form that can be logged: short, and without pydantic's input values, which may be secrets."""
     if isinstance(error, ValidationError):
-        if error.error_count() > _MANY_ERRORS:
-            return UnfitError(f"{error.error_count():,} validation errors for {error.title[:_TEXT_LIMIT]}")
+        if error.error_count() > _MAX_LISTED_ERRORS:
+            return UnfitError(f"{error.error_count():,} validation errors for {error.title[:_MAX_TEXT_CHARS]}")
         lines = (f"{'.'.join(map(str, line['loc'])) or 'value'}: {line['msg']}" for line in error.errors())
         error = UnfitError(f"validation error for {error.title}: {'; '.join(lines)}")
     text = str(error)
-    if len(text) > _TEXT_LIMIT:
-        return UnfitError(f"{text[:_TEXT_LIMIT]} [...]")
+    if len(text) > _MAX_TEXT_CHARS:
+        return UnfitError(f"{text[:_MAX_TEXT_CHARS]} [...]")
     return error if text else UnfitError(type(error).__name__)

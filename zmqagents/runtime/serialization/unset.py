@@ -1,6 +1,6 @@
-"""Carries which fields of pydantic models were never set, so that ``exclude_unset`` works at the receiver.
+"""Records which fields of pydantic models were never set, so that ``exclude_unset`` works at the receiver.
 
-Their values are sent all the same: a default may come from a factory, and a peer in another language has no defaults.
+Their values are still sent: a default may come from a factory, and a peer in another language has no defaults.
 The *unset tree* mirrors the message: ``{"": [names of unset fields], field or position: tree}``.
 """
 
@@ -35,8 +35,8 @@ def _tree(value: Any) -> dict[str, Any]:
         if unset := [name for name in sent_fields(type(value)) if name not in given]:
             tree[_HERE] = unset
     for place, child in _places(value):
-        if type(child) not in _LEAVES and place != _HERE and (below := _tree(child)):
-            tree[str(place)] = below
+        if type(child) not in _LEAVES and place != _HERE and (subtree := _tree(child)):
+            tree[str(place)] = subtree
     return tree
 
 

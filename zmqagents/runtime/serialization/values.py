@@ -1,4 +1,4 @@
-"""Messages and replies without a class of their own: None, strings, numbers, bytes, lists, dictionaries.
+"""Messages and responses without a class of their own: None, strings, numbers, bytes, lists, dictionaries.
 
 AutoGen's in-process runtime lets handlers return these. They have reserved type names that all processes know, so
 records don't list them.

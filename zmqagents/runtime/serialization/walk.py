@@ -50,17 +50,17 @@ def find(value: Any, matches: Callable[[Any], object]) -> list[str] | None:
 def mentions(annotation: Any, matches: Callable[[type[Any]], bool]) -> bool:
     """Whether a class that matches occurs in the annotation, in its metadata, or in the fields of its classes."""
     seen: dict[int, Any] = {}  # the values keep their ids from being reused
-    waiting = [annotation]
-    while waiting:
-        node = waiting.pop()
+    pending = [annotation]
+    while pending:
+        node = pending.pop()
         if id(node) in seen:
             continue
         seen[id(node)] = node
         if matches(node if is_class(node) else type(node)):
             return True
-        waiting += [get_origin(node), unwrap(node)[0], alias_value(node), *get_args(node)]
+        pending += [get_origin(node), unwrap(node)[0], alias_value(node), *get_args(node)]
         if is_class(node):
-            waiting += _field_types(node)
+            pending += _field_types(node)
     return False
 
 

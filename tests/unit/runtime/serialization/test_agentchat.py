@@ -144,7 +144,7 @@ def test_agentchat_message_arrives_equal_and_of_the_same_classes(message: Any) -
     assert classes_in(received) == classes_in(message)
 
 
-def test_these_are_all_the_messages_that_agentchat_has() -> None:
+def test_every_agentchat_message_class_is_covered() -> None:
     defined = {
         cls
         for module in (agentchat, events)
@@ -170,7 +170,7 @@ def test_image_in_an_agentchat_message_keeps_its_pixels() -> None:
     assert received[1].image.tobytes() == image.image.tobytes()
 
 
-def test_memory_content_keeps_an_image_apart_from_a_dictionary() -> None:
+def test_memory_content_distinguishes_an_image_from_a_dictionary() -> None:
     image = Image(PILImage.new("RGB", (3, 2), (9, 8, 7)))
     message = MemoryQueryEvent(source="a", content=[MemoryContent(content=image, mime_type=MemoryMimeType.IMAGE)])
     received = round_trip(message).content[0]

@@ -1,4 +1,4 @@
-"""Dataclasses through the registry: what comes out is equal, of the same classes, and plain JSON where that does."""
+"""Dataclasses through the registry: they arrive equal, with their classes, and as plain JSON where that suffices."""
 
 from __future__ import annotations
 
@@ -382,12 +382,12 @@ def test_class_that_needs_an_initvar_is_refused_when_it_is_sent() -> None:
         PayloadRegistry().encode(NeedsInitVar("x", "y"), {})
 
 
-def test_value_that_contradicts_its_annotation_is_refused_when_it_is_sent() -> None:
+def test_inconvertible_value_is_refused_when_it_is_sent() -> None:
     with pytest.raises(SerializationError, match=r"children\.\[1\]: declared .*Child, holds .*Pet"):
         PayloadRegistry().encode(Family(Child("a"), [Child("b"), Pet("c")]), {})  # type: ignore[list-item]
 
 
-def test_object_that_is_no_data_is_refused_with_its_place_when_it_is_sent() -> None:
+def test_object_that_is_no_data_is_refused_with_its_path_when_it_is_sent() -> None:
     with pytest.raises(SerializationError, match=r"table\.\['x'\]: holds object"):
         PayloadRegistry().encode(Loose(1, table={"x": object()}), {})
 

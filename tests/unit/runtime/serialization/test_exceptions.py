@@ -43,11 +43,11 @@ STEERING = (KeyboardInterrupt, SystemExit, GeneratorExit, StopIteration, StopAsy
 
 
 class ShopError(Exception):
-    """A user's own."""
+    """A user's exception."""
 
 
 class PickyError(Exception):
-    """A user's own, which can't be made from what it keeps."""
+    """A user's exception that can't be rebuilt from its ``args``."""
 
     def __new__(cls, *args: Any) -> Self:
         if args:
@@ -56,7 +56,7 @@ class PickyError(Exception):
 
 
 def raised(error: BaseException, cause: BaseException) -> BaseException:
-    """The error as it is once it was raised, and its cause before."""
+    """The error with a traceback, as if raised after its cause."""
     try:
         try:
             raise cause
@@ -66,8 +66,8 @@ def raised(error: BaseException, cause: BaseException) -> BaseException:
         return caught
 
 
-def there_and_back(error: BaseException, *registered: type[BaseException], max_bytes: int = MAX_DETAIL_BYTES) -> Any:
-    """What an exception is on the other side."""
+def round_trip(error: BaseException, *registered: type[BaseException], max_bytes: int = MAX_DETAIL_BYTES) -> Any:
+    """The exception as its receiver decodes it."""
     frame = ExceptionRegistry().encode(7, ErrorCode.RAISED, error, max_bytes)
     assert frame.call_id == 7
     assert len(frame.payload) <= max_bytes
@@ -75,12 +75,12 @@ def there_and_back(error: BaseException, *registered: type[BaseException], max_b
 
 
 def hostile(name: str, **detail: Any) -> BaseException:
-    """What a registry makes of that name and that detail."""
+    """The exception that a registry decodes from that name and detail."""
     frame = Error(7, ErrorCode.RAISED, name, "text", json.dumps(detail).encode())
     return ExceptionRegistry().decode(frame, "mallory")
 
 
-def made(cls: type[BaseException]) -> BaseException | None:
+def blank_instance(cls: type[BaseException]) -> BaseException | None:
     """An instance without a text, where the class allows that."""
     try:
         return cls()
@@ -88,15 +88,17 @@ def made(cls: type[BaseException]) -> BaseException | None:
         return None
 
 
-@pytest.mark.parametrize("cls", [cls for cls in EXCEPTIONS if made(cls) is not None], ids=lambda cls: cls.__name__)
-def test_exception_without_a_text_keeps_its_class_unless_it_steers_programs(cls: type[BaseException]) -> None:
-    error = there_and_back(cls())
+@pytest.mark.parametrize(
+    "cls", [cls for cls in EXCEPTIONS if blank_instance(cls) is not None], ids=lambda cls: cls.__name__
+)
+def test_exception_without_a_text_keeps_its_class_unless_it_is_for_control_flow(cls: type[BaseException]) -> None:
+    error = round_trip(cls())
     assert type(error) is (RemoteCallError if issubclass(cls, STEERING) else cls)
 
 
 def test_users_exception_keeps_its_class_only_where_that_is_registered() -> None:
-    assert type(there_and_back(ShopError("sold out"), ShopError)) is ShopError
-    error = there_and_back(ShopError("sold out"))
+    assert type(round_trip(ShopError("sold out"), ShopError)) is ShopError
+    error = round_trip(ShopError("sold out"))
     assert isinstance(error, RemoteCallError)
     assert (error.type_name.rpartition(".")[2], error.message, error.peer) == ("ShopError", "sold out", "node-1")
 
@@ -105,49 +107,49 @@ def test_users_exception_keeps_its_class_only_where_that_is_registered() -> None
     "cls", [ToolException, InvalidToolArgumentsException, ToolExecutionException, ToolNotFoundException]
 )
 def test_exception_of_a_tool_agent_keeps_its_class(cls: type[ToolException]) -> None:
-    error = there_and_back(cls("7", "which?", "tool"))
+    error = round_trip(cls("7", "which?", "tool"))
 
     assert type(error) is cls
     assert vars(error) == {"call_id": "7", "content": "which?", "name": "tool"}
 
 
-def test_own_exception_keeps_its_figures() -> None:
-    error = there_and_back(MessageTooLargeError(5, 3))
+def test_own_exception_keeps_its_attributes() -> None:
+    error = round_trip(MessageTooLargeError(5, 3))
     assert type(error) is MessageTooLargeError
     assert (error.size_bytes, error.limit_bytes, str(error)) == (5, 3, str(MessageTooLargeError(5, 3)))
 
 
 @pytest.mark.parametrize("cls", [SystemExit, type("Exit", (SystemExit,), {}), int, "ValueError"])
-def test_what_would_end_its_reader_or_is_no_exception_class_cannot_be_registered(cls: Any) -> None:
+def test_control_flow_exceptions_and_other_objects_cannot_be_registered(cls: Any) -> None:
     with pytest.raises(errors.ConfigError, match="can't cross"):
         ExceptionRegistry([cls])
 
 
-def test_class_that_refuses_to_be_made_again_comes_as_remote_call_error() -> None:
+def test_class_that_cannot_be_rebuilt_arrives_as_remote_call_error() -> None:
     error = PickyError()
     error.args = ("x",)
-    assert isinstance(there_and_back(error, PickyError), RemoteCallError)
+    assert isinstance(round_trip(error, PickyError), RemoteCallError)
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="ExceptionGroup is Python 3.11's")
-def test_exception_group_comes_with_the_tracebacks_of_its_members() -> None:
+def test_exception_group_arrives_with_the_tracebacks_of_its_members() -> None:
     group: Any = vars(builtins)["ExceptionGroup"]
-    error = there_and_back(group("several", [ValueError("one"), KeyError("two")]))
+    error = round_trip(group("several", [ValueError("one"), KeyError("two")]))
     assert isinstance(error, RemoteCallError)
     assert "ValueError: one" in (error.remote_traceback or "")
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="notes are Python 3.11's")
-def test_notes_are_kept() -> None:
+def test_notes_are_preserved() -> None:
     error: Any = ValueError("x")
     error.add_note("look here")
-    assert "look here" in there_and_back(error).__notes__
+    assert "look here" in round_trip(error).__notes__
 
 
-def test_what_json_cannot_carry_of_the_attributes_is_left_out_and_the_rest_kept() -> None:
+def test_only_attributes_that_json_cannot_represent_are_omitted() -> None:
     error = ShopError("x")
     error.order, error.handle = 7, object()  # type: ignore[attr-defined]
-    copy = there_and_back(error, ShopError)
+    copy = round_trip(error, ShopError)
     assert copy.order == 7
     assert not hasattr(copy, "handle")
 
@@ -155,12 +157,12 @@ def test_what_json_cannot_carry_of_the_attributes_is_left_out_and_the_rest_kept(
 @pytest.mark.parametrize("max_bytes", [10, 100, 1_000, 10_000])
 @pytest.mark.parametrize("text", ["x" * 100_000, "ü\U0001f600" * 50_000], ids=["ascii", "wide"])
 def test_detail_fits_the_limit_and_the_class_survives(text: str, max_bytes: int) -> None:
-    error = there_and_back(ValueError(text), max_bytes=max_bytes)
+    error = round_trip(ValueError(text), max_bytes=max_bytes)
     assert type(error) is ValueError
     assert str(error) == text[:MAX_TEXT_CHARS]
 
 
-def test_end_of_a_long_traceback_is_kept() -> None:
+def test_long_traceback_is_truncated_at_its_start() -> None:
     def dig(depth: int) -> None:
         if not depth:
             raise ValueError("at the bottom")
@@ -168,12 +170,12 @@ def test_end_of_a_long_traceback_is_kept() -> None:
 
     with pytest.raises(ValueError, match="bottom") as raised:
         dig(300)
-    error = there_and_back(raised.value, max_bytes=20_000)
+    error = round_trip(raised.value, max_bytes=20_000)
     assert "at the bottom" in str(error.__cause__)
 
 
 @pytest.mark.parametrize("text", ["x" * 10_000_000, "line\n" * 2_000_000], ids=["one line", "lines"])
-def test_long_text_leaves_the_place_in_the_traceback_and_is_never_copied_whole(text: str) -> None:
+def test_long_text_is_truncated_and_the_traceback_still_shows_the_location(text: str) -> None:
     error = raised(ValueError(text), ShopError(text))
     tracemalloc.start()
     try:
@@ -188,10 +190,10 @@ def test_long_text_leaves_the_place_in_the_traceback_and_is_never_copied_whole(t
 
 
 @pytest.mark.parametrize("value", [b"x" * 2_000_000, ["x" * 1_000] * 2_000, {"x": [1] * 2_000_000}])
-def test_attribute_that_is_too_large_is_left_out_and_the_rest_kept(value: Any) -> None:
+def test_only_the_oversized_attribute_is_omitted(value: Any) -> None:
     error = ShopError("x")
     error.order, error.data = 7, value  # type: ignore[attr-defined]
-    assert vars(there_and_back(error, ShopError)) == {"order": 7}
+    assert vars(round_trip(error, ShopError)) == {"order": 7}
 
 
 class SoldOutError(ShopError, KeyError):
@@ -205,8 +207,8 @@ class MissingFileError(FileNotFoundError):
 def relayed(error, relays, *registered):
     """The exception behind processes that have registered nothing."""
     for _ in range(relays):
-        error = there_and_back(error)
-    return there_and_back(error, *registered)
+        error = round_trip(error)
+    return round_trip(error, *registered)
 
 
 @pytest.mark.parametrize("relays", [0, 2])
@@ -232,7 +234,7 @@ class TestBaseClasses:
         assert isinstance(error, RemoteCallError)
         assert [(line["type"], line["loc"]) for line in error.errors()] == [("int_parsing", (0,))]
 
-    def test_base_that_cannot_be_built_gives_way_to_the_next(self, relays):
+    def test_base_that_cannot_be_built_is_skipped(self, relays):
         sent = type("Fussy", (PickyError, ValueError), {})()
         sent.args = ("x",)
         assert isinstance(relayed(sent, relays, PickyError), ValueError)
@@ -247,7 +249,7 @@ class TestBaseClasses:
 
 
 def test_base_classes_survive_when_the_detail_is_shortened():
-    assert isinstance(there_and_back(SoldOutError("x" * 100_000), max_bytes=1_000), KeyError)
+    assert isinstance(round_trip(SoldOutError("x" * 100_000), max_bytes=1_000), KeyError)
 
 
 # -- hostile ---------------------------------------------------------------------------------------------------------
@@ -256,7 +258,7 @@ def test_base_classes_survive_when_the_detail_is_shortened():
 @pytest.mark.parametrize(
     "name", ["os.system", "subprocess.CalledProcessError", "eval", "int", "builtins.eval", "", "."]
 )
-def test_name_that_is_not_registered_is_a_text_and_nothing_more(name: str) -> None:
+def test_unregistered_name_is_never_resolved(name: str) -> None:
     loaded = set(sys.modules)
     error = hostile(name, args=["rm -rf /"])
     assert isinstance(error, RemoteCallError)
@@ -265,7 +267,7 @@ def test_name_that_is_not_registered_is_a_text_and_nothing_more(name: str) -> No
 
 
 @pytest.mark.parametrize("cls", [*STEERING, asyncio.CancelledError])
-def test_exception_that_would_steer_this_program_is_not_raised(cls: type[BaseException]) -> None:
+def test_control_flow_exception_is_not_raised(cls: type[BaseException]) -> None:
     assert isinstance(hostile(f"{cls.__module__}.{cls.__name__}", args=[]), RemoteCallError)
 
 
@@ -285,7 +287,7 @@ def test_exception_that_would_steer_this_program_is_not_raised(cls: type[BaseExc
     ],
 )
 @pytest.mark.parametrize("name", ["ValueError", "OSError", "UnicodeDecodeError", "ImportError", "KeyError", "a.B"])
-def test_detail_that_makes_no_sense_still_gives_an_exception(name: str, detail: dict[str, Any]) -> None:
+def test_invalid_detail_still_gives_an_exception(name: str, detail: dict[str, Any]) -> None:
     error = hostile(name, **detail)
     assert isinstance(error, Exception)
     assert isinstance(str(error), str)
@@ -316,15 +318,15 @@ def test_detail_that_is_no_json_object_still_gives_an_exception(payload: bytes) 
         (99, RemoteCallError, "why"),
     ],
 )
-def test_code_of_an_error_frame_says_what_the_call_ends_with(code: int, cls: type[BaseException], text: str) -> None:
+def test_error_code_determines_the_exception(code: int, cls: type[BaseException], text: str) -> None:
     error = from_wire(ExceptionRegistry(), Error(7, code, "", "why", b""), "worker/a", "node-1")
     assert type(error) is cls
     assert text in str(error)
 
 
 def test_remote_exceptions_of_the_delivery_itself_keep_their_class() -> None:
-    assert type(there_and_back(PeerLost("gone"))) is PeerLost
-    assert type(there_and_back(CantHandleException("not me"))) is CantHandleException
+    assert type(round_trip(PeerLost("gone"))) is PeerLost
+    assert type(round_trip(CantHandleException("not me"))) is CantHandleException
 
 
 @pytest.mark.parametrize(

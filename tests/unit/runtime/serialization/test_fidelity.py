@@ -243,7 +243,7 @@ def test_class_of_autogen_needs_no_registration_unless_the_caller_has_no_classes
     assert type(PayloadRegistry().decode_response(*encoded, UnknownPayload("Ask", JSON, b"{}"))) is UnknownPayload
 
 
-def test_class_of_autogen_does_not_take_the_place_of_a_namesake():
+def test_class_of_autogen_does_not_replace_a_namesake():
     own = make_dataclass("UserMessage", [("content", str), ("source", str)])("hi", "me")
     receiver, encoded = PayloadRegistry(), PayloadRegistry().encode(own, {})
     receiver.decode(*PayloadRegistry().encode(UserMessage(content="hi", source="me"), {}))

@@ -1,4 +1,4 @@
-"""A text so long that its JSON is written and read piece by piece."""
+"""A text so long that its JSON is written and read in fragments."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from zmqagents.runtime.serialization.large_json import LONG
 from zmqagents.runtime.serialization.long_text import LongText
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
-PIECE_BYTES = 99_991  # a prime, so that texts are cut everywhere
+FRAGMENT_BYTES = 99_991  # a prime, so that texts are cut everywhere
 
 
 @dataclass
@@ -39,10 +39,10 @@ def registry() -> PayloadRegistry:
 
 
 def received(registry: PayloadRegistry, name: str, payload: MessagePayload) -> MessagePayload:
-    """The payload as its receiver has put it together."""
+    """The payload as its receiver has assembled it."""
     gathering = registry.gather(Reply(1, name, "application/json", b""), len(payload))
-    for start in range(0, len(payload), PIECE_BYTES):
-        gathering.write(payload[start : start + PIECE_BYTES])
+    for start in range(0, len(payload), FRAGMENT_BYTES):
+        gathering.write(payload[start : start + FRAGMENT_BYTES])
     return gathering.getvalue()
 
 
@@ -63,9 +63,7 @@ def long(text: str) -> str:
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_message_with_a_long_text_is_read_as_it_was_and_its_json_is_as_ever(
-    registry: PayloadRegistry, message: Page | Bare
-) -> None:
+def test_message_with_a_long_text_round_trips_as_ordinary_json(registry: PayloadRegistry, message: Page | Bare) -> None:
     name, content_type, payload = registry.encode(message, {})
     arrived = received(registry, name, payload)
     assert type(payload) is type(arrived) is LongText
@@ -90,9 +88,7 @@ def test_message_with_a_long_text_is_read_as_it_was_and_its_json_is_as_ever(
     ],
     ids=lambda text: text[:16] + text[-16:],
 )
-def test_json_that_others_write_is_kept_and_read_as_if_it_had_come_at_once(
-    registry: PayloadRegistry, text: str
-) -> None:
+def test_foreign_json_is_preserved_and_read_as_if_unfragmented(registry: PayloadRegistry, text: str) -> None:
     payload = text.encode()
     arrived = received(registry, "Bare", payload)
     assert bytes(arrived) == payload
@@ -111,7 +107,7 @@ def test_long_text_with_a_lone_surrogate_arrives(registry: PayloadRegistry) -> N
     assert registry.decode(*registry.encode(message, {})) == message
 
 
-def test_class_that_is_read_by_other_means_gets_the_bytes(registry: PayloadRegistry) -> None:
+def test_class_with_another_reader_gets_the_bytes(registry: PayloadRegistry) -> None:
     name, content_type, payload = registry.encode(Bare(long("a")), {})
     unknown = PayloadRegistry().decode("Nobody's", content_type, payload)
     assert unknown == UnknownPayload("Nobody's", content_type, bytes(payload))

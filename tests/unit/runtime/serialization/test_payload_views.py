@@ -86,7 +86,7 @@ def test_message_is_read_from_a_view_as_from_bytes(message: Any, serializer: Any
     assert received == registry.decode(name, content_type, payload)
 
 
-def test_bytes_that_are_read_from_a_view_are_copies_of_their_own() -> None:
+def test_bytes_that_are_read_from_a_view_are_copied() -> None:
     memory = bytearray(JsonSerializer(Flat).serialize(Flat(TEXT)))
 
     received = PayloadRegistry()

@@ -260,7 +260,7 @@ def test_model_is_written_as_the_text_that_autogen_writes() -> None:
     assert payload == message.model_dump_json().encode()
 
 
-def test_model_that_reads_and_writes_a_field_in_its_own_way_still_does() -> None:
+def test_custom_field_serializer_and_validator_are_used() -> None:
     message = OwnWay(encoded=base64.b64encode(b"\xff"), packed=base64.b85encode(b"\xfe").decode())
     assert message.packed == b"\xfe"
     received, _ = round_trip(message)
@@ -273,7 +273,7 @@ def test_model_with_a_serializer_of_its_own_is_left_to_it() -> None:
     assert content_type == content_types.JSON
 
 
-def test_excluded_field_stays_here() -> None:
+def test_excluded_field_is_not_sent() -> None:
     message = Secretive(name="n", password="geheim", figure=Square(side=1))
     _, _, payload = PayloadRegistry().encode(message, {})
     assert b"geheim" not in bytes(payload)
@@ -324,7 +324,7 @@ def test_class_that_is_none_of_the_declared_ones_is_refused() -> None:
         registry.decode("Open", content_types.TAGGED_JSON, json.dumps(payload).encode())
 
 
-def test_class_of_another_module_with_the_same_name_is_found_below_the_declared_one() -> None:
+def test_class_of_another_module_with_the_same_name_is_found_among_subclasses() -> None:
     registry = PayloadRegistry()
     registry.add_class(Open)
     payload = {

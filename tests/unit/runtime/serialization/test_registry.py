@@ -208,7 +208,7 @@ class TestCustomSerializers:
         assert isinstance(caught.value.__cause__, ValueError)
 
     @pytest.mark.parametrize("like_bytes", [bytearray(b"plain"), memoryview(b"p-l-a-i-n")[::2]], ids=["array", "view"])
-    def test_what_a_custom_serializer_gives_is_made_bytes(self, like_bytes: Any) -> None:
+    def test_output_of_a_custom_serializer_is_converted_to_bytes(self, like_bytes: Any) -> None:
         class Lax(PlainSerializer):
             def serialize(self, _: Plain) -> Any:
                 return like_bytes
@@ -218,7 +218,7 @@ class TestCustomSerializers:
         payload = registry.encode(Plain(), {})[2]
         assert (type(payload), payload) == (bytes, b"plain")
 
-    def test_custom_serializer_that_gives_no_bytes_is_named(self) -> None:
+    def test_custom_serializer_that_returns_no_bytes_is_named(self) -> None:
         class Textual(PlainSerializer):
             def serialize(self, _: Plain) -> Any:
                 return "plain"
@@ -228,7 +228,7 @@ class TestCustomSerializers:
         with pytest.raises(SerializationError, match=r"Textual\.serialize gave str instead of bytes"):
             registry.encode(Plain(), {})
 
-    def test_autogens_own_serializers_are_taken_for_the_class(self) -> None:
+    def test_autogens_own_serializers_only_register_the_class(self) -> None:
         registry = PayloadRegistry()
         registry.add(try_get_known_serializers_for_type(Message))
         registry.add(try_get_known_serializers_for_type(Reply))
@@ -247,7 +247,7 @@ class TestRecord:
         registry.add_class(Whole)
         assert registry.readable() == {"Message": (JSON, TAGGED_JSON), "Whole": (JSON, TAGGED_JSON)}
 
-    def test_change_is_told_when_readable_changes_and_only_then(self) -> None:
+    def test_on_change_is_called_only_when_readable_changes(self) -> None:
         registry = PayloadRegistry()
         told: list[dict[str, tuple[str, ...]]] = []
         registry.on_change = lambda: told.append(registry.readable())
@@ -268,7 +268,7 @@ class TestRecord:
         registry.readable()["x"] = ()
         assert registry.readable() == {}
 
-    def test_handler_class_adds_request_and_reply_types(self) -> None:
+    def test_handler_class_adds_request_and_response_types(self) -> None:
         registry = PayloadRegistry()
         registry.add_handler_class(Worker)
         assert set(registry.readable()) == {"Whole", "Reply", "FunctionCall", "Message", "Part"}
@@ -294,7 +294,7 @@ class TestRecord:
 
 class TestRefusals:
     @pytest.mark.parametrize("message", [Plain(), object(), {1, 2}.__iter__(), Exception("x")])
-    def test_class_that_nobody_can_serialize_is_refused_with_what_to_do(self, message: Any) -> None:
+    def test_unserializable_class_is_refused_with_advice(self, message: Any) -> None:
         with pytest.raises(
             SerializationError, match=r"can't be serialized: make it a dataclass.*add_message_serializer"
         ) as caught:

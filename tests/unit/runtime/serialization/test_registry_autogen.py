@@ -95,7 +95,7 @@ def test_installing_again_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("cls", [Flat, Model])
-def test_class_that_autogen_can_do_keeps_autogens_serializer(cls: type) -> None:
+def test_class_that_autogen_supports_keeps_autogens_serializer(cls: type) -> None:
     (serializer,) = autogen_core.try_get_known_serializers_for_type(cls)
     assert type(serializer).__module__ == "autogen_core._serialization"
 
@@ -113,7 +113,7 @@ def test_plain_value_gets_a_serializer(cls: Any, expected: list[tuple[str, str]]
     assert found(cls) == expected
 
 
-def test_class_that_nobody_can_serialize_has_none_as_before() -> None:
+def test_unserializable_class_still_has_no_serializer() -> None:
     assert found(Unserializable) == []
 
 
@@ -151,7 +151,7 @@ async def test_message_that_can_not_be_written_is_still_delivered_in_process_by_
     await runtime.stop_when_idle()
 
 
-def test_what_the_extension_finds_registers_the_class_with_our_registry() -> None:
+def test_serializer_from_the_extension_registers_its_class() -> None:
     registry = PayloadRegistry()
     for cls in (Nested, Flat, str, list):
         registry.add(autogen_core.try_get_known_serializers_for_type(cls))

@@ -96,7 +96,7 @@ def test_two_definitions_of_one_local_class_are_an_error() -> None:
         registry.add_class(define())
 
 
-def test_class_defined_anew_takes_the_place_of_the_former(new_module: NewModule) -> None:
+def test_redefined_class_replaces_the_former(new_module: NewModule) -> None:
     module = new_module("notebook", "Order")
     registry = PayloadRegistry()
     registry.add_class(module.Order)
@@ -106,7 +106,7 @@ def test_class_defined_anew_takes_the_place_of_the_former(new_module: NewModule)
     assert registry.decode(*registry.encode(module.Order(5), {})) == module.Order(5)
 
 
-def test_explicit_type_name_keeps_two_classes_apart(new_module: NewModule) -> None:
+def test_explicit_type_name_distinguishes_two_classes(new_module: NewModule) -> None:
     one, two = new_module("shop", "Order").Order, new_module("bank", "Order").Order
     registry = PayloadRegistry()
     registry.add(JsonSerializer(two, type_name="bank.Order"))
@@ -129,7 +129,7 @@ def test_explicit_type_name_given_late_frees_the_default_one(new_module: NewModu
         assert registry.decode(*registry.encode(message, {})) == message
 
 
-def test_other_serializers_of_a_renamed_class_go_under_its_name(new_module: NewModule) -> None:
+def test_other_serializers_of_a_renamed_class_use_its_name(new_module: NewModule) -> None:
     two = new_module("bank", "Order").Order
     registry = PayloadRegistry()
     registry.add(JsonSerializer(two, type_name="bank.Order"))
@@ -164,7 +164,7 @@ def test_class_in_a_module_without_messages_of_this_process_is_not_found(new_mod
     assert registry.decode("Order", JSON, b"{}") == UnknownPayload("Order", JSON, b"{}")
 
 
-def test_parametrized_model_is_found_below_its_generic_one() -> None:
+def test_parametrized_model_is_found_through_its_generic_model() -> None:
     message = Envelope[Greeting](content=Greeting("x"))
     name, content_type, payload = PayloadRegistry().encode(message, {})
     assert name == "Envelope[Greeting]"
@@ -183,7 +183,7 @@ def test_name_of_no_message_class_gives_an_unknown_payload(name: str) -> None:
     assert registry.decode(name, JSON, b"{}") == UnknownPayload(name, JSON, b"{}")
 
 
-def test_content_type_that_nobody_added_gives_an_unknown_payload() -> None:
+def test_unregistered_content_type_gives_an_unknown_payload() -> None:
     registry = PayloadRegistry()
     registry.add_class(Greeting)
     assert registry.decode("Greeting", CBOR, b"x") == UnknownPayload("Greeting", CBOR, b"x")
@@ -231,7 +231,7 @@ def test_nothing_is_imported_because_of_a_payload() -> None:
     assert set(sys.modules) == loaded
 
 
-def test_class_found_by_a_payload_opens_no_further_module(new_module: NewModule) -> None:
+def test_class_found_by_a_payload_adds_no_module_to_the_search(new_module: NewModule) -> None:
     shop, library = new_module("shop", "Item"), new_module("library", "Shared", "Internal")
     shop.Shared = library.Shared
     registry = PayloadRegistry()

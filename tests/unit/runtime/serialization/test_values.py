@@ -1,4 +1,4 @@
-"""Messages and replies that are plain values."""
+"""Messages and responses that are plain values."""
 
 from __future__ import annotations
 

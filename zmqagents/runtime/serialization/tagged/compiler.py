@@ -84,14 +84,14 @@ _instances: dict[tuple[type[Any], bool], Instance] = {}
 
 def instance_of(cls: type[Any], *, in_model: bool = False) -> Instance:
     """How instances of a dataclass or pydantic model are written and read."""
-    made = _instances.get((cls, in_model))
-    if made is None:
+    instance = _instances.get((cls, in_model))
+    if instance is None:
         _known[class_key(cls)] = cls
-        made = _instances[cls, in_model] = _make_instance(cls, in_model=in_model)
-    return made
+        instance = _instances[cls, in_model] = _compile_instance(cls, in_model=in_model)
+    return instance
 
 
-def _make_instance(cls: type[Any], *, in_model: bool) -> Instance:
+def _compile_instance(cls: type[Any], *, in_model: bool) -> Instance:
     if not issubclass(cls, BaseModel):
         hints = dataclass_annotations(cls)
         return DataclassInstance(cls, {name: shape_of(hint, in_model=in_model) for name, hint in hints.items()})
@@ -267,5 +267,5 @@ def _any_shape() -> AnyShape:
 
 
 def _mentions(annotation: Any, alias: Any) -> bool:
-    """Whether a type alias stands within its own value."""
+    """Whether a type alias occurs in its own value."""
     return annotation is alias or any(_mentions(arg, alias) for arg in get_args(annotation))

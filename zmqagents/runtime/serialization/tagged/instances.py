@@ -142,7 +142,7 @@ class DataclassInstance:
         else:
             instance = self._cls(**values)
         for name, item in late.items():
-            object.__setattr__(instance, name, item)  # the only way for a frozen dataclass
+            object.__setattr__(instance, name, item)  # also works for a frozen dataclass
         return instance
 
     def _rebuild(self, values: dict[str, Any]) -> Any:
@@ -168,7 +168,9 @@ class ModelInstance:
         self._has_secrets = declares_secret(cls)
         self._by_name = has_shadowing_alias(cls)
         self._reads_own_json = reads_own_json(cls) and not any(has_serializer(cls, name) for name in open_fields)
-        self._built_here = [name for name in open_fields if mentions(cls.model_fields[name].annotation, changes_fields)]
+        self._rebuilt_fields = [
+            name for name in open_fields if mentions(cls.model_fields[name].annotation, changes_fields)
+        ]
 
     def exact(self, value: Any) -> bool:
         for name, shape in self._shapes(value).items():
@@ -179,11 +181,11 @@ class ModelInstance:
     def dump(self, value: Any, *, binary: bool) -> tuple[Any, dict[str, Any]]:
         shapes = self._shapes(value)
         data, tables = dump_parts(_present(shapes, value), binary=binary)
-        return dump_model(value, leaving_out=set(shapes), has_secrets=self._has_secrets) | data, tables
+        return dump_model(value, exclude=set(shapes), has_secrets=self._has_secrets) | data, tables
 
     def load(self, data: Any, tables: dict[str, Any]) -> Any:
         is_restoring = _restoring.get()
-        shapes = {name: self._open[name] for name in self._built_here} if is_restoring else {}
+        shapes = {name: self._open[name] for name in self._rebuilt_fields} if is_restoring else {}
         if tables or shapes:
             _check_fields(self._cls, data)
             for name in tables:
@@ -210,30 +212,30 @@ class RootInstance:
         self._cls = cls
         self._root = root
         self._has_secrets = declares_secret(cls)
-        self._built_here = not root.closed and mentions(cls, changes_fields)
+        self._rebuilds_root = not root.closed and mentions(cls, changes_fields)
 
     def exact(self, value: Any) -> bool:
         return self._root.closed or self._root.exact(value.root)
 
     def dump(self, value: Any, *, binary: bool) -> tuple[Any, dict[str, Any]]:
         if self._root.closed:
-            return dump_model(value, leaving_out=None, has_secrets=self._has_secrets), {}
+            return dump_model(value, exclude=None, has_secrets=self._has_secrets), {}
         data, table = self._root.dump(value.root, binary=binary)
         return data, {} if table is None else {"root": table}
 
     def load(self, data: Any, tables: dict[str, Any]) -> Any:
         table = tables.get("root")
-        is_plain = table is None and not (self._built_here and _restoring.get())
+        is_plain = table is None and not (self._rebuilds_root and _restoring.get())
         return build_model(self._cls, data if is_plain else self._root.load(data, table))
 
 
 Instance: TypeAlias = DataclassInstance | ModelInstance | RootInstance
 
 
-def dump_model(value: BaseModel, *, leaving_out: set[str] | None, has_secrets: bool) -> Any:
+def dump_model(value: BaseModel, *, exclude: set[str] | None, has_secrets: bool) -> Any:
     """A model as pydantic dumps it: by field name and without computed fields, so that it can be validated again."""
     dump = partial(
-        value.model_dump, round_trip=True, by_alias=False, exclude=leaving_out, warnings=False, fallback=plain_value
+        value.model_dump, round_trip=True, by_alias=False, exclude=exclude, warnings=False, fallback=plain_value
     )
     return dump_revealed(dump, has_secrets=has_secrets)
 

@@ -25,7 +25,7 @@ NATIVE: frozenset[type] = frozenset({str, int, bool, NoneType})
 """What JSON can always represent directly."""
 
 STANDARD = (datetime.datetime, datetime.date, datetime.time, datetime.timedelta, uuid.UUID, decimal.Decimal)
-"""What may also stand where the annotation says Any."""
+"""The standard types that are also allowed in a field of type Any."""
 
 _STANDARD_KEYS = tuple(map(class_key, STANDARD))
 _MAX_EXACT_INT = 2**53  # in a float
