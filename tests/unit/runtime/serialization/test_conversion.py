@@ -50,6 +50,8 @@ def holding(annotation, value):
         (dict[str, int], {17: 1}, {"17": 1}),
         (dict[int, Status], {"17": "paid"}, {17: Status.PAID}),
         (dict[UUID, int], {str(ID): 1}, {ID: 1}),
+        (list[int], range(2), [0, 1]),
+        (dict[str, Any], Line(Decimal(3)), {"price": Decimal(3), "more": None}),
         (list[Line], [Line(3)], [Line(Decimal(3))]),
         (tuple[Status, Any], ("paid", {1, 2}), (Status.PAID, {1, 2})),
         (dict[str, Any], {7: (b"x",)}, {"7": (b"x",)}),

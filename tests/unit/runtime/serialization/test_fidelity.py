@@ -166,7 +166,7 @@ def test_bare_value_arrives_equal(value):
     [
         (str, None),
         (str, b"x"),
-        (list[int], range(2)),
+        (list[str], "ab"),
         (Pair, Pair((1,))),
         (str, "\ud83d\ude00"),
     ],

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import fields, is_dataclass
 from itertools import count, repeat
 from typing import Any
 
@@ -83,7 +84,8 @@ class ArrayShape(Shape):
         return kind([shape.load(item, tables.get(str(index))) for index, shape, item in parts])
 
     def convert(self, value: Any) -> Any:
-        if not _is_array(value) or not self._has_length(value):
+        is_collection = isinstance(value, Collection) and not isinstance(value, (str, bytes, bytearray, Mapping))
+        if not is_collection or not self._has_length(value):
             return value
         return KINDS[self.key_of(value)](
             shape.convert(item) for shape, item in zip(self._shapes(), value, strict=False)
@@ -149,6 +151,8 @@ class DictShape(Shape):
         return loaded if self._kind is dict else self._kind(loaded)
 
     def convert(self, value: Any) -> Any:
+        if is_dataclass(value):
+            value = {field.name: getattr(value, field.name) for field in fields(value)}
         if not self.accepts(value):
             return value
         converted = {self._convert_key(key): self._value.convert(item) for key, item in value.items()}
@@ -161,7 +165,9 @@ class DictShape(Shape):
             return self._key.convert(key)
         except ValueError:  # the keys of a JSON object are strings: 7 becomes "7", and "7" is read as 7
             [text] = json.decode(json.encode({key: None}))
-            return self._key.convert(json.decode(text) if isinstance(key, str) else text)
+            if isinstance(self._key, NativeShape) and self._key.cls is str:
+                return text
+            return self._key.convert(json.decode(text))
 
     def _has_plain_keys(self, value: Mapping[Any, Any]) -> bool:
         return {self._plain_keys}.issuperset(map(type, value))
