@@ -85,7 +85,7 @@ class HttpServer:
             return
         except asyncio.LimitOverrunError:
             head = b""
-        method, status, kind, body = self._answer(head)
+        method, status, kind, body = self._respond(head)
         lines = [
             f"HTTP/1.1 {status.value} {status.phrase}",
             f"Content-Type: {kind}",
@@ -96,7 +96,7 @@ class HttpServer:
         writer.write("\r\n".join([*lines, "", ""]).encode("ascii") + (b"" if method == "HEAD" else body))
         await writer.drain()
 
-    def _answer(self, head: bytes) -> tuple[str, HTTPStatus, str, bytes]:
+    def _respond(self, head: bytes) -> tuple[str, HTTPStatus, str, bytes]:
         """Method, status, content type and body."""
         line = head.split(b"\r\n", 1)[0].decode("latin-1").split(" ")
         if not head:

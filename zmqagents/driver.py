@@ -29,9 +29,9 @@ from zmqagents.transport.stray_log import StrayLog
 
 logger = logging.getLogger("zmqagents")
 
-EARLY = 32  # messages that leave before the end of the turn, so that the receiver can start while this process goes on
+MAX_BATCH = 32  # that many messages leave before the end of the turn, so that the receiver can start on them
 FEW_WAITERS = 100
-LOOK_S = 100e-6  # per waiting task, between two times that all are woken: ten times what checking its condition takes
+WAKE_INTERVAL_S = 100e-6  # per waiting task, between wake-ups of all: ten times what checking a condition takes
 LATE_S = 0.1  # of the timer; handlers commonly hold up the event loop for less
 
 
@@ -44,16 +44,16 @@ class Application(Protocol):
         """Serve a frame, or cancel a call that is being served."""
 
     def on_part(self, token: Any, frame: f.AnswerPart) -> None:
-        """A part of the answer to one of our calls has come."""
+        """A part of the response to one of our calls has arrived."""
 
     def on_parts_wanted(self, token: Any) -> None:
-        """The caller takes more parts of the answer to a call that is being served."""
+        """The caller accepts more parts of the response to a call that is being served."""
 
     def on_call_ended(self, token: Any, peer: NodeId, outcome: f.Reply | f.Error | e.Fate) -> None:
         """One of our calls has ended."""
 
     def on_serving_ended(self, tokens: list[Any]) -> None:
-        """Nobody waits any more for the answers to these calls that are being served."""
+        """Nobody waits any more for the responses to these calls that are being served."""
 
     def on_events_abandoned(self, peer: NodeId, events: int) -> None:
         """A peer was lost with this many unfinished events of ours. They are sent to the agents' new homes."""
@@ -65,10 +65,10 @@ class Application(Protocol):
         """An event can't reach the recipients it names: a dead letter."""
 
     def on_pack(self, key: AgentKey) -> None:
-        """An agent is about to move: pass its state to ``Node.packed``."""
+        """An agent is about to migrate: pass its state to ``Node.packed``."""
 
     def on_evicted(self, key: AgentKey, to: NodeId | None, lost: str) -> None:
-        """An agent does not live here any more. If its state could not be moved, ``lost`` says why."""
+        """An agent is no longer active here. If its state could not be migrated, ``lost`` says why."""
 
     def on_member_changed(self, change: MemberChange) -> None:
         """A member has joined, changed, left or died."""
@@ -80,11 +80,11 @@ class Driver:
     def __init__(self, transport: Transport, open_node: Callable[[Driver], Node]) -> None:
         """``open_node`` binds the transport, passes it this driver for its events, and returns the node."""
         self._transport = transport
-        self._tell: dict[type[Any], Callable[..., None]] = {}
+        self._handlers: dict[type[Any], Callable[..., None]] = {}
         self._loop = asyncio.get_running_loop()
         self.strays = StrayLog(logger)
         self.flush_scheduled = False
-        self._made = 0
+        self._queued = 0
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_s = 0.0
         self._waiters: dict[asyncio.Future[None], None] = {}  # in the order in which they came
@@ -100,14 +100,14 @@ class Driver:
         self.on_tick: Callable[[float], None] | None = None
         """Called, at least four times a second, with how many seconds late the event loop has called the timer."""
         self.on_change: Callable[[], None] | None = None
-        """Called when something has arrived or left, so that messages that wait for room can be sent."""
+        """Called when something has arrived or left, so that messages that wait for capacity can be sent."""
         self.node = open_node(self)
 
-    # -- life --------------------------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------------------
 
     def attach(self, application: Application) -> None:
         """Start to serve ``application``."""
-        self._tell = {
+        self._handlers = {
             e.Incoming: application.on_incoming,
             e.PartCame: application.on_part,
             e.PartsWanted: application.on_parts_wanted,
@@ -160,11 +160,11 @@ class Driver:
             if isinstance(effect, e.Publish):
                 self._transport.publish(effect.parts)
         for path, parts in self.node.transmit(self._loop.time()):
-            with contextlib.suppress(RuntimeError):  # a closed event loop can't read answers; the message was sent
+            with contextlib.suppress(RuntimeError):  # a closed event loop can't read responses; the message was sent
                 self._transport.send(path, parts)
         self._transport.close_now()
 
-    # -- what the runtime asks ---------------------------------------------------------------------------------
+    # -- called by the runtime ---------------------------------------------------------------------------------
 
     @property
     def now_s(self) -> float:
@@ -178,20 +178,20 @@ class Driver:
             self._loop.call_soon(self._flush)
 
     def message_made(self, *, urgent: bool) -> None:
-        """As ``schedule_flush``, after a call, an answer or an event was made. An urgent one may leave at once.
+        """As ``schedule_flush``, after a call, response or event was queued. An urgent one may leave at once.
 
         It does if no other call is under way: a caller who awaits one call after the other would notice the
         turn of the event loop. Otherwise messages wait for each other and leave as one batch. No more than
-        EARLY of them wait, or else sender and receiver would take turns instead of working at the same time.
+        MAX_BATCH of them wait, or else sender and receiver would take turns instead of working at the same time.
         """
-        self._made += 1
-        if self._made >= EARLY or (urgent and not self.node.is_busy):
+        self._queued += 1
+        if self._queued >= MAX_BATCH or (urgent and not self.node.is_busy):
             self.send()
         elif not self.flush_scheduled:
             self.schedule_flush()
 
     def no_room(self, node_id: NodeId, timeout_s: float) -> BackpressureError:
-        """The error for a message that has waited for room for ``timeout_s``."""
+        """The error for a message that has waited for capacity for ``timeout_s``."""
         if node_id == NOWHERE:
             return BackpressureError(f"too many events have waited {timeout_s:g} s for a process that hosts their type")
         label = self.node.label(node_id)
@@ -242,7 +242,7 @@ class Driver:
         hosts = self.node.directory.version
         if count > FEW_WAITERS and hosts == self._woken_version and not self.closed:
             now_s = self._loop.time()
-            due_s = self._woken_s + count * LOOK_S
+            due_s = self._woken_s + count * WAKE_INTERVAL_S
             if now_s < due_s:
                 if self._wake_timer is None:
                     self._wake_timer = self._loop.call_at(due_s, self._wake_late)
@@ -270,12 +270,12 @@ class Driver:
         node = self.node
         while node.effects:
             for effect in node.take_effects():
-                tell = self._tell.get(type(effect))
-                if tell is None:
+                handler = self._handlers.get(type(effect))
+                if handler is None:
                     self._perform_one(effect)
                     continue
                 try:
-                    tell(*astuple(effect))
+                    handler(*astuple(effect))
                 except BaseException as error:
                     raise_if_interrupted(error)
                     logger.exception("%s could not be handled", type(effect).__name__)
@@ -285,7 +285,7 @@ class Driver:
             self.schedule_flush()
 
     def _perform_one(self, effect: e.Effect) -> None:
-        """One that is not for the application."""
+        """Perform an effect that is not for the application."""
         if isinstance(effect, e.Publish):
             self._transport.publish(effect.parts)
         elif isinstance(effect, e.OpenPath):
@@ -350,8 +350,8 @@ class Driver:
         self.send()
 
     def send(self) -> None:
-        """Send the core's output now. Where many messages are made in one turn, this lets their receivers begin."""
-        self._made = 0
+        """Send the core's output now. If many messages are queued in one turn, this lets their receivers start."""
+        self._queued = 0
         if self.closed:
             return
         node = self.node
@@ -369,7 +369,7 @@ class Driver:
         if node.effects:
             self.perform()
         elif self.on_change is not None or self._waiters:
-            self._notify()  # there is room again
+            self._notify()  # there is capacity again
         self._arm()
 
     def _arm(self) -> None:
@@ -392,7 +392,7 @@ class Driver:
         self.node.tick(self._loop.time())
         self._flush()
 
-    # -- what the transport and discovery tell -----------------------------------------------------------------
+    # -- called by the transport and discovery -----------------------------------------------------------------
 
     def sighted(self, endpoints: tuple[str, ...], node_id: NodeId | None) -> None:
         """Discovery has found a peer; ``node_id`` is None for a seed."""
@@ -417,7 +417,7 @@ class Driver:
             return
         if self._waiters:
             self._wake_waiters()
-        self._arm()  # a heartbeat without news, which is most of what an idle process reads
+        self._arm()  # a heartbeat without changes, which is most of what an idle process reads
 
     def on_path_up(self, path: int) -> None:
         """See TransportEvents."""

@@ -112,7 +112,7 @@ async def test_last_messages_are_delivered_before_their_node_is_reported_unreach
     until_s = time.monotonic() + 10
     with pytest.raises(zmq.ZMQError, match="Host unreachable"):
         while time.monotonic() < until_s:
-            socket._sent(NODE, [b"x"], is_new=True)
+            socket._try_send(NODE, [b"x"], is_new=True)
             time.sleep(0.001)  # noqa: ASYNC251 - it is to have none
 
     socket.send(NODE, [b"x"])

@@ -183,9 +183,9 @@ async def test_adjacent_steps_of_a_key_rotation_interoperate_without_warnings(
 async def test_peer_admitted_with_its_second_key_is_not_reported_though_its_first_connection_was_missed(
     node: MakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "_HELD_S", 0.1)
-    monkeypatch.setattr(admission, "_UNSEEN_S", 0.1)
-    monkeypatch.setattr(admission, "_host_of", lambda _: admission._UNSEEN)  # as if it had closed at once
+    monkeypatch.setattr(admission, "_REPORT_DELAY_S", 0.1)
+    monkeypatch.setattr(admission, "_UNKNOWN_HOST_S", 0.1)
+    monkeypatch.setattr(admission, "_host_of", lambda _: admission._UNKNOWN_HOST)  # as if it had closed at once
     a, b = node("a", OLD, NEW), node("b", NEW, OLD)
     await a.dial(1, b.endpoint)
     await asyncio.sleep(0.6)  # a clock for what must not happen: it would be told after 0.1 to 0.3 s

@@ -33,14 +33,14 @@ from zmqagents.errors import ConfigError
 
 LOOPBACK = "127.0.0.1"
 _ANY = ("0.0.0.0", "::")  # noqa: S104 - the user may write it
-_FAR = {
+_EXTERNAL = {
     socket.AF_INET: "203.0.113.1",
     socket.AF_INET6: "2001:db8::1",
 }  # RFC 5737 and RFC 3849: reserved for documentation
 _NO_PORT = 1  # placeholder while a text without a port is parsed as an endpoint
 
 
-class Host(NamedTuple):
+class HostNetwork(NamedTuple):
     """What the choice depends on: ``usable`` addresses can be bound, ``uplinks`` have a default route."""
 
     adapters: Sequence[Adapter]
@@ -48,7 +48,7 @@ class Host(NamedTuple):
     uplinks: Sequence[str]
 
 
-def to_bind(listen: Sequence[str], host: Host) -> tuple[str, ...]:
+def to_bind(listen: Sequence[str], host: HostNetwork) -> tuple[str, ...]:
     """The addresses to bind for ``listen``: "all", "loopback", names of interfaces, addresses and wildcards.
 
     Raises ConfigError for a name that this host doesn't have, or that has no usable address.
@@ -71,7 +71,7 @@ def to_bind(listen: Sequence[str], host: Host) -> tuple[str, ...]:
     return tuple(dict.fromkeys(chosen))
 
 
-def to_advertise(bound: Sequence[str], host: Host) -> tuple[str, ...]:
+def to_advertise(bound: Sequence[str], host: HostNetwork) -> tuple[str, ...]:
     """The endpoints to advertise, best first; wildcards are replaced by the addresses they stand for."""
     found: list[str] = []
     for endpoint in bound:
@@ -92,8 +92,8 @@ def advertised_as(advertise: Sequence[str], bound: Sequence[str], *, gossip: boo
     """
     own_port = parse_endpoint(bound[0])[1]
     parsed = [_parse(text) for text in advertise]
-    told = [str(Endpoint(name, port or own_port)) for name, port in parsed if not (gossip and port)]
-    return tuple(dict.fromkeys(told))[:MAX_ENDPOINTS]
+    advertised = [str(Endpoint(name, port or own_port)) for name, port in parsed if not (gossip and port)]
+    return tuple(dict.fromkeys(advertised))[:MAX_ENDPOINTS]
 
 
 async def resolved(advertise: Sequence[str]) -> tuple[str, ...]:
@@ -148,9 +148,11 @@ def _format(address: str, port: int | None) -> str:
     return address if port is None else str(Endpoint(address, port)).removeprefix("tcp://")
 
 
-def this_host(adapters: Sequence[Adapter]) -> Host:
+def this_host(adapters: Sequence[Adapter]) -> HostNetwork:
     """The current state of this host."""
-    return Host(adapters, _can_bind, [address for family in _FAR if (address := _uplink(family)) is not None])
+    return HostNetwork(
+        adapters, _can_bind, [address for family in _EXTERNAL if (address := _uplink(family)) is not None]
+    )
 
 
 def _can_bind(address: str) -> bool:
@@ -166,13 +168,13 @@ def _uplink(family: socket.AddressFamily) -> str | None:
     """The local address of packets to the internet. Sends none."""
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((_FAR[family], 9))
+            probe.connect((_EXTERNAL[family], 9))
             return str(probe.getsockname()[0])
     except OSError:
         return None
 
 
-def _suitable(host: Host) -> list[str]:
+def _suitable(host: HostNetwork) -> list[str]:
     """The addresses at which other hosts reach this one, best first."""
     real: list[list[str]] = []
     virtual: list[list[str]] = []
@@ -189,7 +191,7 @@ def _suitable(host: Host) -> list[str]:
     return sorted(chosen, key=lambda address: not _is_ipv4(address))
 
 
-def _of_interface(name: str, host: Host) -> list[str]:
+def _of_interface(name: str, host: HostNetwork) -> list[str]:
     """The addresses of one interface, without link-local IPv6 ones."""
     for adapter in host.adapters:
         if adapter.name == name:

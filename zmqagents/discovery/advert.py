@@ -2,7 +2,7 @@
 
 The endpoints are in the TXT record because each address has a port of its own, and an SRV record has only one port. The
 A and AAAA records repeat the addresses for other tools. A link-local IPv6 address is used only by nodes that have one
-interface beyond loopback: with two, nobody knows which one it belongs to. Host names are ignored: a stranger's packet
+interface beyond loopback: with two, nobody knows which one it belongs to. Host names are ignored: a forged packet
 must not cause DNS queries.
 
 Anybody on the link can send such records. Malformed ones are dropped and counted. The others are still only hints,
@@ -45,7 +45,7 @@ class MalformedRecordError(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class TxtRecord:
     """A parsed TXT record."""
 
     cluster: str
@@ -88,7 +88,7 @@ def dialable(endpoints: Sequence[str]) -> list[tuple[IPAddress, int]]:
     return result[:MAX_ENDPOINTS]
 
 
-def read_txt(text: bytes) -> Record | None:
+def read_txt(text: bytes) -> TxtRecord | None:
     """Parse a TXT record. None for an unknown version of the layout; raises MalformedRecordError."""
     if len(text) > MAX_TXT_BYTES:
         raise MalformedRecordError(f"{len(text)} bytes")
@@ -107,11 +107,11 @@ def read_txt(text: bytes) -> Record | None:
     if not is_node_id(node_id) or len(node) != 2 * NODE_ID_BYTES:
         raise MalformedRecordError("no node id")
     texts = [keys[key] for number in range(MAX_ENDPOINTS) if (key := f"e{number}".encode()) in keys]
-    return Record(name, node_id, tuple(_read_endpoint(one) for one in texts))
+    return TxtRecord(name, node_id, tuple(_read_endpoint(one) for one in texts))
 
 
 class SightingFilter:
-    """Filters sightings: only new and plausible ones pass. It remembers at most MAX_PEERS.
+    """Filters discovered peers: only new and plausible ones pass. It remembers at most MAX_PEERS.
 
     ``host_addresses`` are all addresses of this host, and ``networks`` the networks it is on. With
     ``loopback_only``, nothing else is used. ``zone`` is the only interface beyond loopback, if there is just one.
@@ -131,7 +131,7 @@ class SightingFilter:
         self._zone = zone
         self._host = {ipaddress.ip_address(address) for address in host_addresses}
         self._networks = [ipaddress.ip_network(network, strict=False) for network in networks]
-        self._told_of_far = False
+        self._warned_of_remote = False
         self._loopback_only = loopback_only
         self._known: dict[str, Sighting] = {}
         self.others: dict[str, str] = {}
@@ -140,7 +140,7 @@ class SightingFilter:
     def sighting_of(
         self, name: str, text: bytes, *, addresses: Sequence[str] = (), port: int | None = None
     ) -> Sighting | None:
-        """The sighting from the record of the instance ``name``; None if it says nothing new. Never raises.
+        """The peer in the record of the instance ``name``; None if it says nothing new. Never raises.
 
         ``addresses`` and ``port`` come from its A, AAAA and SRV records.
         """
@@ -163,14 +163,14 @@ class SightingFilter:
                 if (host := self._dialled_as(address)) is not None
             )
         )
-        sighting = Sighting(endpoints, record.node_id, "mdns")
+        peer = Sighting(endpoints, record.node_id, "mdns")
         key = name.lower()
-        if not endpoints or self._known.get(key) == sighting:
+        if not endpoints or self._known.get(key) == peer:
             return None
         if key not in self._known and len(self._known) >= MAX_PEERS:
             del self._known[next(iter(self._known))]
-        self._known[key] = sighting
-        return sighting
+        self._known[key] = peer
+        return peer
 
     def forget(self, name: str) -> None:
         """The instance is gone. If it appears again, it counts as new."""
@@ -202,8 +202,8 @@ class SightingFilter:
         if not foreign:
             return list(pairs)
         near = [pair for pair in foreign if self._is_near(pair[0])]
-        if not near and not self._told_of_far:
-            self._told_of_far = True
+        if not near and not self._warned_of_remote:
+            self._warned_of_remote = True
             text = "mDNS shows a process at %s, on no network of this host: name it in seeds= if it is to be dialled"
             _log.warning(text, foreign[0][0])
         return near
@@ -224,11 +224,11 @@ def clusters_seen(own: str, others: Iterable[str]) -> list[str]:
     Those with the most similar names come first, then the largest.
     """
 
-    def likeness(cluster_and_count: tuple[str, int]) -> tuple[int, int]:
+    def similarity(cluster_and_count: tuple[str, int]) -> tuple[int, int]:
         cluster, count = cluster_and_count
         return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(own, cluster, strict=False))), count
 
-    counts = sorted(Counter(others).items(), key=likeness, reverse=True)[:MAX_NAMED]
+    counts = sorted(Counter(others).items(), key=similarity, reverse=True)[:MAX_NAMED]
     return [
         f"{count} process{'es were' if count > 1 else ' was'} found in cluster {cluster!r:.80}"
         for cluster, count in counts

@@ -1,6 +1,6 @@
 """The interface of discovery: how a node learns which peers may exist.
 
-A discovery advertises this node (:class:`Advertisement`) and reports others (:class:`Sighting`). A sighting is only a
+A discovery advertises this node (:class:`Advertisement`) and reports others (:class:`Sighting`). A report is only a
 hint: it is not authenticated, the peer may be gone, and may be reported twice. The node connects to it to find out.
 Whether peers are alive is the failure detector's business, so nothing here reports a loss.
 
@@ -17,7 +17,7 @@ from typing import Protocol
 
 @dataclass(frozen=True, slots=True)
 class Advertisement:
-    """What this node tells the others."""
+    """What this node advertises."""
 
     cluster: str
     node_id: bytes
@@ -25,7 +25,7 @@ class Advertisement:
     instance_id: str
     """A label for people; it need not be unique."""
     endpoints: tuple[str, ...]
-    """``tcp://host:port`` of the data sockets; if empty, the node looks for others without advertising."""
+    """``tcp://host:port`` of the data sockets; if empty, the node discovers others without advertising."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ A node announces one instance, named by its node id, and queries the others. ``a
 ``interfaces`` chooses the interfaces. Decisions made here:
 
 * No probing (``cooperating_responders``): instance names are random, so the second that RFC 6762 section 8.1 takes to
-  find conflicts would be wasted. If two nodes had the same name, both would go on.
+  find conflicts would be wasted. If two nodes had the same name, both would continue.
 * No ``ServiceBrowser``: it reports an instance only once and soon queries only every hour, so the end of an outage
   would go unnoticed. Its first four queries each list every known instance, which is costly when many nodes start.
   Instead, one node of a link queries every 10 to 15 s, and all nodes report the answers again.
@@ -113,12 +113,12 @@ class MdnsFinder:
         self._heard: set[str] = set()
         """The instances that were multicast in this query interval."""
         self._announcing: asyncio.Task[Any] | None = None
-        self._questions: list[asyncio.DatagramTransport] = []
-        self._questions_end: asyncio.TimerHandle | None = None
-        self._question_id = random.randrange(1, 1 << 16)
+        self._queries: list[asyncio.DatagramTransport] = []
+        self._queries_timer: asyncio.TimerHandle | None = None
+        self._query_id = random.randrange(1, 1 << 16)
         self._resolving: dict[str, asyncio.Task[None]] = {}
         self._asked_s: float | None = None
-        self._last_news_s = 0.0
+        self._last_found_s = 0.0
         self._answered_s = 0.0
         """When our own record was last multicast."""
         self._closing: asyncio.Task[None] | None = None
@@ -139,7 +139,7 @@ class MdnsFinder:
             return
         loop = asyncio.get_running_loop()
         while self._closing is None:
-            until = min(self._asked_s + self._settle_s, max(self._asked_s, self._last_news_s) + QUIET_S)
+            until = min(self._asked_s + self._settle_s, max(self._asked_s, self._last_found_s) + QUIET_S)
             left = until - loop.time()
             await asyncio.sleep(max(0.0, left))  # at least one turn of the event loop, for queued callbacks
             if left <= 0:
@@ -178,7 +178,7 @@ class MdnsFinder:
             return
         zeroconf = self._zeroconf.zeroconf
         if not beyond:
-            _tie_to_interface(zeroconf, locals_[0].interface)
+            _bind_to_interface(zeroconf, locals_[0].interface)
         zeroconf.async_add_listener(_Listener(self._on_change), None)
         await self._announce(own)
         await self._ask(locals_)
@@ -187,18 +187,18 @@ class MdnsFinder:
         querying = self._query(zeroconf, self._filter, repeatedly=bool(beyond))
         self._querying = asyncio.create_task(querying, name="mdns query")
 
-    async def _query(self, zeroconf: Zeroconf, sightings: SightingFilter, *, repeatedly: bool) -> None:
+    async def _query(self, zeroconf: Zeroconf, peer_filter: SightingFilter, *, repeatedly: bool) -> None:
         """Ask for multicast answers: once if the one-shot query has found nobody, then periodically."""
         query = DNSOutgoing(_FLAGS_QUERY)
         query.add_question(DNSQuestion(SERVICE_TYPE, _TYPE_PTR, _CLASS_IN))
         await asyncio.sleep(ANSWERS_S)
-        if not self._last_news_s:
+        if not self._last_found_s:
             zeroconf.async_send(query)
         loop = asyncio.get_running_loop()
         while repeatedly:
             interval_s = max(QUERY_EVERY_S, len(self._heard) / ANSWERS_PER_S) * random.uniform(1.0, 1.5)
             self._heard.clear()
-            sightings.repeat()
+            peer_filter.repeat()
             answered_s = self._answered_s
             await asyncio.sleep(max(answered_s + interval_s - loop.time(), 0.0))
             if self._answered_s == answered_s:  # else another node has asked meanwhile
@@ -227,27 +227,27 @@ class MdnsFinder:
 
     async def _ask(self, locals_: Sequence[LocalAddress]) -> None:
         """Send the one-shot query from each address."""
-        out = DNSOutgoing(_FLAGS_QUERY, multicast=False, id_=self._question_id)
+        out = DNSOutgoing(_FLAGS_QUERY, multicast=False, id_=self._query_id)
         out.add_question(DNSQuestion(SERVICE_TYPE, _TYPE_PTR, _CLASS_IN))
         (query,) = out.packets()
         for local in locals_:
             try:
-                self._questions.append(await ask(query, local, self._on_answer))
+                self._queries.append(await ask(query, local, self._on_answer))
             except OSError as error:
                 text = "Multicast from %s (%s) fails (%s); peers may not be discovered there: %s"
                 _log.warning(text, local.interface, local.address, error, INSTEAD)
         loop = asyncio.get_running_loop()
         self._asked_s = loop.time()
-        self._questions_end = loop.call_later(ANSWERS_S, self._close_questions)
+        self._queries_timer = loop.call_later(ANSWERS_S, self._close_queries)
 
     def _on_answer(self, data: bytes) -> None:
         """An answer to the one-shot query."""
         answer = DNSIncoming(data)
-        if not answer.valid or not answer.is_response() or answer.id != self._question_id:
+        if not answer.valid or not answer.is_response() or answer.id != self._query_id:
             return
         for record in answer.answers():
             if isinstance(record, DNSText) and _is_instance(record.name) and self._filter is not None:
-                self._show(self._filter.sighting_of(record.name, record.text))
+                self._report(self._filter.sighting_of(record.name, record.text))
 
     def _on_change(self, updates: list[RecordUpdate], now_ms: float) -> None:
         """Records were multicast, withdrawn, or have expired."""
@@ -271,12 +271,12 @@ class MdnsFinder:
             elif name not in self._heard:
                 self._look_up(self._zeroconf.zeroconf, self._filter, name)
 
-    def _look_up(self, zeroconf: Zeroconf, sightings: SightingFilter, name: str) -> None:
+    def _look_up(self, zeroconf: Zeroconf, peer_filter: SightingFilter, name: str) -> None:
         """Report an instance from zeroconf's cache, or ask for its records."""
         try:
             info = AsyncServiceInfo(SERVICE_TYPE, name)
         except Error as error:
-            sightings.reject(name, repr(error))
+            peer_filter.reject(name, repr(error))
             return
         if len(self._heard) < MAX_PEERS:
             self._heard.add(name)
@@ -299,28 +299,28 @@ class MdnsFinder:
 
     def _read(self, info: AsyncServiceInfo) -> None:
         if self._filter is not None:
-            self._show(
+            self._report(
                 self._filter.sighting_of(info.name, info.text, addresses=info.parsed_addresses(), port=info.port)
             )
 
-    def _show(self, sighting: Sighting | None) -> None:
-        if sighting is not None and self._found is not None and self._closing is None:
-            self._last_news_s = asyncio.get_running_loop().time()
-            self._found(sighting)
+    def _report(self, peer: Sighting | None) -> None:
+        if peer is not None and self._found is not None and self._closing is None:
+            self._last_found_s = asyncio.get_running_loop().time()
+            self._found(peer)
 
-    def _close_questions(self) -> None:
-        if self._questions_end is not None:
-            self._questions_end.cancel()
-        for question in self._questions:
+    def _close_queries(self) -> None:
+        if self._queries_timer is not None:
+            self._queries_timer.cancel()
+        for question in self._queries:
             question.close()
-        self._questions.clear()
+        self._queries.clear()
 
     async def _close(self) -> None:
         tasks: list[asyncio.Task[Any]] = [*self._resolving.values()]
         tasks += [task for task in (self._announcing, self._querying) if task is not None]
         for task in tasks:
             task.cancel()
-        self._close_questions()
+        self._close_queries()
         if self._zeroconf is not None:
             goodbye = self._zeroconf.zeroconf.generate_unregister_all_services()
             if goodbye is not None:
@@ -349,7 +349,7 @@ def _is_instance(name: str) -> bool:
     return name.lower().endswith(f".{SERVICE_TYPE}")
 
 
-def _tie_to_interface(zeroconf: Zeroconf, interface: str) -> None:
+def _bind_to_interface(zeroconf: Zeroconf, interface: str) -> None:
     """Let the sockets hear this interface only. Linux 5.7 and later allow that without privileges."""
     if sys.platform == "linux":
         for reader in zeroconf.engine.readers:

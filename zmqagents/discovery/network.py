@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from zmqagents.discovery.addresses import Host, this_host, to_bind
+from zmqagents.discovery.addresses import HostNetwork, this_host, to_bind
 from zmqagents.discovery.interfaces import LocalAddress, choose, list_adapters, multicast_error
 from zmqagents.endpoints import ip_or_none
 from zmqagents.errors import ConfigError
@@ -20,7 +20,7 @@ POLL_S = 2.0  # peers give a lost connection about 3 s before they suspect this 
 class NetworkState(NamedTuple):
     """The network of this host at one moment."""
 
-    host: Host
+    host: HostNetwork
     multicast: dict[str, tuple[LocalAddress, ...]]
     """The addresses that mDNS can use, for each entry of the setting ``interfaces`` that has any."""
 
@@ -42,7 +42,7 @@ def can_change(places: Sequence[str]) -> bool:
     return any(address is None or not address.is_loopback for address in addresses)
 
 
-def to_rebind(listen: Sequence[str], host: Host, initial: Sequence[str]) -> tuple[str, ...]:
+def to_rebind(listen: Sequence[str], host: HostNetwork, initial: Sequence[str]) -> tuple[str, ...]:
     """As ``to_bind``, for a running node: a missing interface is skipped.
 
     The ``initial`` addresses stay while the host has them, so a cluster on a VPN survives that a cable is plugged in.

@@ -26,19 +26,19 @@ _log = get_logger(__name__)
 
 MAX_ANSWER_BYTES = 9000  # RFC 6762 section 17: the largest mDNS packet, including headers
 
-Take = Callable[[bytes], None]
+OnAnswer = Callable[[bytes], None]
 """Called with each answer; must not raise."""
 
 
-async def ask(query: bytes, local: LocalAddress, take: Take) -> asyncio.DatagramTransport:
-    """Multicast ``query`` from the address. ``take`` gets answers until the transport is closed. Raises OSError."""
+async def ask(query: bytes, local: LocalAddress, on_answer: OnAnswer) -> asyncio.DatagramTransport:
+    """Multicast ``query`` from the address. ``on_answer`` gets answers until the transport closes. Raises OSError."""
     sock = socket.socket(socket.AF_INET6 if local.is_ipv6 else socket.AF_INET, socket.SOCK_DGRAM)
     try:
         sock.settimeout(0)
         bind_for_multicast(sock, local)
         sock.sendto(query, group_address(local))
         loop = asyncio.get_running_loop()
-        transport, _protocol = await loop.create_datagram_endpoint(lambda: _Answers(local, take), sock=sock)
+        transport, _protocol = await loop.create_datagram_endpoint(lambda: _Answers(local, on_answer), sock=sock)
     except BaseException:
         sock.close()
         raise
@@ -46,14 +46,14 @@ async def ask(query: bytes, local: LocalAddress, take: Take) -> asyncio.Datagram
 
 
 class _Answers(asyncio.DatagramProtocol):
-    def __init__(self, local: LocalAddress, take: Take) -> None:
+    def __init__(self, local: LocalAddress, on_answer: OnAnswer) -> None:
         self._local = local
-        self._take = take
+        self._on_answer = on_answer
 
     def datagram_received(self, data: bytes, addr: tuple[object, ...]) -> None:
         # RFC 6762 section 6: answers come from port 5353, and others are ignored
         if addr[1] == MDNS_PORT and len(data) <= MAX_ANSWER_BYTES:
-            self._take(data)
+            self._on_answer(data)
 
     def error_received(self, exc: Exception) -> None:
         _log.debug("mDNS question from %s: %s", self._local.address, exc)

@@ -74,7 +74,7 @@ class StaticDiscovery:
         self._resolver = resolver
         self._own: Advertisement | None = None
         self._found: Found | None = None
-        self._shown: dict[tuple[str, int], frozenset[str]] = {}
+        self._reported: dict[tuple[str, int], frozenset[str]] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._pending: set[tuple[str, int]] = set()
         self._unresolved: dict[str, str] = {}
@@ -84,16 +84,16 @@ class StaticDiscovery:
     async def start(self, own: Advertisement, found: Found) -> None:
         """Report the seeds that are addresses, and start to look up the others."""
         if self._own is not None or self._stopped:
-            raise RuntimeError("a discovery is started once: make a new one")
+            raise RuntimeError("a discovery is started once: create a new one")
         self._own, self._found = own, found
         names = [seed for seed in self._seeds if ip_or_none(seed[0]) is None]
         for seed in self._seeds:
             if seed not in names:
-                self._take(seed, (seed[0],))
+                self._update(seed, (seed[0],))
         self._pending = set(names)
         if not names:
             self._looked_up.set()
-        self._tasks = [create_task(self._follow(name)) for name in names]
+        self._tasks = [create_task(self._poll(name)) for name in names]
 
     async def settled(self) -> None:
         """Wait until each name has been looked up once, but at most for a second."""
@@ -111,7 +111,7 @@ class StaticDiscovery:
         return [f"the {self._what} name {host} does not resolve ({why})" for host, why in self._unresolved.items()]
 
     async def stop(self) -> None:
-        """Stop the look-ups."""
+        """Stop the lookups."""
         self._stopped = True
         self._looked_up.set()
         for task in self._tasks:
@@ -122,8 +122,8 @@ class StaticDiscovery:
         """Does nothing: there are only tasks."""
         self._stopped = True
 
-    async def _follow(self, seed: tuple[str, int]) -> None:
-        """Look up one name again and again."""
+    async def _poll(self, seed: tuple[str, int]) -> None:
+        """Look up one name periodically."""
         failing = False
         while True:
             try:
@@ -135,33 +135,35 @@ class StaticDiscovery:
                 failing = True
                 self._unresolved[seed[0]] = str(error)
                 if isinstance(error, socket.gaierror) and error.errno in _NO_ADDRESSES:
-                    self._take(seed, ())
+                    self._update(seed, ())
             else:
                 if failing:
                     _log.info("The %s name %s resolves now", self._what, seed[0])
                 failing = False
                 self._unresolved.pop(seed[0], None)
-                self._take(seed, addresses)
+                self._update(seed, addresses)
             self._pending.discard(seed)
             if not self._pending:
                 self._looked_up.set()
             await asyncio.sleep(self._resolve_every_s)
 
-    def _take(self, seed: tuple[str, int], addresses: Sequence[str]) -> None:
+    def _update(self, seed: tuple[str, int], addresses: Sequence[str]) -> None:
         """Report new and vanished addresses. One that vanishes and returns is new again."""
-        before = self._shown.get(seed, frozenset())
+        before = self._reported.get(seed, frozenset())
         if len(addresses) > MAX_ADDRESSES_PER_NAME > len(before):
             text = "The %s name %s has %d addresses; the first %d are used"
             _log.warning(text, self._what, seed[0], len(addresses), MAX_ADDRESSES_PER_NAME)
         now = tuple(dict.fromkeys(addresses[:MAX_ADDRESSES_PER_NAME]))
-        self._shown[seed] = frozenset(now)
+        self._reported[seed] = frozenset(now)
         if self._withdrawn is not None and not self._stopped:
-            for address in before.difference(*(shown for (_, port), shown in self._shown.items() if port == seed[1])):
+            for address in before.difference(
+                *(reported for (_, port), reported in self._reported.items() if port == seed[1])
+            ):
                 self._withdrawn(str(Endpoint(address, seed[1])))
         for address in now:
             if address not in before and not self._is_own(address, seed[1]):
                 endpoint = str(Endpoint(address, seed[1]))
-                asyncio.get_running_loop().call_soon(self._show, Sighting((endpoint,), None, "seed"))
+                asyncio.get_running_loop().call_soon(self._report, Sighting((endpoint,), None, "seed"))
 
     def _is_own(self, address: str, port: int) -> bool:
         own = () if self._own is None else self._own.endpoints
@@ -169,9 +171,9 @@ class StaticDiscovery:
             (ip_or_none(host), own_port) == (ip_or_none(address), port) for host, own_port in map(parse_endpoint, own)
         )
 
-    def _show(self, sighting: Sighting) -> None:
+    def _report(self, peer: Sighting) -> None:
         if self._found is not None and not self._stopped:
-            self._found(sighting)
+            self._found(peer)
 
 
 def _parse_seed(seed: str, what: str) -> tuple[str, int]:

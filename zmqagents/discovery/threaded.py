@@ -27,8 +27,8 @@ from zmqagents.discovery.base import Advertisement, Finder, Found, Sighting
 
 _log = get_logger(__name__)
 
-MAX_NEWS = 4_096  # sightings that a busy program has not processed yet; the oldest are dropped
-CLOSING_S = 1.0  # closing takes milliseconds; but the thread can't go on if the caller holds a lock that it needs
+MAX_PENDING = 4_096  # discovered peers that a busy program has not processed yet; the oldest are dropped
+CLOSING_S = 1.0  # closing takes milliseconds; but the thread can't continue if the caller holds a lock that it needs
 
 
 class ThreadedDiscovery:
@@ -36,21 +36,21 @@ class ThreadedDiscovery:
 
     def __init__(self, finder: Finder) -> None:
         self._finder = finder
-        self._program: asyncio.AbstractEventLoop | None = None
+        self._owner_loop: asyncio.AbstractEventLoop | None = None
         self._thread: _Thread | None = None
         self._found: Found | None = None
         self._started = asyncio.Event()
         self._ended = asyncio.Event()
         self._error: Exception | None = None
-        self._news: deque[Sighting] = deque(maxlen=MAX_NEWS)
-        self._news_told = False
+        self._pending: deque[Sighting] = deque(maxlen=MAX_PENDING)
+        self._report_scheduled = False
         self._stopped = False
 
     async def start(self, own: Advertisement, found: Found) -> None:
         """Start the thread, and the discovery in it. Raises what the discovery raises."""
         if self._thread is not None or self._stopped:
-            raise RuntimeError("a discovery is started once: make a new one")
-        self._program, self._found = asyncio.get_running_loop(), found
+            raise RuntimeError("a discovery is started once: create a new one")
+        self._owner_loop, self._found = asyncio.get_running_loop(), found
         self._thread = _Thread(self._finder, own, self)
         self._thread.start()
         try:
@@ -91,42 +91,42 @@ class ThreadedDiscovery:
             if self._thread is not threading.current_thread():  # which may be the one that collects the event loop
                 self._thread.join(CLOSING_S)
 
-    def _show(self) -> None:
-        self._news_told = False  # before reading them: later ones schedule a new call
-        while self._news and self._found is not None and not self._stopped:
+    def _report(self) -> None:
+        self._report_scheduled = False  # before reading them: later ones schedule a new call
+        while self._pending and self._found is not None and not self._stopped:
             try:
-                self._found(self._news.popleft())
+                self._found(self._pending.popleft())
             except Exception as error:  # noqa: BLE001 - the next one has to be reported all the same
                 context = {"message": "a callback for discovered processes raised", "exception": error}
                 asyncio.get_running_loop().call_exception_handler(context)
 
     # -- in the thread -----------------------------------------------------------------------------------------
 
-    def sighted(self, sighting: Sighting) -> None:
+    def sighted(self, peer: Sighting) -> None:
         """Report it to the program. All that arrive before its event loop is free share one call."""
-        self._news.append(sighting)
-        if not self._news_told:
-            self._news_told = True
-            self._soon(self._show)
+        self._pending.append(peer)
+        if not self._report_scheduled:
+            self._report_scheduled = True
+            self._call_soon(self._report)
 
     def has_started(self, error: Exception | None) -> None:
         """The discovery has started, or ``error`` says why not."""
         self._error = error
-        self._soon(self._started.set)
+        self._call_soon(self._started.set)
 
     def has_ended(self) -> None:
         """The thread is about to end."""
-        self._soon(self._started.set)
-        self._soon(self._ended.set)
+        self._call_soon(self._started.set)
+        self._call_soon(self._ended.set)
 
-    def _soon(self, callback: Callable[[], None]) -> None:
-        if self._program is not None:
-            with contextlib.suppress(RuntimeError):  # the event loop is closed: there is nobody to tell
-                self._program.call_soon_threadsafe(callback)
+    def _call_soon(self, callback: Callable[[], None]) -> None:
+        if self._owner_loop is not None:
+            with contextlib.suppress(RuntimeError):  # the event loop is closed: nobody listens
+                self._owner_loop.call_soon_threadsafe(callback)
 
 
 class _Thread(threading.Thread):
-    """The thread in which a finder lives, from start to stop."""
+    """The thread in which a finder runs, from start to stop."""
 
     def __init__(self, finder: Finder, own: Advertisement, owner: ThreadedDiscovery) -> None:
         super().__init__(name="zmqagents-discovery", daemon=True)
@@ -138,7 +138,7 @@ class _Thread(threading.Thread):
         self._ending = False
         self._cancelled = False
         # Without the caller's context, which may refer to the program's event loop.
-        self._life = contextvars.Context().run(self._loop.create_task, self._live(own))
+        self._main = contextvars.Context().run(self._loop.create_task, self._run_finder(own))
 
     def submit(self, work: Callable[[], Coroutine[Any, Any, None]]) -> concurrent.futures.Future[None]:
         """Run it in this thread."""
@@ -153,36 +153,36 @@ class _Thread(threading.Thread):
 
     def _cancel(self) -> None:
         self._cancelled = True
-        self._life.cancel()
+        self._main.cancel()
 
     def run(self) -> None:
         """The thread."""
         try:
-            self._loop.run_until_complete(self._life)
+            self._loop.run_until_complete(self._main)
         except asyncio.CancelledError:
             pass
         except Exception:  # noqa: BLE001 - there is no caller to raise it to
             _log.exception("Discovery has ended with an error; processes that start from now on may not be found")
         finally:
             self._loop.close()
-            self._tell(ThreadedDiscovery.has_ended)
+            self._notify(ThreadedDiscovery.has_ended)
 
-    async def _live(self, own: Advertisement) -> None:
+    async def _run_finder(self, own: Advertisement) -> None:
         try:
-            await self._finder.start(own, lambda sighting: self._tell(ThreadedDiscovery.sighted, sighting))
-            self._tell(ThreadedDiscovery.has_started, None)
+            await self._finder.start(own, lambda peer: self._notify(ThreadedDiscovery.sighted, peer))
+            self._notify(ThreadedDiscovery.has_started, None)
             if not self._cancelled:  # before Python 3.12, ``wait_for`` may swallow a cancellation
                 await asyncio.Event().wait()
         except Exception as error:  # noqa: BLE001 - ``start`` raises it
-            self._tell(ThreadedDiscovery.has_started, error)
+            self._notify(ThreadedDiscovery.has_started, error)
         finally:
             await self._finder.stop()
-            rest = asyncio.all_tasks() - {self._life}
+            rest = asyncio.all_tasks() - {self._main}
             for task in rest:
                 task.cancel()
             await asyncio.gather(*rest, return_exceptions=True)
 
-    def _tell(self, event: Callable[..., None], *arguments: object) -> None:
+    def _notify(self, event: Callable[..., None], *arguments: object) -> None:
         owner = self._owner()
         if owner is not None:
             event(owner, *arguments)

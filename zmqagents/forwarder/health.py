@@ -7,13 +7,13 @@ from http import HTTPStatus
 
 from zmqagents._http import HttpServer, Response, probe_response
 from zmqagents._version import __version__
-from zmqagents.forwarder.metrics import Status, exposition
+from zmqagents.forwarder.metrics import ForwarderStatus, exposition
 
 
 class HealthServer(HttpServer):
     """Serves the status of a forwarder."""
 
-    def __init__(self, status: Callable[[], Status]) -> None:
+    def __init__(self, status: Callable[[], ForwarderStatus]) -> None:
         super().__init__({"/healthz": self._health, "/metrics": self._metrics})
         self._status = status
 

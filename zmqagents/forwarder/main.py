@@ -64,7 +64,7 @@ _VARIABLES = {
 }
 
 _OK, _FAILED, _USAGE = 0, 1, 2
-_SPARE_DESCRIPTORS = 64  # besides one for each node
+_EXTRA_DESCRIPTORS = 64  # besides one for each node
 
 
 def main(arguments: Sequence[str] | None = None, environment: Mapping[str, str] | None = None) -> int:
@@ -73,15 +73,15 @@ def main(arguments: Sequence[str] | None = None, environment: Mapping[str, str] 
     given = _parse(sys.argv[1:] if arguments is None else arguments)
     try:
         options = _options(given, environment)
-        _log_as(options.pop("log_format"), options.pop("log_level"))
+        _configure_logging(options.pop("log_format"), options.pop("log_level"))
         settings = _settings(options, environment)
     except ConfigError as error:
-        _complain(str(error))
+        _print_error(str(error))
         return _USAGE
     try:
         asyncio.run(_serve(settings))
     except ConfigError as error:
-        _complain(str(error))
+        _print_error(str(error))
         return _FAILED
     return _OK
 
@@ -154,16 +154,16 @@ def _settings(options: dict[str, Any], environment: Mapping[str, str]) -> Forwar
 
 
 async def _serve(settings: ForwarderSettings) -> None:
-    ordered = asyncio.Event()
-    with signals_handled(EXIT_SIGNALS, lambda _: ordered.set()):
+    signalled = asyncio.Event()
+    with signals_handled(EXIT_SIGNALS, lambda _: signalled.set()):
         _raise_descriptors(settings.max_peers)
         forwarder = Forwarder(settings)
         await forwarder.start()
-        await ordered.wait()
-        ordered.clear()
-        with signals_handled(EXIT_SIGNALS, lambda _: ordered.set()):  # a second signal ends it at once
+        await signalled.wait()
+        signalled.clear()
+        with signals_handled(EXIT_SIGNALS, lambda _: signalled.set()):  # a second signal ends it at once
             stopping = asyncio.ensure_future(forwarder.stop())
-            again = asyncio.ensure_future(ordered.wait())
+            again = asyncio.ensure_future(signalled.wait())
             await asyncio.wait([stopping, again], return_when=asyncio.FIRST_COMPLETED)
     again.cancel()
     if stopping.done():
@@ -174,7 +174,7 @@ async def _serve(settings: ForwarderSettings) -> None:
 
 def _raise_descriptors(nodes: int) -> None:
     """Allow one descriptor per connection. Logs a warning if the hard limit is too low."""
-    wanted = nodes + _SPARE_DESCRIPTORS
+    wanted = nodes + _EXTRA_DESCRIPTORS
     allowed = allow_descriptors(wanted)
     if allowed < wanted:
         logging.getLogger("zmqagents.forwarder").warning(
@@ -201,7 +201,7 @@ class _JsonLines(logging.Formatter):
         return json.dumps(entry, ensure_ascii=False)
 
 
-def _log_as(form: str, level: str) -> None:
+def _configure_logging(form: str, level: str) -> None:
     handler = logging.StreamHandler()
     text = logging.Formatter("%(asctime)s %(levelname)s %(message)s")
     handler.setFormatter(_JsonLines() if form == "json" else text)
@@ -211,5 +211,5 @@ def _log_as(form: str, level: str) -> None:
     logging.getLogger("zmqagents").setLevel(level.upper())
 
 
-def _complain(text: str) -> None:
+def _print_error(text: str) -> None:
     sys.stderr.write(f"zmqagents-forwarder: {text}\n")

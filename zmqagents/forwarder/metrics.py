@@ -11,7 +11,7 @@ from zmqagents.protocol.relay.relay import Relay
 _PREFIX = "zmqagents_forwarder_"
 
 
-class Status(NamedTuple):
+class ForwarderStatus(NamedTuple):
     """A forwarder at one moment."""
 
     relay: Relay
@@ -23,7 +23,7 @@ class Status(NamedTuple):
     """What they hold, and large messages that are being sent."""
 
 
-def exposition(status: Status) -> str:
+def exposition(status: ForwarderStatus) -> str:
     """The page. Labels never contain texts from peers, so their number is limited."""
     relay = status.relay
     counters = relay.counters

@@ -10,7 +10,7 @@ from typing import Any
 
 from zmqagents._logging import get_logger
 from zmqagents.forwarder.health import HealthServer
-from zmqagents.forwarder.metrics import Status
+from zmqagents.forwarder.metrics import ForwarderStatus
 from zmqagents.forwarder.settings import ForwarderSettings, parse_health
 from zmqagents.protocol.relay.relay import Relay
 from zmqagents.protocol.relay.state import Attached, Detached, Refused, RelayLimits, Stray
@@ -34,14 +34,14 @@ class Forwarder:
         self._loop = asyncio.get_running_loop()
         self.started_s = self._loop.time()
         self._health: HealthServer | None = None
-        self._strays = StrayLog(logger)
+        self._drop_log = StrayLog(logger)
         self._timer: asyncio.TimerHandle | None = None
         self._emptied = asyncio.Event()
         limits = RelayLimits(max_nodes=settings.max_peers)
         self.relay = Relay(self.forwarder_id, settings.cluster, limits, now_s=self.started_s)
         self._socket = RelaySocket(settings.bind, self, TransportOptions(curve_secrets=settings.curve_secrets()))
 
-    # -- life --------------------------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Serve ``/healthz``, if that is set, and log what is served. ConfigError if its address can't be bound."""
@@ -79,7 +79,7 @@ class Forwarder:
             await self._health.close()
         logger.info("ended: %s envelopes were relayed", f"{relay.counters.envelopes:,}")
 
-    # -- what others look at -----------------------------------------------------------------------------------
+    # -- status ------------------------------------------------------------------------------------------------
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -91,11 +91,11 @@ class Forwarder:
         """``ADDRESS:PORT`` of the health endpoint; empty if there is none."""
         return self._health.address if self._health is not None else ""
 
-    def status(self) -> Status:
+    def status(self) -> ForwarderStatus:
         """The current status."""
         backlog = self._socket.backlog
         backlog.reap()
-        return Status(self.relay, self._loop.time() - self.started_s, backlog.waiting, backlog.size_bytes)
+        return ForwarderStatus(self.relay, self._loop.time() - self.started_s, backlog.waiting, backlog.size_bytes)
 
     # -- events of the socket ----------------------------------------------------------------------------------
 
@@ -116,7 +116,7 @@ class Forwarder:
                     relay.unsent(receiver)
         if relay.draining and not relay.attached:
             self._emptied.set()
-        self._log_news(relay)
+        self._log_changes(relay)
         self._set_timer(relay.wake_s)
 
     def on_unreachable(self, node_id: NodeId, messages: int) -> None:
@@ -129,7 +129,7 @@ class Forwarder:
         """The node reads too slowly."""
         self.relay.counters.dropped["queue full"] += 1
         self.relay.overflowed(node_id, self._loop.time())
-        self._strays.report(f"{short(node_id)}'s queue", "it reads too slowly", self._loop.time())
+        self._drop_log.report(f"{short(node_id)}'s queue", "it reads too slowly", self._loop.time())
 
     def on_disconnected(self) -> None:
         """A connection has ended."""
@@ -139,14 +139,14 @@ class Forwarder:
     def on_stray(self, reason: str) -> None:
         """Count and log dropped input."""
         self.relay.counters.strays += 1
-        self._strays.report("somebody", reason, self._loop.time())
+        self._drop_log.report("somebody", reason, self._loop.time())
 
     def on_turned_away(self, host: str, reason: str) -> None:
         """Count and log a refused connection."""
         self.relay.counters.refused["turned away"] += 1
-        self._strays.report_turned_away(host, reason, self._loop.time())
+        self._drop_log.report_turned_away(host, reason, self._loop.time())
 
-    # -- the rest ----------------------------------------------------------------------------------------------
+    # -- timer and log -----------------------------------------------------------------------------------------
 
     def _set_timer(self, at_s: float) -> None:
         if self._timer is not None:
@@ -159,13 +159,15 @@ class Forwarder:
         self._timer = None
         self.on_handled()
 
-    def _log_news(self, relay: Relay) -> None:
+    def _log_changes(self, relay: Relay) -> None:
         for news in relay.take_news():
             if isinstance(news, Attached):
                 logger.debug("node %s is attached", short(news.node_id))
             elif isinstance(news, Detached):
                 logger.debug("node %s is gone: %s", short(news.node_id), news.reason)
             elif isinstance(news, Refused):
-                self._strays.report(f"node {short(news.node_id)}", f"{news.code.name}: {news.text}", self._loop.time())
+                self._drop_log.report(
+                    f"node {short(news.node_id)}", f"{news.code.name}: {news.text}", self._loop.time()
+                )
             elif isinstance(news, Stray):
-                self._strays.report(f"node {short(news.node_id)}", news.text, self._loop.time())
+                self._drop_log.report(f"node {short(news.node_id)}", news.text, self._loop.time())

@@ -8,28 +8,28 @@ from functools import cache
 from autogen_core import AgentId, Subscription
 
 from zmqagents._text import check_text
-from zmqagents.gateway.worker import RemoteAgent, Worker
+from zmqagents.gateway.worker import GrpcWorker, WorkerAgent
 from zmqagents.runtime.activations.placement import placement
 
 MAX_REGISTERED = 10_000  # types, and subscriptions; a record of the cluster holds 40,000
 
 
 class Client:
-    """The worker with one client-id, connected or away."""
+    """The worker with one client-id, connected or not."""
 
     def __init__(self, identity: str, now_s: float) -> None:
         self.identity = identity
-        self.away_since_s = now_s
+        self.disconnected_s = now_s
         self.types: dict[str, None] = {}
         self.subscriptions: dict[str, Subscription] = {}
-        self.worker: Worker | None = None
-        """None while it is away."""
+        self.worker: GrpcWorker | None = None
+        """None while it is disconnected."""
         self.turn = asyncio.Lock()
         """Held as long as it is connected."""
         self.changing = asyncio.Lock()
         """Held while it connects: what it registers meanwhile waits until its member has joined."""
 
-    async def enter(self, worker: Worker) -> None:
+    async def enter(self, worker: GrpcWorker) -> None:
         """It is connected: register with its member what it had registered before. ``changing`` is held."""
         self.worker = worker
         for agent_type in self.types:
@@ -39,7 +39,7 @@ class Client:
                 await worker.runtime.add_subscription(subscription)
 
     async def add_type(self, agent_type: str) -> None:
-        """Host the type; again is no error, as after a reconnection. Raises ValueError if it can't be one."""
+        """Host the type. Idempotent, for reconnections. Raises ValueError if the name is invalid."""
         async with self.changing:
             if agent_type in self.types:
                 return
@@ -50,7 +50,7 @@ class Client:
             self.types[agent_type] = None
 
     async def add_subscription(self, subscription: Subscription) -> None:
-        """Subscribe; again is no error, also with another id. Raises ValueError if it is invalid."""
+        """Subscribe. Idempotent, also with another id. Raises ValueError if it is invalid."""
         async with self.changing:
             if subscription.id in self.subscriptions:
                 return
@@ -65,16 +65,16 @@ class Client:
             subscription = self.subscriptions.get(identity)
             if subscription is None:
                 raise ValueError("Subscription does not exist")
-            is_told = self._first_equal(subscription) is subscription
+            is_announced = self._first_equal(subscription) is subscription
             del self.subscriptions[identity]
-            if self.worker is not None and is_told:
+            if self.worker is not None and is_announced:
                 await self.worker.runtime.remove_subscription(identity)
                 equal = self._first_equal(subscription)
                 if equal is not None:
                     await self.worker.runtime.add_subscription(equal)
 
     def _first_equal(self, subscription: Subscription) -> Subscription | None:
-        """The one of equal subscriptions that the cluster knows."""
+        """The first of equal subscriptions, which is the one announced to the cluster."""
         return next((one for one in self.subscriptions.values() if one == subscription), None)
 
 
@@ -83,12 +83,12 @@ def _check_count(count: int, what: str) -> None:
         raise ValueError(f"this worker has {count:,} {what}, which is the limit")
 
 
-async def _host(worker: Worker, agent_type: str) -> None:
+async def _host(worker: GrpcWorker, agent_type: str) -> None:
     agent_class = _placed_by(worker.runtime.policy_of(agent_type))
     await worker.runtime.register_factory(agent_type, lambda: agent_class(worker), expected_class=agent_class)
 
 
 @cache
-def _placed_by(policy: str) -> type[RemoteAgent]:
-    """A class that is placed by that policy, as a class or the settings say so for all its agents."""
-    return placement(policy)(type(RemoteAgent.__name__, (RemoteAgent,), {}))
+def _placed_by(policy: str) -> type[WorkerAgent]:
+    """A proxy class with that placement policy, because a policy applies to a whole class."""
+    return placement(policy)(type(WorkerAgent.__name__, (WorkerAgent,), {}))

@@ -1,4 +1,4 @@
-"""The gateway as a whole: a member of the cluster, and a gRPC server for those that join by way of it."""
+"""The gateway as a whole: a member of the cluster, and a gRPC server for those that join through it."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ logger = get_logger("zmqagents.gateway")
 
 # A killed worker's connection ends at once. One that was cut off is gone after 15 s at most.
 PING_EVERY_MS = 5_000
-PING_TIMEOUT_MS = 10_000  # as a machine may have much else to do
-CLOSE_S = 1.0  # for connections to end, once their workers were told
+PING_TIMEOUT_MS = 10_000  # allows for a busy machine
+CLOSE_S = 1.0  # for connections to end, once their workers were notified
 
 
 class Gateway:
@@ -26,11 +26,11 @@ class Gateway:
     def __init__(self, settings: GatewaySettings, cluster: Settings) -> None:
         """``cluster`` are the settings of the cluster to join. Raises ConfigError if one is wrong."""
         self._settings = settings
-        self._cluster: Settings = {**cluster, "state": None}  # workers keep their agents' states themselves
+        self._cluster: Settings = {**cluster, "state": None}  # workers persist their agents' states themselves
         self._runtime = OpaqueRuntime((), settings.max_message_bytes, **self._cluster)
 
     async def start(self) -> str:
-        """Join the cluster, and listen. Returns ``host:port``. Raises ConfigError if the port can't be had."""
+        """Join the cluster, and listen. Returns ``host:port``. Raises ConfigError if the port can't be bound."""
         certificate = self._settings.certificate()
         await self._runtime.start()
         try:
@@ -56,7 +56,7 @@ class Gateway:
                 ("grpc.keepalive_time_ms", PING_EVERY_MS),
                 ("grpc.keepalive_timeout_ms", PING_TIMEOUT_MS),
                 ("grpc.http2.ping_timeout_ms", PING_TIMEOUT_MS),  # without this, the line above has no effect
-                ("grpc.http2.max_pings_without_data", 0),  # no end to them while a worker is silent
+                ("grpc.http2.max_pings_without_data", 0),  # unlimited while a worker is silent
                 ("grpc.http2.min_time_between_pings_ms", PING_EVERY_MS),
             )
         )
@@ -79,7 +79,7 @@ class Gateway:
         return f"{bind.rpartition(':')[0]}:{port}"
 
     async def stop(self) -> None:
-        """Let calls under way end for a while, end the workers' connections, and leave the cluster."""
+        """Give pending calls time to finish, end the workers' connections, and leave the cluster."""
         await self._service.stop()
         await self._server.stop(CLOSE_S)
         await self._service.stopped()

@@ -14,10 +14,10 @@ from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
 
 
 class OpaquePayload(UnknownPayload):
-    """A message as it travels. Agents get it as it is, where an ``UnknownPayload`` would be refused."""
+    """An encoded message. Agents receive it unchanged, whereas an ``UnknownPayload`` would be refused."""
 
     sent: asyncio.Future[None] | None = None
-    """Set when the message was passed on, and done when it has left. All recipients of an event share the message."""
+    """Created when the message is queued, and done once it is sent. All recipients of an event share the message."""
 
 
 class OpaquePayloads(PayloadRegistry):

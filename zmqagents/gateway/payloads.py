@@ -44,9 +44,9 @@ def request_to_worker(request_id: str, recipient: AgentId, message: OpaquePayloa
     return Message(request=request).SerializeToString()
 
 
-def answer_to_worker(request_id: str, answer: OpaquePayload) -> bytes:
-    """The answer to a call that the worker has made."""
-    response = RpcResponse(request_id=request_id, payload=_payload(answer), metadata=current_headers())
+def response_to_worker(request_id: str, result: OpaquePayload) -> bytes:
+    """The response to a call that the worker has made."""
+    response = RpcResponse(request_id=request_id, payload=_payload(result), metadata=current_headers())
     return Message(response=response).SerializeToString()
 
 
@@ -58,7 +58,7 @@ def error_to_worker(request_id: str, error: BaseException) -> bytes:
 
 
 def read_payload(payload: Payload) -> OpaquePayload:
-    """A call's message, or an answer."""
+    """A call's message, or a response."""
     return OpaquePayload(payload.data_type, payload.data_content_type, payload.data)
 
 

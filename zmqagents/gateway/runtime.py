@@ -1,4 +1,4 @@
-"""A runtime whose agents stand for others, which AutoGen runs elsewhere: it passes messages on without reading them."""
+"""A runtime whose agents are proxies for those of a gRPC worker. It forwards messages without decoding them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ["JSON", "PROTOBUF", "OpaquePayload", "OpaqueRuntime"]
 
 
 class OpaqueRuntime(ZmqAgentRuntime):
-    """Its handlers get, and answer with, an ``OpaquePayload``; so do its calls and events."""
+    """A runtime whose messages and responses are all ``OpaquePayload``."""
 
     def __init__(self, readable: tuple[str, ...], largest_bytes: int, **settings: Unpack[Settings]) -> None:
         """``readable`` are the content types of the final readers, best first, and ``largest_bytes`` what they read."""
@@ -33,7 +33,7 @@ class OpaqueRuntime(ZmqAgentRuntime):
         return OpaquePayloads(self._readable)
 
     async def join(self) -> None:
-        """As ``start``, and tell others how large their messages may be."""
+        """As ``start``, and announce the maximum message size."""
         await self.start()
         running = self._lifecycle.require_running()
         running.node.publish_record(replace(running.node.record, max_payload_bytes=self._largest_bytes))
@@ -63,17 +63,17 @@ class OpaqueRuntime(ZmqAgentRuntime):
         return policy.value if isinstance(policy, Policy) else Policy.BY_KEY.value
 
     def enter(self, agent: AgentId) -> bool:
-        """Whether the agent is active here and may be called past the runtime. If so, ``left`` has to follow."""
+        """Whether the agent is active here and may be called directly. If so, ``left`` has to follow."""
         joined = self._lifecycle.joined
         return joined is not None and joined.node.agents.enter_active(agent_key(agent))
 
     def left(self, agent: AgentId) -> None:
-        """A call that ``enter`` has let in has ended."""
+        """A call that ``enter`` admitted has ended."""
         running = self._lifecycle.running
         if running is not None:
             running.client.left(agent_key(agent))
 
-    async def leave(self, patience_s: float, delivery_s: float = 0.0) -> None:
-        """As ``stop``, but handlers have only so much time, and what was sent; nothing if it is stopped."""
+    async def leave(self, drain_s: float, delivery_s: float = 0.0) -> None:
+        """As ``stop``, with time limits for handlers and for delivery. Does nothing if it is stopped."""
         if self._lifecycle.started:
-            await self._lifecycle.give_way(patience_s, delivery_s)
+            await self._lifecycle.give_way(drain_s, delivery_s)

@@ -1,7 +1,7 @@
 """The gRPC service that AutoGen's workers connect to: ``agents.AgentRpc``.
 
 Each worker is a member of the cluster of its own while it is connected. So others see it as any other process: its
-agents are placed as theirs are, and when it goes, that is a departure. What it has registered is kept here for a while,
+agents are placed as theirs are, and it leaves when it disconnects. Its registrations are retained for a while,
 because AutoGen's workers don't register again when they reconnect.
 """
 
@@ -21,20 +21,20 @@ from zmqagents._logging import get_logger
 from zmqagents._tasks import create_task
 from zmqagents.config import Settings
 from zmqagents.gateway.client import Client
-from zmqagents.gateway.outbox import Outbox
 from zmqagents.gateway.payloads import DOTNET_READS, PYTHON_READS
 from zmqagents.gateway.runtime import OpaqueRuntime
+from zmqagents.gateway.send_queue import SendQueue
 from zmqagents.gateway.settings import GatewaySettings
-from zmqagents.gateway.worker import Worker
+from zmqagents.gateway.worker import GrpcWorker
 
 logger = get_logger("zmqagents.gateway")
 
 SERVICE = "agents.AgentRpc"
 
-KEPT_S = 150.0  # a gRPC client waits for up to 144 s before it connects again (gRPC's connection backoff)
-MAX_CLIENTS = 1_024  # with those that are away; the one that left first is forgotten
+RETENTION_S = 150.0  # a gRPC client waits for up to 144 s before it connects again (gRPC's connection backoff)
+MAX_CLIENTS = 1_024  # including disconnected ones; the one that left first is forgotten
 MAX_ID_CHARS = 200
-ENVELOPE_BYTES = 16 << 10  # the ids and names around a payload have fewer
+ENVELOPE_BYTES = 16 << 10  # more than the ids and names around a payload
 STOPPED = "the gateway was stopped"
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
@@ -50,8 +50,8 @@ class Service:
         self._member = member
         self._clients: dict[str, Client] = {}
         self._ends: dict[Client, asyncio.Future[Reason]] = {}
-        """One for each connection; set it to end that."""
-        self._hosts: dict[str, Worker] = {}
+        """One per connection; setting it ends the connection."""
+        self._hosts: dict[str, GrpcWorker] = {}
         """Connected workers by the agent types that they have registered."""
         self._leaving: set[asyncio.Task[None]] = set()
         self._stopping = False
@@ -86,10 +86,10 @@ class Service:
             },
         )
 
-    # -- who calls ---------------------------------------------------------------------------------------------
+    # -- authentication ----------------------------------------------------------------------------------------
 
     async def _client(self, context: Context) -> Client:
-        """The worker that calls. Ends the call if it may not, or doesn't say who it is."""
+        """The calling worker. Aborts the call if it is unauthenticated, or has no client-id."""
         metadata = _metadata(context)
         token = self._settings.token
         if token is not None and not _has_token(metadata, token):
@@ -100,7 +100,7 @@ class Service:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
         if self._stopping:
             await context.abort(grpc.StatusCode.UNAVAILABLE, STOPPED)
-        self._forget_old()
+        self._forget_disconnected()
         client = self._clients.get(identity)
         if client is None:
             if len(self._clients) >= MAX_CLIENTS:
@@ -108,16 +108,16 @@ class Service:
             client = self._clients[identity] = Client(identity, asyncio.get_running_loop().time())
         return client
 
-    def _forget_old(self) -> None:
-        """Forget workers that have been away for long, and the oldest of them where there are too many."""
-        until_s = asyncio.get_running_loop().time() - KEPT_S
+    def _forget_disconnected(self) -> None:
+        """Forget workers that disconnected long ago, and the oldest ones if there are too many."""
+        until_s = asyncio.get_running_loop().time() - RETENTION_S
         away = sorted(
             (client for client in self._clients.values() if client not in self._ends),
-            key=lambda client: client.away_since_s,
+            key=lambda client: client.disconnected_s,
         )
         surplus = len(self._clients) - MAX_CLIENTS + 1
         for count, client in enumerate(away):
-            if count >= surplus and client.away_since_s > until_s:
+            if count >= surplus and client.disconnected_s > until_s:
                 break
             del self._clients[client.identity]
 
@@ -140,15 +140,15 @@ class Service:
         finally:
             if self._ends.get(client) is end:
                 del self._ends[client]
-                client.away_since_s = asyncio.get_running_loop().time()
+                client.disconnected_s = asyncio.get_running_loop().time()
         if end.done():
             await context.abort(*end.result())
 
     async def _serve(
         self, client: Client, messages: AsyncIterator[bytes], context: Context, end: asyncio.Future[Reason]
     ) -> None:
-        """Let the worker be a member of the cluster, until it goes or ``end`` is set."""
-        worker = self._make_worker(client.identity, context)
+        """Let the worker be a member of the cluster, until it disconnects or ``end`` is set."""
+        worker = self._create_worker(client.identity, context)
         try:
             async with client.changing:
                 await worker.runtime.join()
@@ -166,7 +166,7 @@ class Service:
             except DecodeError:
                 _end(end, grpc.StatusCode.INVALID_ARGUMENT, "not a valid message in AutoGen's gRPC protocol")
             finally:
-                logger.info("%s disconnected; its registrations are retained for %g s", worker.name, KEPT_S)
+                logger.info("%s disconnected; its registrations are retained for %g s", worker.name, RETENTION_S)
         finally:
             client.worker = None
             for agent_type in client.types:
@@ -176,18 +176,18 @@ class Service:
             self._leaving.add(leaving)
             leaving.add_done_callback(self._leaving.discard)
 
-    def _make_worker(self, identity: str, context: Context) -> Worker:
+    def _create_worker(self, identity: str, context: Context) -> GrpcWorker:
         is_dotnet = "grpc-dotnet" in _metadata(context).get("user-agent", "")
         name, largest_bytes = f"grpc-{identity}", self._settings.max_message_bytes
         reads = DOTNET_READS if is_dotnet else PYTHON_READS
         settings: Settings = {**self._member, "instance_id": name}
-        return Worker(
+        return GrpcWorker(
             name,
             OpaqueRuntime(reads, largest_bytes - ENVELOPE_BYTES, **settings),
-            Outbox(context.write),
+            SendQueue(context.write),
             max_message_bytes=largest_bytes,
             answer_timeout_s=self._settings.answer_timeout_s,
-            takes_errors=not is_dotnet,
+            accepts_errors=not is_dotnet,
             hosts=self._hosts,
         )
 
@@ -238,7 +238,7 @@ class Service:
         """The connected worker, other than this one, that has registered the type."""
         return next((other for other in self._ends if other is not client and agent_type in other.types), None)
 
-    # -- the end -----------------------------------------------------------------------------------------------
+    # -- shutdown ----------------------------------------------------------------------------------------------
 
     async def stop(self) -> None:
         """Let all members leave the cluster, and then end their workers' connections."""
@@ -269,7 +269,7 @@ def _end(end: asyncio.Future[Reason], code: grpc.StatusCode, text: str) -> None:
 
 
 async def _or_refuse(work: Awaitable[None], context: Context) -> None:
-    """Do it. What the worker has done wrong ends its call."""
+    """Await ``work``; an invalid argument aborts the worker's call."""
     try:
         await work
     except ValueError as error:

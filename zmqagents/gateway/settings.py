@@ -17,7 +17,7 @@ from zmqagents.errors import ConfigError
 DEFAULT_BIND = "127.0.0.1:50051"
 TOKEN_VARIABLE = "ZMQAGENTS_GATEWAY_TOKEN"  # noqa: S105 - its name
 
-_MIN_TOKEN_CHARS = 16  # of 64 values each: nobody tries that many
+_MIN_TOKEN_CHARS = 16  # too many combinations to guess
 _TOKEN = re.compile("[!-~]+")  # ASCII without spaces and control characters
 _MAX_PORT = 65_535
 _MAX_PEM_BYTES = 16 << 20  # thousands of certificates; a device or pipe may never end
@@ -38,7 +38,7 @@ class GatewaySettings:
     max_message_bytes: int = 4 << 20
     """The largest message that workers read. A gRPC client reads so much unless its program says otherwise."""
     answer_timeout_s: float = 600.0
-    """How long a call without a deadline waits for a worker's answer: as long as the usual clients of language models
+    """How long a call without a deadline waits for a worker's response: as long as the usual clients of language models
     wait at most."""
     max_workers: int = 100
 

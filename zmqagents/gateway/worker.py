@@ -26,74 +26,74 @@ from zmqagents.errors import (
     RuntimeNotStartedError,
 )
 from zmqagents.gateway import payloads, tracing
-from zmqagents.gateway.outbox import Outbox
 from zmqagents.gateway.runtime import OpaquePayload, OpaqueRuntime
+from zmqagents.gateway.send_queue import SendQueue
 
 logger = get_logger("zmqagents.gateway")
 
-CALL_BYTES = 4_096  # of memory for each call, beside its message
-MAX_CALLING_BYTES = 256 << 20  # of calls that a worker has made and that are not answered; it is refused more
-MAX_WAITING_BYTES = 64 << 20  # for a worker that doesn't read, or of its events; no more is read from it then
-SEND_S = 30.0  # for a call to leave, as between members of a cluster
-STOP_S = 5.0  # for calls under way when the gateway ends
-FLUSH_S = 3.0  # for a worker to send its last events; for them to arrive; for its last calls; to read their answers
-PATIENCE_S = 0.5  # for the member of a worker that is gone; events that had not left for the worker go elsewhere
-DELIVERY_S = 5.0  # for what that worker had published to arrive
-QUIET_S = 0.3  # without a message: it has no more
-WATCH_S = 1.0  # between looks for calls that have waited too long
-CUT_OFF = "the gateway was stopped: whether the handler ran is unknown"
+CALL_BYTES = 4_096  # memory per call, besides its message
+MAX_CALLING_BYTES = 256 << 20  # of a worker's pending calls; further ones are refused
+MAX_WAITING_BYTES = 64 << 20  # queued for a worker, or of its unpublished events; beyond it, the worker isn't read
+SEND_S = 30.0  # how long a call waits for capacity, as between members of a cluster
+STOP_S = 5.0  # how long pending calls may take when the gateway stops
+FLUSH_S = 3.0  # for each step of stopping: a worker's last events, their delivery, its last calls, and their responses
+DRAIN_S = 0.5  # for the member of a disconnected worker; events that were not sent to the worker go elsewhere
+DELIVERY_S = 5.0  # for that worker's events to be delivered
+QUIET_S = 0.3  # after this long without a message, the worker has no more to send
+EXPIRY_CHECK_S = 1.0  # between checks for calls that have timed out
+INTERRUPTED = "the gateway was stopped: whether the handler ran is unknown"
 
 
-class RemoteAgent(BaseAgent):
-    """Stands for one agent of a worker."""
+class WorkerAgent(BaseAgent):
+    """A proxy for one agent of a worker."""
 
-    def __init__(self, worker: Worker) -> None:
+    def __init__(self, worker: GrpcWorker) -> None:
         super().__init__("An agent in a gRPC worker of AutoGen")
         self._worker = worker
 
     async def on_message_impl(self, message: OpaquePayload, ctx: MessageContext) -> OpaquePayload | None:
-        """Pass the message on, and return the answer to a call."""
+        """Forward the message, and return the response to a call."""
         if ctx.topic_id is None:
             return await self._worker.call(self.id, message, ctx.sender)
-        await self._worker.take_event(message, ctx.topic_id, ctx)
+        await self._worker.send_event(message, ctx.topic_id, ctx)
         return None
 
 
-class _Asked(NamedTuple):
-    """A call that the worker has to answer."""
+class _PendingCall(NamedTuple):
+    """A call to the worker that awaits its response."""
 
     agent: AgentId
-    answer: asyncio.Future[OpaquePayload]
+    response: asyncio.Future[OpaquePayload]
     since_s: float
 
 
-class Worker:
+class GrpcWorker:
     """Passes messages between a worker and its member of the cluster."""
 
     def __init__(
         self,
         name: str,
         runtime: OpaqueRuntime,
-        outbox: Outbox,
+        queue: SendQueue,
         *,
         max_message_bytes: int,
         answer_timeout_s: float,
-        takes_errors: bool,
-        hosts: Mapping[str, Worker],
+        accepts_errors: bool,
+        hosts: Mapping[str, GrpcWorker],
     ) -> None:
-        """``takes_errors`` is False if an error would end the worker's connection.
+        """``accepts_errors`` is False if an error would end the worker's connection.
 
         ``hosts`` are the workers of this gateway by the agent types that they have registered.
         """
         self.name = name
         self.runtime = runtime
-        self._outbox = outbox
+        self._send_queue = queue
         self._max_message_bytes = max_message_bytes
         self._answer_timeout_s = answer_timeout_s
-        self._takes_errors = takes_errors
+        self._accepts_errors = accepts_errors
         self._hosts = hosts
         self._numbers = itertools.count(1)
-        self._asked: dict[str, _Asked] = {}
+        self._pending: dict[str, _PendingCall] = {}
         """Calls of the worker's agents, by the ids that we gave them, the oldest first."""
         self._calls: set[asyncio.Task[None]] = set()
         """Calls that the worker has made."""
@@ -101,7 +101,7 @@ class Worker:
         self._received: Counter[str | None] = Counter()
         """How many messages of each kind."""
         self._is_leaving = self._is_gone = False
-        self._events = Outbox(self._publish)
+        self._events = SendQueue(self._publish)
         """Events that the worker publishes, one after the other, so that they stay in order."""
         self._publishing: asyncio.Task[None] | None = None
         self._late_events = 0
@@ -109,33 +109,33 @@ class Worker:
     # -- to the worker -----------------------------------------------------------------------------------------
 
     async def call(self, agent: AgentId, message: OpaquePayload, sender: AgentId | None) -> OpaquePayload:
-        """The worker's answer. Raises RemoteCallError with what its handler raised, or how else the call ended."""
+        """The worker's response. Raises RemoteCallError with what its handler raised, or how else the call ended."""
         loop = asyncio.get_running_loop()
         request_id = str(next(self._numbers))
         request = payloads.request_to_worker(request_id, agent, message, sender)
         self._check_size(request)
-        while self._outbox.waiting_bytes >= MAX_WAITING_BYTES:  # again: others have waited, too
+        while self._send_queue.waiting_bytes >= MAX_WAITING_BYTES:  # again: others have waited, too
             try:
-                await asyncio.wait_for(self._outbox.below(MAX_WAITING_BYTES), SEND_S)
+                await asyncio.wait_for(self._send_queue.below(MAX_WAITING_BYTES), SEND_S)
             except asyncio.TimeoutError:
                 text = f"{self.name} has had a full send queue for {SEND_S:g} s: the call was not sent"
                 raise BackpressureError(text, peer=self.name) from None
         if self._is_gone:
             raise self._lost(agent)
-        asked = self._asked[request_id] = _Asked(agent, loop.create_future(), loop.time())
-        self._outbox.put(request)
+        pending = self._pending[request_id] = _PendingCall(agent, loop.create_future(), loop.time())
+        self._send_queue.put(request)
         try:
-            return await asked.answer
+            return await pending.response
         finally:
-            self._asked.pop(request_id, None)
+            self._pending.pop(request_id, None)
 
-    async def take_event(self, message: OpaquePayload, topic: TopicId, context: MessageContext) -> None:
-        """Returns when the event has left. Its recipients here share one: the worker finds its subscribers itself."""
+    async def send_event(self, message: OpaquePayload, topic: TopicId, context: MessageContext) -> None:
+        """Returns once the event is sent: once for all recipients, as the worker finds its subscribers itself."""
         if message.sent is None:
             event = payloads.event_to_worker(message, topic, context.sender, context.message_id)
             self._check_size(event)
             message.sent = asyncio.get_running_loop().create_future()
-            self._outbox.put(event, message.sent)
+            self._send_queue.put(event, message.sent)
         await asyncio.shield(message.sent)
 
     def _check_size(self, message: bytes) -> None:
@@ -146,32 +146,32 @@ class Worker:
     # -- from the worker ---------------------------------------------------------------------------------------
 
     async def _receive(self, raw: bytes) -> None:
-        """Take a message. Waits while too much of the worker's own waits. Raises DecodeError if it is none."""
+        """Handle a message; waits while the worker's queues are full. Raises DecodeError if it is malformed."""
         message = Message.FromString(raw)
         kind = message.WhichOneof("message")
         self._received[kind] += 1
         if kind == "response":
-            self._answered(message.response)
+            self._on_response(message.response)
         elif kind == "request":
             with tracing.continuing(message.request.metadata):
                 self._start_call(message.request)
-            await self._outbox.below(MAX_WAITING_BYTES)
+            await self._send_queue.below(MAX_WAITING_BYTES)
         elif kind == "cloudEvent":
             self._events.put(raw)
             await self._events.below(MAX_WAITING_BYTES)
 
-    def _answered(self, response: RpcResponse) -> None:
-        asked = self._asked.get(response.request_id)
-        if asked is None or asked.answer.done():  # its caller has given up
+    def _on_response(self, response: RpcResponse) -> None:
+        pending = self._pending.get(response.request_id)
+        if pending is None or pending.response.done():  # its caller has given up
             return
         if response.error or not response.HasField("payload"):
-            asked.answer.set_exception(RemoteCallError("Exception", response.error, peer=self.name))
+            pending.response.set_exception(RemoteCallError("Exception", response.error, peer=self.name))
         else:
-            asked.answer.set_result(payloads.read_payload(response.payload))
+            pending.response.set_result(payloads.read_payload(response.payload))
 
     def _start_call(self, request: RpcRequest) -> None:
         # While the gateway stops, handlers that calls wait for may still call others.
-        if not self.runtime.is_member or (self._is_leaving and not self._asked):
+        if not self.runtime.is_member or (self._is_leaving and not self._pending):
             self._refuse(request, UndeliverableException("the gateway was stopped before it had read the call"))
             return
         size_bytes = len(request.payload.data) + CALL_BYTES
@@ -193,29 +193,29 @@ class Worker:
             sender = payloads.agent_id(request.source) if request.source.type else None
             message = payloads.read_payload(request.payload)
             host = self._hosts.get(recipient.type)
-            if host is not None and host.runtime.enter(recipient):  # as its member would, without the way there
+            if host is not None and host.runtime.enter(recipient):  # skips the round trip through the cluster
                 try:
-                    answer = await host.call(recipient, message, sender)
+                    result = await host.call(recipient, message, sender)
                 finally:
                     host.runtime.left(recipient)
             else:
-                answer = await self.runtime.send_message(message, recipient, sender=sender)
-            response = payloads.answer_to_worker(request.request_id, answer)
+                result = await self.runtime.send_message(message, recipient, sender=sender)
+            response = payloads.response_to_worker(request.request_id, result)
             self._check_size(response)
         except asyncio.CancelledError:
             if not self._is_gone:
-                self._refuse(request, PeerLost(CUT_OFF))
+                self._refuse(request, PeerLost(INTERRUPTED))
             raise
         except BaseException as error:  # noqa: BLE001 - a remote handler may raise anything
             raise_if_interrupted(error)
-            is_cut_off = self._is_leaving and isinstance(error, RuntimeNotStartedError)
-            self._refuse(request, PeerLost(CUT_OFF) if is_cut_off else error)
+            is_interrupted = self._is_leaving and isinstance(error, RuntimeNotStartedError)
+            self._refuse(request, PeerLost(INTERRUPTED) if is_interrupted else error)
         else:
-            self._outbox.put(response)
+            self._send_queue.put(response)
 
     def _refuse(self, request: RpcRequest, error: BaseException) -> None:
-        if self._takes_errors:
-            self._outbox.put(payloads.error_to_worker(request.request_id, error))
+        if self._accepts_errors:
+            self._send_queue.put(payloads.error_to_worker(request.request_id, error))
         else:
             place = f"{request.target.type}/{request.target.key}"
             logger.warning(
@@ -227,7 +227,7 @@ class Worker:
             )
 
     async def _publish(self, raw: bytes) -> None:
-        if not self.runtime.is_member:  # the runtime would keep it for its next start
+        if not self.runtime.is_member:  # the runtime would queue it for its next start
             self._late_events += 1
             return
         event = Message.FromString(raw).cloudEvent
@@ -235,7 +235,7 @@ class Worker:
             message, topic, sender = payloads.read_event(event)
             with tracing.continuing(payloads.attributes_of(event)):
                 await self.runtime.publish_message(message, topic, sender=sender, message_id=event.id or None)
-        except BaseException as error:  # noqa: BLE001 - the worker can't be told
+        except BaseException as error:  # noqa: BLE001 - the worker can't be notified
             raise_if_interrupted(error)
             logger.warning(
                 "an event of %s on topic %s/%s was not published: %s: %s",
@@ -246,15 +246,15 @@ class Worker:
                 error,
             )
 
-    # -- the whole ---------------------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------------------
 
     async def serve(self, messages: AsyncIterator[bytes], end: asyncio.Future[Any]) -> None:
-        """Pass messages on until the worker goes or can't be written to, or ``end`` is done.
+        """Forward messages until the worker disconnects or can't be written to, or ``end`` is done.
 
-        Raises DecodeError for what is no message.
+        Raises DecodeError for a malformed message.
         """
         self._publishing = create_task(self._events.run())
-        tasks = [create_task(work) for work in (self._read(messages), self._outbox.run(), self._watch_answers())]
+        tasks = [create_task(work) for work in (self._read(messages), self._send_queue.run(), self._expire_calls())]
         try:
             await asyncio.wait({*tasks, end}, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -268,20 +268,20 @@ class Worker:
         async for message in messages:
             await self._receive(message)
 
-    async def _watch_answers(self) -> None:
-        """End calls that the worker doesn't answer, as it does if a handler returns None, or if it can't read them."""
+    async def _expire_calls(self) -> None:
+        """End calls that the worker doesn't respond to: a handler returned None, or it can't read them."""
         loop = asyncio.get_running_loop()
         while True:
-            await asyncio.sleep(WATCH_S)
-            for asked in list(self._asked.values()):
-                if asked.since_s + self._answer_timeout_s > loop.time():
+            await asyncio.sleep(EXPIRY_CHECK_S)
+            for pending in list(self._pending.values()):
+                if pending.since_s + self._answer_timeout_s > loop.time():
                     break
-                if not asked.answer.done():
+                if not pending.response.done():
                     text = (
-                        f"{asked.agent} in {self.name} did not respond within {self._answer_timeout_s:g} s. AutoGen's"
+                        f"{pending.agent} in {self.name} did not respond within {self._answer_timeout_s:g} s. AutoGen's"
                         " gRPC workers send no response if a handler returns None, or if they can't read the message"
                     )
-                    asked.answer.set_exception(CallTimeoutError(text, peer=self.name))
+                    pending.response.set_exception(CallTimeoutError(text, peer=self.name))
 
     def _lost(self, agent: AgentId) -> PeerLost:
         text = (
@@ -301,31 +301,31 @@ class Worker:
             logger.warning(text, lost, self.name)
         if self._publishing is not None:
             self._publishing.cancel()
-        await self.runtime.leave(PATIENCE_S, DELIVERY_S)
+        await self.runtime.leave(DRAIN_S, DELIVERY_S)
 
     def _end_calls(self) -> None:
         self._is_gone = True
-        for asked in self._asked.values():
-            if not asked.answer.done():
-                asked.answer.set_exception(self._lost(asked.agent))
+        for pending in self._pending.values():
+            if not pending.response.done():
+                pending.response.set_exception(self._lost(pending.agent))
         for call in self._calls:
             call.cancel()
 
     async def leave(self) -> None:
-        """Leave the cluster when what is under way has ended, or had STOP_S for it, and tell the worker."""
+        """Leave the cluster once pending calls have ended, or after STOP_S, and notify the worker."""
         loop = asyncio.get_running_loop()
         self._is_leaving, until_s = True, loop.time() + STOP_S
-        await self._no_more("cloudEvent")  # what it has published by now would be lost
+        await self._wait_until_quiet("cloudEvent")  # what it has published by now would be lost
         while self._calls and loop.time() < until_s:
             await asyncio.wait(self._calls, timeout=until_s - loop.time())
         await self.runtime.leave(max(0.0, until_s - loop.time()), FLUSH_S)
-        for call in self._calls:  # all have begun: none came since it left
+        for call in self._calls:  # all have started: none arrived since it left
             call.cancel()
-        await self._no_more("request")  # what it has sent by now would never be answered
+        await self._wait_until_quiet("request")  # what it has sent by now would never be answered
         with suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(self._outbox.below(1), FLUSH_S)
+            await asyncio.wait_for(self._send_queue.below(1), FLUSH_S)
 
-    async def _no_more(self, kind: str) -> None:
+    async def _wait_until_quiet(self, kind: str) -> None:
         """Return when the worker has sent no message of that kind for a while, or after FLUSH_S."""
         loop = asyncio.get_running_loop()
         until_s, received = loop.time() + FLUSH_S, -1

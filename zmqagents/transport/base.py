@@ -15,7 +15,7 @@ from zmqagents.protocol.wire.frames import Part
 from zmqagents.protocol.wire.ids import NodeId, PathId
 
 MAX_PARTS = 2_048
-"""The most parts a message may have; others are dropped as stray (SPEC.md section 10)."""
+"""The maximum number of parts in a message; others are dropped as invalid (SPEC.md section 10)."""
 
 
 @dataclass(frozen=True, slots=True)

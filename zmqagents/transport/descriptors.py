@@ -11,7 +11,7 @@ ENOUGH_DESCRIPTORS = 16_384  # two connections with each of the 8,192 nodes of a
 def allow_descriptors(wanted: int) -> int:
     """Raise the soft limit to ``wanted``, as far as the hard one allows; returns what is allowed now.
 
-    The usual soft limit is 1,024, which a hundred connections of a program and a thousand strangers use up.
+    The usual soft limit is 1,024, which a program's connections and a thousand unidentified peers exhaust.
     """
     if sys.platform == "win32":
         return UNLIMITED

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 
 EVERY_S = 10.0
-TURNED_AWAY_EVERY_S = 60.0  # people have to fix keys
+REJECTED_EVERY_S = 60.0  # people have to fix keys
 FRESH_S = 120.0  # a refused peer tries again at least once a minute
 MAX_SENDERS = 256  # beyond it, all share one line
 
@@ -35,7 +35,7 @@ class StrayLog:
         """A connection with ``host`` has failed; ``text`` says why. Both directions share a line."""
         host = _bounded(self._hosts, host, "other hosts")
         self.note(host, f"no connection with {host}: {text}", now_s)
-        more = _due(self._hosts, host, now_s, TURNED_AWAY_EVERY_S)
+        more = _due(self._hosts, host, now_s, REJECTED_EVERY_S)
         if more is not None:
             self._logger.warning("no connection with %s: %s%s", host, text, more)
 

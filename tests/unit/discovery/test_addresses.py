@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from zmqagents.discovery.addresses import Host, advertised_as, resolved, this_host, to_advertise, to_bind
+from zmqagents.discovery.addresses import HostNetwork, advertised_as, resolved, this_host, to_advertise, to_bind
 from zmqagents.discovery.interfaces import Adapter, list_adapters
 from zmqagents.errors import ConfigError
 
@@ -19,8 +19,8 @@ DOCKER = Adapter("docker0", 4, ("172.17.0.1", "fe80::7"))
 BARE = Adapter("eth1", 5, ("169.254.3.4", "fe80::8"))
 
 
-def host(*adapters: Adapter, uplinks: Sequence[str] = (), unusable: Sequence[str] = ()) -> Host:
-    return Host(adapters, lambda address: address not in unusable, uplinks)
+def host(*adapters: Adapter, uplinks: Sequence[str] = (), unusable: Sequence[str] = ()) -> HostNetwork:
+    return HostNetwork(adapters, lambda address: address not in unusable, uplinks)
 
 
 class TestAll:

@@ -94,7 +94,7 @@ async def test_discovery_runs_while_the_program_computes_and_reports_afterwards(
 
 
 async def test_busy_program_gets_only_the_newest_discovered_peers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threaded_module, "MAX_NEWS", 3)
+    monkeypatch.setattr(threaded_module, "MAX_PENDING", 3)
     finder, seen = Finder(), Seen()
     discovery = await started(finder, seen)
     finder.show(*map(sighting, range(1, 9)))

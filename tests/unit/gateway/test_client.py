@@ -10,7 +10,7 @@ from autogen_core import Subscription, TypeSubscription
 
 from zmqagents.gateway import client as client_module
 from zmqagents.gateway.client import Client
-from zmqagents.gateway.worker import Worker
+from zmqagents.gateway.worker import GrpcWorker
 
 
 class FakeRuntime:
@@ -35,9 +35,9 @@ class FakeRuntime:
         del self.subscriptions[identity]
 
 
-def connected() -> tuple[FakeRuntime, Worker]:
+def connected() -> tuple[FakeRuntime, GrpcWorker]:
     runtime = FakeRuntime()
-    return runtime, cast("Worker", SimpleNamespace(runtime=runtime))
+    return runtime, cast("GrpcWorker", SimpleNamespace(runtime=runtime))
 
 
 def news(identity: str) -> TypeSubscription:

@@ -12,7 +12,7 @@ from tests.integration.clusters import eventually
 from zmqagents._platform.memory import memory_bytes
 from zmqagents.endpoints import Endpoint
 from zmqagents.transport.descriptors import allow_descriptors
-from zmqagents.transport.zeromq.refusal import Probe
+from zmqagents.transport.zeromq.refusal import RefusalProbe
 
 
 async def test_refusal_is_detected_without_sock_nonblock(monkeypatch):
@@ -20,7 +20,7 @@ async def test_refusal_is_detected_without_sock_nonblock(monkeypatch):
     refused = asyncio.Event()
     with socket.socket() as port:
         port.bind(("127.0.0.1", 0))
-        Probe(asyncio.get_running_loop(), Endpoint(*port.getsockname()), refused.set).start()
+        RefusalProbe(asyncio.get_running_loop(), Endpoint(*port.getsockname()), refused.set).start()
         await eventually(refused.is_set)
 
 

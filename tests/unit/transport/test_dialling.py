@@ -12,7 +12,7 @@ import zmq
 from tests.contract.transports import eventually
 from zmqagents.endpoints import parse_numeric
 from zmqagents.transport.zeromq.curve import KeyPair
-from zmqagents.transport.zeromq.dialling import Connection, Reports
+from zmqagents.transport.zeromq.dialling import Connection, ConnectionCallbacks
 
 ENDPOINT = "tcp://127.0.0.1:5555"
 CONNECTED, SUCCEEDED, DISCONNECTED, RETRIED = (
@@ -53,19 +53,19 @@ class Dialled:
     def __init__(self, *pairs: KeyPair) -> None:
         self.said: list[str] = []
         self.socket = DiallingSocket()
-        reports = Reports(
+        callbacks = ConnectionCallbacks(
             up=lambda: self.said.append("up"),
             down=lambda: self.said.append("down"),
             refused=lambda: self.said.append("refused"),
-            stray=self.said.append,
-            turned_away=self.said.append,
+            invalid=self.said.append,
+            rejected=self.said.append,
         )
         loop = asyncio.get_running_loop()
         self.connection = Connection(
             loop,
             self.socket,  # type: ignore[arg-type]
             parse_numeric(ENDPOINT),
-            reports,
+            callbacks,
             hang_up=lambda _: None,
             redial_ms=10,
             pairs=pairs,

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from tests.timeouts import DEADLINE_S
 from tests.twins.transport import MemoryHub
-from zmqagents.driver import EARLY, FEW_WAITERS, Driver
+from zmqagents.driver import FEW_WAITERS, MAX_BATCH, Driver
 from zmqagents.protocol import effects as e
 from zmqagents.protocol.link.events import Receipt
 from zmqagents.protocol.members.membership import MemberChange
@@ -143,7 +143,7 @@ async def test_what_is_sent_in_one_turn_of_the_loop_leaves_as_one_message(pair: 
 async def test_many_messages_of_one_turn_do_not_wait_for_its_end(pair: tuple[Station, Station]) -> None:
     one, two = pair
     one.sent.clear()
-    for _ in range(EARLY):
+    for _ in range(MAX_BATCH):
         assert not one.sent
         one.call(two)
         one.driver.message_made(urgent=False)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.contract.transports import eventually
 from zmqagents.endpoints import Endpoint, parse_numeric
-from zmqagents.transport.zeromq.refusal import Probe
+from zmqagents.transport.zeromq.refusal import RefusalProbe
 
 
 @pytest.fixture(params=["127.0.0.1", "::1"])
@@ -25,7 +25,7 @@ def endpoint_of(port: socket.socket) -> Endpoint:
 
 async def test_port_where_nobody_listens_is_refused(port: socket.socket) -> None:
     refusals: list[None] = []
-    probe = Probe(asyncio.get_running_loop(), endpoint_of(port), lambda: refusals.append(None))
+    probe = RefusalProbe(asyncio.get_running_loop(), endpoint_of(port), lambda: refusals.append(None))
     probe.start()
     await eventually(lambda: bool(refusals), "refusal")
     probe.start()
@@ -36,7 +36,7 @@ async def test_port_that_accepts_is_not_refused(port: socket.socket) -> None:
     port.listen()
     port.setblocking(False)
     refusals: list[None] = []
-    probe = Probe(asyncio.get_running_loop(), endpoint_of(port), lambda: refusals.append(None))
+    probe = RefusalProbe(asyncio.get_running_loop(), endpoint_of(port), lambda: refusals.append(None))
     probe.start()
     accepted, _ = await asyncio.get_running_loop().sock_accept(port)
     with accepted:
@@ -47,7 +47,9 @@ async def test_port_that_accepts_is_not_refused(port: socket.socket) -> None:
 
 async def test_address_that_cannot_be_reached_is_not_refused() -> None:
     refusals: list[None] = []
-    probe = Probe(asyncio.get_running_loop(), parse_numeric("tcp://255.255.255.255:9"), lambda: refusals.append(None))
+    probe = RefusalProbe(
+        asyncio.get_running_loop(), parse_numeric("tcp://255.255.255.255:9"), lambda: refusals.append(None)
+    )
     probe.start()  # fails at once: TCP has no broadcast
     probe.cancel()
     assert not refusals
@@ -56,8 +58,8 @@ async def test_address_that_cannot_be_reached_is_not_refused() -> None:
 async def test_cancelled_probe_reports_nothing(port: socket.socket, monkeypatch: pytest.MonkeyPatch) -> None:
     refusals: list[None] = []
     loop = asyncio.get_running_loop()
-    cancelled = Probe(loop, endpoint_of(port), lambda: refusals.append(None))
-    other = Probe(loop, endpoint_of(port), lambda: refusals.append(None))
+    cancelled = RefusalProbe(loop, endpoint_of(port), lambda: refusals.append(None))
+    other = RefusalProbe(loop, endpoint_of(port), lambda: refusals.append(None))
     cancelled.start()
     at_once = len(refusals)  # the kernel may know before the call returns
     cancelled.cancel()

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from zmqagents.transport.stray_log import EVERY_S, MAX_SENDERS, TURNED_AWAY_EVERY_S, StrayLog
+from zmqagents.transport.stray_log import EVERY_S, MAX_SENDERS, REJECTED_EVERY_S, StrayLog
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def test_refused_host_is_logged_once_a_minute(strays: StrayLog, caplog: pytest.L
     for number in range(3):
         strays.report_turned_away("10.0.0.2", "it has another key", float(number))
     strays.report_turned_away("10.0.0.3", "it has none", 3.0)
-    strays.report_turned_away("10.0.0.2", "it has none", TURNED_AWAY_EVERY_S)
+    strays.report_turned_away("10.0.0.2", "it has none", REJECTED_EVERY_S)
     assert caplog.messages == [
         "no connection with 10.0.0.2: it has another key",
         "no connection with 10.0.0.3: it has none",

@@ -21,7 +21,7 @@ from zmqagents.transport.base import TransportOptions
 from zmqagents.transport.zeromq import ZeroMqTransport
 from zmqagents.transport.zeromq.binding import _bind
 from zmqagents.transport.zeromq.monitor import open_monitor
-from zmqagents.transport.zeromq.options import make_context, prepare
+from zmqagents.transport.zeromq.options import create_context, prepare
 
 MakeNode: TypeAlias = Callable[..., Node]
 MakeSocket: TypeAlias = Callable[[int], "zmq.Socket[bytes]"]
@@ -44,7 +44,7 @@ async def node() -> AsyncIterator[MakeNode]:
 
 @pytest.fixture
 def make_socket() -> Iterator[MakeSocket]:
-    context = make_context()
+    context = create_context()
     made: list[zmq.Socket[bytes]] = []
 
     def make(kind: int) -> zmq.Socket[bytes]:

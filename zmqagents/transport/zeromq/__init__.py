@@ -6,7 +6,7 @@ nothing blocks the event loop, except for a brief wait for the I/O thread when a
 
 **How.** It uses plain pyzmq sockets, driven by their file descriptors (``reading.py``). Any call on a socket may
 consume the signal of its descriptor. So a wake-up reads until nothing is left, and after every other call, ``EVENTS``
-is checked in the next turn of the event loop. A wake-up works for a few milliseconds at most, and goes on in the next
+is checked in the next turn of the event loop. A wake-up works for a few milliseconds at most, and continues in the next
 turn, so that a flood does not starve timers and other peers.
 
 **Connections** are watched by socket monitors (``dialling.py``). Only a complete ZMTP handshake proves that a peer is

@@ -52,13 +52,15 @@ _WATCHED = Event.ACCEPTED | Event.DISCONNECTED | Event.HANDSHAKE_FAILED_PROTOCOL
 _MISMATCH = int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH)
 _CRYPTOGRAPHIC = int(zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC)
 
-_SAME = "give both the same cluster_key (ZMQAGENTS_CLUSTER_KEY)"
+_ADVICE = "give both the same cluster_key (ZMQAGENTS_CLUSTER_KEY)"
 
-_HELD_S = 3.0  # from the attempt with one key to that with the next: a round trip or two, unless the peer is very busy
-_UNSEEN = "an address that was gone before it could be seen"
-_UNSEEN_S = 1.0  # so soon after a known failure, it is most likely the same peer's
+_REPORT_DELAY_S = (
+    3.0  # from the attempt with one key to that with the next: a round trip or two, unless the peer is very busy
+)
+_UNKNOWN_HOST = "an address that was gone before it could be seen"
+_UNKNOWN_HOST_S = 1.0  # so soon after a known failure, it is most likely the same peer's
 _POLL_MS = 200  # while a report is held back
-_MOST_EVENTS = 32  # read from one monitor before others have their turn
+_MAX_EVENTS = 32  # read from one monitor before others have their turn
 
 _MAX_HOSTS = 256  # reports that wait for the event loop; more are dropped
 
@@ -70,29 +72,29 @@ class Admission:
         self,
         context: zmq.Context[zmq.Socket[bytes]],
         pairs: tuple[KeyPair, ...],
-        tell: Callable[[str, str], None],
+        on_rejected: Callable[[str, str], None],
         on_lost: Callable[[], None] | None = None,
         *,
         max_connections: int,
     ) -> None:
-        """``tell`` gets host and complaint; ``on_lost`` follows ends of connections. Both in the event loop."""
+        """``on_rejected`` gets host and reason; ``on_lost`` follows ends of connections. Both in the event loop."""
         # Weak: the thread must not keep an event loop alive that was never closed.
         self._loop = weakref.ref(asyncio.get_running_loop())
-        self._tell = weakref.WeakMethod(tell)
+        self._on_rejected = weakref.WeakMethod(on_rejected)
         self._on_lost = None if on_lost is None else weakref.WeakMethod(on_lost)
         self._failed = False  # the last event was a failure, so the end that follows is no loss
         self._complete = 0  # an upper bound of the open connections that have completed the handshake
-        self._loss_told = True  # the event loop knows of the last loss
+        self._loss_reported = True  # the event loop knows of the last loss
         self._max_connections = max_connections
         self._keyed = bool(pairs)
         self._admitted = tuple(pair.public_bytes for pair in pairs)
-        self._held_s = _HELD_S if len(pairs) > 1 else 0.0
+        self._delay_s = _REPORT_DELAY_S if len(pairs) > 1 else 0.0
         self._watched: dict[zmq.Socket[bytes], zmq.Socket[bytes]] = {}  # bound socket by the PAIR of its monitor
         self._hosts: dict[int, str] = {}  # the address of each open connection, by descriptor
-        self._complaints: dict[zmq.Socket[bytes], str] = {}  # of the last failed handshake, until its connection ends
-        self._waiting: dict[str, tuple[float, str]] = {}  # when to report, and what, by host
+        self._reasons: dict[zmq.Socket[bytes], str] = {}  # of the last failed handshake, until its connection ends
+        self._delayed: dict[str, tuple[float, str]] = {}  # when to report, and what, by host
         self._seen_s = -math.inf  # when somebody with a known address was refused
-        self._news: dict[str, str] = {}  # reports on their way to the event loop, by host
+        self._reports: dict[str, str] = {}  # reports on their way to the event loop, by host
         self._lock = threading.Lock()
         self._thread = threading.Thread(target=self._run, name="zmqagents-admission", daemon=True)
         self._zap: zmq.Socket[bytes] | None = None
@@ -132,12 +134,12 @@ class Admission:
         try:
             with contextlib.suppress(zmq.ContextTerminated):  # as happens when the transport closes
                 while True:
-                    for socket, _ in poller.poll(_POLL_MS if self._waiting else None):
+                    for socket, _ in poller.poll(_POLL_MS if self._delayed else None):
                         if socket is self._zap:
                             self._read_monitors()  # what the peer has tried before it asks now
-                            self._answer(socket)
+                            self._respond(socket)
                     self._read_monitors()
-                    self._pass_reports_on()
+                    self._send_due_reports()
         finally:
             for socket in self._all():
                 socket.close(0)
@@ -145,7 +147,7 @@ class Admission:
     def _all(self) -> list[zmq.Socket[bytes]]:
         return [*self._watched, *([self._zap] if self._zap is not None else [])]
 
-    def _answer(self, zap: zmq.Socket[bytes]) -> None:
+    def _respond(self, zap: zmq.Socket[bytes]) -> None:
         request = zap.recv_multipart()
         admitted = (
             len(request) == _ZAP_PARTS
@@ -153,17 +155,17 @@ class Admission:
             and any([hmac.compare_digest(request[6], key) for key in self._admitted])  # noqa: C419 - in constant time
         )
         if admitted:
-            self._waiting.pop(request[3].decode("ascii", "replace"), None)
-            if self._held_s:  # with its first key it was gone before it could be seen
-                self._waiting.pop(_UNSEEN, None)
+            self._delayed.pop(request[3].decode("ascii", "replace"), None)
+            if self._delay_s:  # its attempt with the first key ended before its address was read
+                self._delayed.pop(_UNKNOWN_HOST, None)
         number = request[1] if len(request) > 1 else b""
         status = (b"200", b"OK") if admitted else (b"400", b"another key")
         zap.send_multipart([_ZAP_VERSION, number, *status, b"", b""])
 
     def _read_monitors(self) -> None:
-        """Read what there is, within bounds: a flood of connections must not keep others from being let in."""
+        """Read what there is, within bounds: a flood of connections must not delay the admission of others."""
         for pair in self._watched:
-            for _ in range(_MOST_EVENTS):
+            for _ in range(_MAX_EVENTS):
                 if not get_int(pair, zmq.EVENTS) & zmq.POLLIN:
                     break
                 self._read(pair)
@@ -175,63 +177,63 @@ class Admission:
         if event == Event.ACCEPTED:
             host = self._hosts[value] = _host_of(value)
             if len(self._hosts) > self._max_connections and _hang_up(value, endpoint):
-                self._note(
+                self._queue_report(
                     host, f"there are {self._max_connections:,} connections from others already", time.monotonic()
                 )
         elif event == Event.DISCONNECTED:
-            host = self._hosts.pop(value, _UNSEEN)
-            complaint = self._complaints.pop(pair, None)
-            if complaint is not None:
-                self._note(host, complaint, time.monotonic())
+            host = self._hosts.pop(value, _UNKNOWN_HOST)
+            reason = self._reasons.pop(pair, None)
+            if reason is not None:
+                self._queue_report(host, reason, time.monotonic())
             elif not self._failed and self._complete:  # old ZMTP, or HTTP, ends without a failure
                 self._lost()
             self._complete = min(self._complete, len(self._hosts))
         elif event == Event.HANDSHAKE_SUCCEEDED:
             self._complete += 1
         elif event in {Event.HANDSHAKE_FAILED_PROTOCOL, Event.HANDSHAKE_FAILED_AUTH}:
-            self._complaints[pair] = self._explain(event, value)
+            self._reasons[pair] = self._explain(event, value)
         self._failed = event in HANDSHAKE_FAILURES
 
     def _lost(self) -> None:
         """One call for all connections that end before the event loop gets to it."""
-        if self._on_lost is not None and self._loss_told:
-            self._loss_told = False
+        if self._on_lost is not None and self._loss_reported:
+            self._loss_reported = False
             self._call_in_loop(self._report_loss)
 
-    def _note(self, host: str, complaint: str, now_s: float) -> None:
-        held_s = self._held_s
-        if host == _UNSEEN:
-            if now_s < self._seen_s + _UNSEEN_S:
+    def _queue_report(self, host: str, reason: str, now_s: float) -> None:
+        delay_s = self._delay_s
+        if host == _UNKNOWN_HOST:
+            if now_s < self._seen_s + _UNKNOWN_HOST_S:
                 return
-            held_s = max(held_s, _UNSEEN_S)
+            delay_s = max(delay_s, _UNKNOWN_HOST_S)
         else:
             self._seen_s = now_s
-            self._waiting.pop(_UNSEEN, None)
-        if host in self._waiting or len(self._waiting) < _MAX_HOSTS:
-            due_s, _ = self._waiting.get(host, (now_s + held_s, ""))
-            self._waiting[host] = (due_s, complaint)
+            self._delayed.pop(_UNKNOWN_HOST, None)
+        if host in self._delayed or len(self._delayed) < _MAX_HOSTS:
+            due_s, _ = self._delayed.get(host, (now_s + delay_s, ""))
+            self._delayed[host] = (due_s, reason)
 
     def _explain(self, event: int, value: int) -> str:
         if event == Event.HANDSHAKE_FAILED_AUTH or value == _CRYPTOGRAPHIC:
-            return f"it has another cluster key than this process, or another cluster's name; {_SAME} and cluster"
+            return f"it has another cluster key than this process, or another cluster's name; {_ADVICE} and cluster"
         if value == _MISMATCH and self._keyed:
-            return f"it has no cluster key, and this process has one; {_SAME}"
+            return f"it has no cluster key, and this process has one; {_ADVICE}"
         if value == _MISMATCH:
-            return f"it has a cluster key, and this process has none; {_SAME}"
+            return f"it has a cluster key, and this process has none; {_ADVICE}"
         return f"what it sent is not valid ZMTP (error {value:#x}): it is another program"
 
-    def _pass_reports_on(self) -> None:
+    def _send_due_reports(self) -> None:
         """Pass the due reports to the event loop, all in one call."""
         now_s = time.monotonic()
-        due = [host for host, (due_s, _) in self._waiting.items() if due_s <= now_s]
+        due = [host for host, (due_s, _) in self._delayed.items() if due_s <= now_s]
         if not due:
             return
         with self._lock:
-            scheduled = bool(self._news)
+            scheduled = bool(self._reports)
             for host in due:
-                self._news[host] = self._waiting.pop(host)[1]
-            while len(self._news) > _MAX_HOSTS:
-                self._news.popitem()
+                self._reports[host] = self._delayed.pop(host)[1]
+            while len(self._reports) > _MAX_HOSTS:
+                self._reports.popitem()
         if not scheduled:
             self._call_in_loop(self._report)
 
@@ -239,12 +241,12 @@ class Admission:
         """Have the event loop call it, if there still is one."""
         loop = self._loop()
         if loop is not None:
-            with contextlib.suppress(RuntimeError):  # closed without the transport: there is nobody to tell
+            with contextlib.suppress(RuntimeError):  # closed without the transport: nobody listens
                 loop.call_soon_threadsafe(callback)
 
     def _report_loss(self) -> None:
         """Runs in the event loop."""
-        self._loss_told = True  # before the call: later losses schedule a new one
+        self._loss_reported = True  # before the call: later losses schedule a new one
         on_lost = None if self._on_lost is None else self._on_lost()
         if on_lost is not None:
             on_lost()
@@ -252,22 +254,22 @@ class Admission:
     def _report(self) -> None:
         """Runs in the event loop."""
         with self._lock:
-            news, self._news = self._news, {}
-        tell = self._tell()
-        if tell is not None:
-            for host, complaint in news.items():
-                tell(host, f"a connection from it was refused: {complaint}")
+            reports, self._reports = self._reports, {}
+        on_rejected = self._on_rejected()
+        if on_rejected is not None:
+            for host, reason in reports.items():
+                on_rejected(host, f"a connection from it was refused: {reason}")
 
 
 def _host_of(descriptor: int) -> str:
-    """The address of a connection; empty if it is closed already."""
+    """The peer's address, or a placeholder if the connection is already closed."""
     try:
         with _borrowed(descriptor) as connection:
             name = connection.getpeername()
     except OSError:
-        return _UNSEEN
+        return _UNKNOWN_HOST
     # how a socket that listens on [::] names IPv4 addresses
-    return str(name[0]).removeprefix("::ffff:") if isinstance(name, tuple) and name else _UNSEEN
+    return str(name[0]).removeprefix("::ffff:") if isinstance(name, tuple) and name else _UNKNOWN_HOST
 
 
 def _hang_up(descriptor: int, endpoint: bytes) -> bool:

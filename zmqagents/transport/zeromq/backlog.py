@@ -3,7 +3,7 @@
 libzmq limits its queue per connection in messages, however large they are, and refuses more. What it refuses waits
 here. Large messages that it accepts are counted here until they have left (pyzmq's ``MessageTracker``). The total is
 limited in bytes, per destination and overall: a destination may use as many bytes as are still free for all, at most
-``each_bytes``, but always one message. So a slow reader can't use up the room of others, and many of them can't exceed
+``each_bytes``, but always one message. So a slow reader can't use up the capacity of others, and many can't exceed
 the total (dynamic thresholds: Choudhury and Hahne 1998, with a factor of 1).
 """
 
@@ -19,7 +19,7 @@ import zmq
 from zmqagents.protocol.wire.ids import NodeId
 
 MAX_WAITING = 4_096
-"""The most messages that wait for one destination, however small."""
+"""The maximum number of messages queued for one destination, however small."""
 
 _OVERHEAD_BYTES = 200  # of a waiting message: the list and the objects of its parts
 
@@ -27,14 +27,14 @@ _OVERHEAD_BYTES = 200  # of a waiting message: the list and the objects of its p
 @dataclass(slots=True)
 class _Destination:
     waiting: deque[tuple[list[Any], int]] = field(default_factory=deque)
-    flying: deque[tuple[zmq.MessageTracker, int]] = field(default_factory=deque)
-    flying_bytes: int = 0
+    in_flight: deque[tuple[zmq.MessageTracker, int]] = field(default_factory=deque)
+    in_flight_bytes: int = 0
     size_bytes: int = 0
     """Of the messages that wait, and of large ones in libzmq."""
 
 
-class Backlog:
-    """The queue of each destination."""
+class RelayQueues:
+    """The queues of all destinations."""
 
     def __init__(self, *, each_bytes: int, all_bytes: int) -> None:
         self._each_bytes = each_bytes
@@ -54,8 +54,8 @@ class Backlog:
         """The destinations for which messages wait."""
         return [node_id for node_id, destination in self._destinations.items() if destination.waiting]
 
-    def has_room(self, node_id: NodeId, size_bytes: int) -> bool:
-        """Whether there is room for so many more bytes for the destination."""
+    def has_capacity(self, node_id: NodeId, size_bytes: int) -> bool:
+        """Whether that many more bytes fit for the destination."""
         destination = self._destinations.get(node_id)
         if destination is None or not destination.size_bytes:
             return self.size_bytes < self._all_bytes or self._reap_all()
@@ -65,21 +65,21 @@ class Backlog:
         free = self._all_bytes - self.size_bytes
         return destination.size_bytes + size_bytes <= free or not destination.size_bytes
 
-    def may_be_in_flight(self, node_id: NodeId, size_bytes: int) -> bool:
-        """Whether libzmq may get such a large message: half of the room is for what it holds."""
+    def can_send(self, node_id: NodeId, size_bytes: int) -> bool:
+        """Whether libzmq may get such a large message: it may hold half of the destination's capacity."""
         destination = self._destinations.get(node_id)
         if destination is None:
             return True
         self._reap(node_id, destination)
-        return not destination.flying or destination.flying_bytes + size_bytes <= self._each_bytes // 2
+        return not destination.in_flight or destination.in_flight_bytes + size_bytes <= self._each_bytes // 2
 
-    def keep(self, node_id: NodeId, parts: list[Any], size_bytes: int) -> bool:
-        """Queue a message; False if there is no room."""
+    def enqueue(self, node_id: NodeId, parts: list[Any], size_bytes: int) -> bool:
+        """Queue a message; False if it doesn't fit."""
         size_bytes += _OVERHEAD_BYTES
         destination = self._destinations.get(node_id)
         if destination is not None and len(destination.waiting) >= MAX_WAITING:
             return False
-        if not self.has_room(node_id, size_bytes):
+        if not self.has_capacity(node_id, size_bytes):
             return False
         destination = self._destinations.setdefault(node_id, _Destination())
         destination.waiting.append((parts, size_bytes))
@@ -91,19 +91,19 @@ class Backlog:
         """The message that has waited longest."""
         return self._destinations[node_id].waiting[0][0]
 
-    def gone(self, node_id: NodeId) -> None:
+    def dequeue(self, node_id: NodeId) -> None:
         """The first message was sent."""
         destination = self._destinations[node_id]
         _, size_bytes = destination.waiting.popleft()
         self.waiting -= 1
         self._add(destination, -size_bytes)
-        self._tidy(node_id, destination)
+        self._discard_if_empty(node_id, destination)
 
     def add_in_flight(self, node_id: NodeId, tracker: zmq.MessageTracker, size_bytes: int) -> None:
         """A large message was given to libzmq, which has it until the tracker is done."""
         destination = self._destinations.setdefault(node_id, _Destination())
-        destination.flying.append((tracker, size_bytes))
-        destination.flying_bytes += size_bytes
+        destination.in_flight.append((tracker, size_bytes))
+        destination.in_flight_bytes += size_bytes
         self._add(destination, size_bytes)
 
     def forget(self, node_id: NodeId) -> int:
@@ -125,15 +125,15 @@ class Backlog:
         return self.size_bytes < self._all_bytes
 
     def _reap(self, node_id: NodeId, destination: _Destination) -> None:
-        flying = destination.flying
-        while flying and flying[0][0].done:
-            _, size_bytes = flying.popleft()
-            destination.flying_bytes -= size_bytes
+        in_flight = destination.in_flight
+        while in_flight and in_flight[0][0].done:
+            _, size_bytes = in_flight.popleft()
+            destination.in_flight_bytes -= size_bytes
             self._add(destination, -size_bytes)
-        self._tidy(node_id, destination)
+        self._discard_if_empty(node_id, destination)
 
-    def _tidy(self, node_id: NodeId, destination: _Destination) -> None:
-        if not destination.waiting and not destination.flying:
+    def _discard_if_empty(self, node_id: NodeId, destination: _Destination) -> None:
+        if not destination.waiting and not destination.in_flight:
             self._destinations.pop(node_id, None)
 
     def _add(self, destination: _Destination, size_bytes: int) -> None:

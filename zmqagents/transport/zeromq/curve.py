@@ -41,7 +41,7 @@ def key_pairs(options: TransportOptions) -> tuple[KeyPair, ...]:
     return tuple(KeyPair(secret) for secret in options.curve_secrets)
 
 
-def lock_bound(socket: zmq.Socket[bytes], pair: KeyPair) -> None:
+def secure_bound(socket: zmq.Socket[bytes], pair: KeyPair) -> None:
     """The socket accepts only connections that ``admission.py`` allows; if that doesn't run, none."""
     socket.set(zmq.CURVE_SERVER, 1)
     socket.set(zmq.CURVE_PUBLICKEY, pair.public)
@@ -50,7 +50,7 @@ def lock_bound(socket: zmq.Socket[bytes], pair: KeyPair) -> None:
     socket.set(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
 
-def lock_dialled(socket: zmq.Socket[bytes], pair: KeyPair) -> None:
+def secure_dialled(socket: zmq.Socket[bytes], pair: KeyPair) -> None:
     """The next connect uses this pair. Existing connections keep theirs."""
     socket.set(zmq.CURVE_SERVER, 0)
     socket.set(zmq.CURVE_SERVERKEY, pair.public)

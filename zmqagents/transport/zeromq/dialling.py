@@ -2,7 +2,7 @@
 
 These are the events of libzmq 4.3.5, with the milliseconds since the start or the loss in parentheses:
 
-- a peer that answers: CONNECT_DELAYED, CONNECTED, HANDSHAKE_SUCCEEDED.
+- a peer that responds: CONNECT_DELAYED, CONNECTED, HANDSHAKE_SUCCEEDED.
 - one that is killed: DISCONNECTED (2), CONNECT_RETRIED, CONNECT_DELAYED (52), CLOSED, CONNECT_RETRIED with twice the
   wait, and so on.
 - one that is stopped: DISCONNECTED (2,000), CONNECT_RETRIED, CONNECT_DELAYED, CONNECTED, because the kernel accepts for
@@ -15,8 +15,8 @@ These are the events of libzmq 4.3.5, with the milliseconds since the start or t
   HANDSHAKE_FAILED_PROTOCOL, DISCONNECTED and **no CONNECT_RETRIED**: libzmq gives the endpoint up for good.
 - one that seems to speak ZMTP 1.0, as HTTP may: CONNECTED, then nothing.
 - one that waits for the end of a line, as web servers do: as one that is stopped.
-- one with another key: as one that accepts and closes, as it doesn't answer strangers.
-- one with a key if we have none, or the reverse: the same, or HANDSHAKE_FAILED_PROTOCOL; who notices first hangs up.
+- one with another key: as one that accepts and closes, as it doesn't respond to unknown clients.
+- one with a key if we have none, or the reverse: the same, or HANDSHAKE_FAILED_PROTOCOL; whoever notices first closes.
 - one that knows our key but doesn't admit it: HANDSHAKE_FAILED_AUTH, DISCONNECTED and no CONNECT_RETRIED.
 
 So *up* means HANDSHAKE_SUCCEEDED, *down* means DISCONNECTED after it, and *refused* means CLOSED, confirmed by
@@ -37,18 +37,18 @@ import zmq
 from zmq import Event
 
 from zmqagents.endpoints import Endpoint
-from zmqagents.transport.zeromq.curve import KeyPair, lock_dialled
+from zmqagents.transport.zeromq.curve import KeyPair, secure_dialled
 from zmqagents.transport.zeromq.options import HANDSHAKE_FAILURES, HANDSHAKE_MS, use_family
-from zmqagents.transport.zeromq.refusal import Probe
+from zmqagents.transport.zeromq.refusal import RefusalProbe
 
 _NO_FD = -1
 
-_SAME = "give both the same cluster_key (ZMQAGENTS_CLUSTER_KEY)"
-_OTHER_KEY = f"ended the handshake: it has another cluster key, or none, or is another program; {_SAME} and cluster"
-_NOT_KEYED = f"has no cluster key, and this process has one; {_SAME}"
-_KEYED = f"has a cluster key, and this process has none; {_SAME}"
+_ADVICE = "give both the same cluster_key (ZMQAGENTS_CLUSTER_KEY)"
+_OTHER_KEY = f"ended the handshake: it has another cluster key, or none, or is another program; {_ADVICE} and cluster"
+_NOT_KEYED = f"has no cluster key, and this process has one; {_ADVICE}"
+_KEYED = f"has a cluster key, and this process has none; {_ADVICE}"
 _KEYED_PERHAPS = (
-    f"ended the handshake: it has a cluster key and this process has none, or it is another program; {_SAME}"
+    f"ended the handshake: it has a cluster key and this process has none, or it is another program; {_ADVICE}"
 )
 _SILENT = (
     "accepts connections, but does not respond like a zmqagents process: another program listens there, or the process"
@@ -64,18 +64,18 @@ _MISMATCH = int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH)
 _QUICK_S = (0.0, 0.05, 0.1, 0.2)
 _SLOW_S = 10.0
 _SLOWEST_S = 60.0
-_MOST_FAILURES = 16  # of which the wait is the longest already
+_MAX_FAILURES = 16  # by then the wait is at its maximum
 
 
 @dataclass(frozen=True, slots=True)
-class Reports:
+class ConnectionCallbacks:
     """The callbacks of a connection."""
 
     up: Callable[[], None]
     down: Callable[[], None]
     refused: Callable[[], None]
-    stray: Callable[[str], None]
-    turned_away: Callable[[str], None]
+    invalid: Callable[[str], None]
+    rejected: Callable[[str], None]
 
 
 class Connection:
@@ -86,31 +86,31 @@ class Connection:
         loop: asyncio.AbstractEventLoop,
         socket: zmq.Socket[bytes],
         endpoint: Endpoint,
-        reports: Reports,
+        callbacks: ConnectionCallbacks,
         *,
         hang_up: Callable[[Endpoint], None],
         redial_ms: int,
         pairs: tuple[KeyPair, ...] = (),
     ) -> None:
         self.up = False
-        self._met = False  # whether it was ever up
+        self._was_up = False  # whether it was ever up
         self._pairs = pairs
         self._loop = loop
         self._socket = socket
         self._hang_up = hang_up
         self.endpoint = endpoint
-        self._reports = reports
+        self._callbacks = callbacks
         self._redial_s = redial_ms / 1_000
-        self._probe = Probe(loop, endpoint, reports.refused)
+        self._probe = RefusalProbe(loop, endpoint, callbacks.refused)
         self._timer: asyncio.TimerHandle | None = None
         self._fd = _NO_FD
         self._connected_s = 0.0
-        self._complaints: set[int] = set()  # kinds of failure reported since the last successful handshake
-        self._why: str | None = None  # whether the handshake of this connection has failed, when its end is reported
+        self._reported: set[int] = set()  # kinds of failure reported since the last successful handshake
+        self._rejection: str | None = None  # why this connection's handshake failed, until its end is reported
         self._mismatch: str | None = None  # seen in one of the failures that the next report covers
-        self._verdict: asyncio.Handle | None = None
+        self._rejection_handle: asyncio.Handle | None = None
         self._failures = 0  # consecutive handshakes that the peer has ended
-        self._waits = False  # until the timer fires, nothing is dialled, and events of the monitor are outdated
+        self._backing_off = False  # until the timer fires, nothing is dialled, and events of the monitor are outdated
         self._closed = False
         self._connect()
 
@@ -120,7 +120,7 @@ class Connection:
         self.up = False
         self._probe.cancel()
         self._cancel_redial()
-        self._cancel_verdict()
+        self._cancel_rejection()
 
     def disconnect(self) -> None:
         """Disconnect the socket from the endpoint, if it is connected."""
@@ -133,7 +133,7 @@ class Connection:
 
     def handle(self, event: int, value: int) -> None:
         """Process an event of the socket's monitor for this endpoint."""
-        if self._closed or self._waits:
+        if self._closed or self._backing_off:
             return
         if event in {Event.CONNECT_DELAYED, Event.CONNECT_RETRIED}:
             self._cancel_redial()
@@ -143,12 +143,12 @@ class Connection:
             self._cancel_redial()
             self._probe.cancel()
         elif event == Event.HANDSHAKE_SUCCEEDED:
-            self.up = self._met = True
-            self._complaints.clear()
+            self.up = self._was_up = True
+            self._reported.clear()
             self._failures, self._mismatch = 0, None
-            self._why = None
-            self._cancel_verdict()
-            self._reports.up()
+            self._rejection = None
+            self._cancel_rejection()
+            self._callbacks.up()
         elif event == Event.DISCONNECTED:
             self._disconnected(value)
         elif event == Event.CLOSED:
@@ -163,57 +163,59 @@ class Connection:
         self._fd = _NO_FD
         was_up, self.up = self.up, False
         self._cancel_redial()
-        why, self._why = self._why, None
+        why, self._rejection = self._rejection, None
         if why is None:
             self._timer = self._loop.call_later(self._redial_s, self._redial)
-        elif self._verdict is None:  # not at once: several failures may be queued, and this handles all of them
-            self._verdict = self._loop.call_soon(self._turned_away, why)
+        elif (
+            self._rejection_handle is None
+        ):  # not at once: several failures may be queued, and this handles all of them
+            self._rejection_handle = self._loop.call_soon(self._on_rejected, why)
         if was_up:
-            self._reports.down()
+            self._callbacks.down()
 
     def _handshake_failed(self, event: int, value: int) -> None:
         if event == Event.HANDSHAKE_FAILED_AUTH:
-            self._why = f"does not admit this process's cluster key; {_SAME}"
+            self._rejection = f"does not admit this process's cluster key; {_ADVICE}"
         elif event == Event.HANDSHAKE_FAILED_PROTOCOL and value == _MISMATCH:
-            self._why = self._mismatch = _NOT_KEYED if self._pairs else _KEYED
+            self._rejection = self._mismatch = _NOT_KEYED if self._pairs else _KEYED
         elif event == Event.HANDSHAKE_FAILED_PROTOCOL:
-            self._complain(event, f"breaks ZMTP (error {value:#x})")
+            self._report_once(event, f"breaks ZMTP (error {value:#x})")
         elif self._loop.time() - self._connected_s < _TIMED_OUT_S:
-            self._why = _OTHER_KEY if self._pairs else _KEYED_PERHAPS
-        elif not self._met:
-            self._reports.turned_away(f"{self.endpoint} {_SILENT}")
-        # else it pauses for a while
+            self._rejection = _OTHER_KEY if self._pairs else _KEYED_PERHAPS
+        elif not self._was_up:
+            self._callbacks.rejected(f"{self.endpoint} {_SILENT}")
+        # else a known peer is stopped for a while
 
-    def _turned_away(self, why: str) -> None:
+    def _on_rejected(self, why: str) -> None:
         """The peer has ended the handshake: try the next key, or pause."""
-        self._verdict = None
+        self._rejection_handle = None
         self._cancel_redial()
         self.disconnect()
         self._fd = _NO_FD
         self._pairs = self._pairs[1:] + self._pairs[:1]
         quick = self._failures < len(_QUICK_S)
         wait_s = _QUICK_S[self._failures] if quick else min(_SLOW_S * 2 ** (self._failures - len(_QUICK_S)), _SLOWEST_S)
-        self._failures = min(self._failures + 1, _MOST_FAILURES)
-        self._waits = True
+        self._failures = min(self._failures + 1, _MAX_FAILURES)
+        self._backing_off = True
         self._timer = self._loop.call_later(wait_s, self._dial_again)
         if not quick:
-            why, self._mismatch = self._mismatch or why, None  # a peer that hangs up first hides it, now and then
-            self._reports.turned_away(f"{self.endpoint} {why}. Retrying in {wait_s:g} s")
+            why, self._mismatch = self._mismatch or why, None  # a peer that hangs up first sometimes hides it
+            self._callbacks.rejected(f"{self.endpoint} {why}. Retrying in {wait_s:g} s")
 
     def _dial_again(self) -> None:
         self._timer = None
-        self._waits = False
+        self._backing_off = False
         self._connect()
 
-    def _complain(self, kind: int, complaint: str) -> None:
-        if kind not in self._complaints:  # libzmq tries 20 times a second
-            self._complaints.add(kind)
-            self._reports.stray(f"{self.endpoint} {complaint}")
+    def _report_once(self, kind: int, problem: str) -> None:
+        if kind not in self._reported:  # libzmq tries 20 times a second
+            self._reported.add(kind)
+            self._callbacks.invalid(f"{self.endpoint} {problem}")
 
     def _connect(self) -> None:
         use_family(self._socket, ipv6=self.endpoint.is_ipv6)
         if self._pairs:
-            lock_dialled(self._socket, self._pairs[0])
+            secure_dialled(self._socket, self._pairs[0])
         self._socket.connect(str(self.endpoint))
 
     def _redial(self) -> None:
@@ -221,14 +223,14 @@ class Connection:
         self._timer = None
         self.disconnect()
         self._connect()
-        self._complain(Event.DISCONNECTED, "broke ZMTP or sent a part over the limit; dialling it again")
+        self._report_once(Event.DISCONNECTED, "broke ZMTP or sent a part over the limit; dialling it again")
 
     def _cancel_redial(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _cancel_verdict(self) -> None:
-        if self._verdict is not None:
-            self._verdict.cancel()
-            self._verdict = None
+    def _cancel_rejection(self) -> None:
+        if self._rejection_handle is not None:
+            self._rejection_handle.cancel()
+            self._rejection_handle = None

@@ -10,7 +10,7 @@ import zmq
 from zmqagents.endpoints import Endpoint, parse_numeric
 from zmqagents.transport.base import TransportEvents, TransportOptions
 from zmqagents.transport.zeromq.curve import KeyPair
-from zmqagents.transport.zeromq.dialling import Connection, Reports
+from zmqagents.transport.zeromq.dialling import Connection, ConnectionCallbacks
 from zmqagents.transport.zeromq.monitor import Monitor
 from zmqagents.transport.zeromq.reading import Reader
 
@@ -40,7 +40,7 @@ class Subscriber:
         return [connection.endpoint for connection in self._connections.values()]
 
     def subscribe(self, endpoint: str) -> None:
-        """Connect. An invalid endpoint is reported as stray, since it comes from a peer."""
+        """Connect. An invalid endpoint is reported to ``on_stray``, since it comes from a peer."""
         try:
             target = parse_numeric(endpoint)
         except ValueError as error:
@@ -49,18 +49,18 @@ class Subscriber:
         key = str(target)
         if key in self._connections:
             return
-        reports = Reports(
+        callbacks = ConnectionCallbacks(
             up=partial(self._events.on_gossip_up, endpoint),
             down=partial(self._events.on_gossip_down, endpoint),
             refused=partial(self._events.on_gossip_refused, endpoint),
-            stray=self._events.on_stray,
-            turned_away=partial(self._events.on_turned_away, target.host),
+            invalid=self._events.on_stray,
+            rejected=partial(self._events.on_turned_away, target.host),
         )
         self._connections[key] = Connection(
             self._loop,
             self._socket,
             target,
-            reports,
+            callbacks,
             hang_up=self._monitor.hang_up,
             redial_ms=self._options.reconnect_max_ms,
             pairs=self._pairs,

@@ -9,12 +9,12 @@ import zmq
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.transport.base import TransportOptions
-from zmqagents.transport.zeromq.curve import OVERHEAD_BYTES, KeyPair, lock_bound, lock_dialled
+from zmqagents.transport.zeromq.curve import OVERHEAD_BYTES, KeyPair, secure_bound, secure_dialled
 
 _MAX_SOCKETS = 32_768  # a DEALER and both ends of its monitor for each of the 8,192 nodes of a table, and some more
 
 # After this time, a connection attempt or a handshake that a silent peer leaves unfinished starts again: twice within
-# the 5 s after which a peer counts as dead (SPEC.md section 6.4), and long enough for CURVE over a slow line.
+# the 5 s after which a peer counts as dead (SPEC.md section 6.4), and long enough for CURVE over a slow network.
 _CONNECT_MS = 2_000
 HANDSHAKE_MS = 2_000
 
@@ -41,21 +41,21 @@ class _Context(zmq.Context["zmq.Socket[bytes]"]):
     that is sent then (``runtime/process/loop_end.py``) needs open sockets.
     """
 
-    _kept: set[zmq.Socket[bytes]]
+    _open_sockets: set[zmq.Socket[bytes]]
 
     def _add_socket(self, socket: zmq.Socket[bytes]) -> None:
         super()._add_socket(socket)
-        self._kept.add(socket)
+        self._open_sockets.add(socket)
 
     def _rm_socket(self, socket: zmq.Socket[bytes]) -> None:
         super()._rm_socket(socket)
-        self._kept.discard(socket)
+        self._open_sockets.discard(socket)
 
 
-def make_context() -> zmq.Context[zmq.Socket[bytes]]:
+def create_context() -> zmq.Context[zmq.Socket[bytes]]:
     """A context of our own, with one I/O thread, which moves several GB/s: more than Python can produce or read."""
     context = _Context(io_threads=1)
-    context._kept = set()  # noqa: SLF001
+    context._open_sockets = set()  # noqa: SLF001
     context.set(zmq.MAX_SOCKETS, min(_MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT)))
     context.set(zmq.BLOCKY, 0)
     return context
@@ -75,8 +75,8 @@ def prepare(
         # The link's window bounds what members send. A limit in messages wouldn't bound the bytes of others.
         (zmq.RCVHWM, 0),
         (zmq.LINGER, 0 if kind == zmq.SUB else options.linger_ms),  # a SUB only sends its subscription
-        # With 1, libzmq drops messages that have arrived but were not read when the peer disconnects: the last answers
-        # of a peer that leaves. The benefit of 1, no queue for a missing peer, is up to ZeroMqTransport.send.
+        # With 1, libzmq drops messages that have arrived but were not read when the peer disconnects: the last
+        # responses of a leaving peer. The benefit of 1, no queue for a missing peer, is up to ZeroMqTransport.send.
         (zmq.IMMEDIATE, 0),
         (zmq.MAXMSGSIZE, overhead + (_PUB_MAX_BYTES if kind == zmq.PUB else options.max_part_bytes)),
         *_heartbeats(kind, options),
@@ -91,7 +91,7 @@ def prepare(
     ):
         socket.set(option, value)
     if pairs:
-        (lock_bound if kind in {zmq.ROUTER, zmq.PUB} else lock_dialled)(socket, pairs[0])
+        (secure_bound if kind in {zmq.ROUTER, zmq.PUB} else secure_dialled)(socket, pairs[0])
     elif kind in {zmq.ROUTER, zmq.PUB}:
         # With a domain, libzmq refuses ZMTP before 3.0, which has no handshake; an HTTP POST can be mistaken for it.
         # Nobody answers ZAP requests for the domain, which is allowed without ZAP_ENFORCE_DOMAIN.
@@ -145,4 +145,4 @@ def use_family(socket: zmq.Socket[bytes], *, ipv6: bool) -> None:
 HANDSHAKE_FAILURES = frozenset({
     zmq.Event.HANDSHAKE_FAILED_NO_DETAIL, zmq.Event.HANDSHAKE_FAILED_PROTOCOL, zmq.Event.HANDSHAKE_FAILED_AUTH,
 })  # fmt: skip
-"""The monitor events that tell of one."""
+"""The monitor events that report a failed handshake."""

@@ -14,7 +14,7 @@ from zmqagents.endpoints import Endpoint, parse_numeric
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.transport.base import TransportEvents, TransportOptions
 from zmqagents.transport.zeromq.curve import KeyPair
-from zmqagents.transport.zeromq.dialling import Connection, Reports
+from zmqagents.transport.zeromq.dialling import Connection, ConnectionCallbacks
 from zmqagents.transport.zeromq.monitor import Monitor
 from zmqagents.transport.zeromq.reading import Reader
 from zmqagents.transport.zeromq.shutdown import flush
@@ -42,17 +42,17 @@ class DialledPath:
         loop = asyncio.get_running_loop()
         self._socket = socket
         self.monitor = Monitor(loop, socket, self._on_event)
-        reports = Reports(
+        callbacks = ConnectionCallbacks(
             up=partial(events.on_path_up, path),
             down=partial(events.on_path_down, path),
             refused=partial(events.on_path_refused, path),
-            stray=events.on_stray,
-            turned_away=partial(events.on_turned_away, endpoint.host),
+            invalid=events.on_stray,
+            rejected=partial(events.on_turned_away, endpoint.host),
         )
         self.put = sender(socket)
         try:
             self.connection = Connection(
-                loop, socket, endpoint, reports, hang_up=self.monitor.hang_up, redial_ms=redial_ms, pairs=pairs
+                loop, socket, endpoint, callbacks, hang_up=self.monitor.hang_up, redial_ms=redial_ms, pairs=pairs
             )
         except BaseException:
             self.monitor.close()
@@ -94,11 +94,11 @@ class Dialler:
         self._pairs = pairs
         self._events = events
         self._loop = asyncio.get_running_loop()
-        self._later: dict[int, asyncio.Handle] = {}  # paths that wait for a free descriptor
+        self._deferred: dict[int, asyncio.Handle] = {}  # paths that wait for a free descriptor
 
     def open(self, path: int, endpoint: str) -> None:
-        """Connect. An invalid endpoint is reported as stray, since it comes from a peer."""
-        if path in self.paths or path in self._later:
+        """Connect. An invalid endpoint is reported to ``on_stray``, since it comes from a peer."""
+        if path in self.paths or path in self._deferred:
             raise ValueError(f"path {path} is open already; take a new number")
         try:
             target = parse_numeric(endpoint)
@@ -109,7 +109,7 @@ class Dialler:
 
     def close(self, path: int) -> None:
         """Close one path, if it exists. Its queue is dropped: the link retransmits what is lost."""
-        waiting = self._later.pop(path, None)
+        waiting = self._deferred.pop(path, None)
         if waiting is not None:
             waiting.cancel()
         dialled = self.paths.pop(path, None)
@@ -119,7 +119,7 @@ class Dialler:
 
     def detach(self) -> None:
         """Stop reading and reporting. Another thread may then call ``close_all``."""
-        for path in [*self._later, *(path for path, dialled in self.paths.items() if not dialled.connection.up)]:
+        for path in [*self._deferred, *(path for path, dialled in self.paths.items() if not dialled.connection.up)]:
             self.close(path)
         for dialled in self.paths.values():
             dialled.detach()
@@ -133,7 +133,7 @@ class Dialler:
             path.close(linger=not flushed)
 
     def _dial(self, path: int, endpoint: Endpoint) -> None:
-        self._later.pop(path, None)
+        self._deferred.pop(path, None)
         try:
             socket = self._new_socket(zmq.DEALER)
             try:
@@ -146,7 +146,7 @@ class Dialler:
         except zmq.ZMQError as error:
             if error.errno not in _OUT_OF_SOCKETS:
                 raise
-            self._later[path] = self._loop.call_later(
+            self._deferred[path] = self._loop.call_later(
                 self._options.reconnect_max_ms / 1_000, self._retry, path, endpoint
             )
 
@@ -154,5 +154,5 @@ class Dialler:
         self._events.on_stray(
             f"no file descriptors are left for path {path} to {endpoint}: raise the limit (ulimit -n)"
         )
-        if path in self._later:  # unless the call above has closed it
+        if path in self._deferred:  # unless the call above has closed it
             self._dial(path, endpoint)

@@ -44,7 +44,7 @@ class Reader:
         """With ``low_latency``, messages that come one at a time are handled before the socket is polled again."""
         self._idle = True
         """Whether ``touch`` has to schedule anything."""
-        self._answered = False
+        self._has_sent = False
         """Whether something was sent since the last message was read."""
         self._open = True
         self._loop = loop
@@ -56,19 +56,19 @@ class Reader:
         self._on_stray = on_stray
         self._is_late = is_late
         self._low_latency = low_latency
-        self._lone = low_latency
+        self._expects_single = low_latency
         """Set while the next message is likely to be the only one, as the last one was."""
         self._watch = SocketWatch(loop, get_int(socket, zmq.FD), self._on_readable)
         self.touch()
 
     def touch(self) -> None:
-        """Look for input in the next turn of the event loop.
+        """Poll for input in the next turn of the event loop.
 
         Call this after any other call on the socket, as that may have consumed the signal of its descriptor.
         """
         if self._idle:
             self._idle = False
-            self._loop.call_soon(self._look)
+            self._loop.call_soon(self._poll)
 
     def sent(self) -> None:
         """As ``touch``, after something was sent; does nothing without input. While reading, it is only noted.
@@ -76,7 +76,7 @@ class Reader:
         Asking is cheaper than a turn of the event loop. Later input signals the descriptor again.
         """
         if not self._idle:
-            self._answered = True
+            self._has_sent = True
         elif self._events() & _POLLIN:
             self.touch()
 
@@ -87,24 +87,24 @@ class Reader:
             self._events = int  # a closed socket can't be asked
             self._watch.cancel()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self._idle = True
         if self._open and self._events() & _POLLIN:
-            self._lone = False
+            self._expects_single = False
             self._drain()
 
     def _on_readable(self) -> None:
-        if not self._lone:
+        if not self._expects_single:
             if self._drain() == 1:
-                self._lone = self._low_latency
+                self._expects_single = self._low_latency
             return
         self._idle = False
-        self._answered = False
+        self._has_sent = False
         try:
             self._read(self._deliver)
         finally:
             self._idle = True
-            if self._answered:
+            if self._has_sent:
                 self.sent()
             elif self._open:  # a single message is handled, with all it schedules, before the socket is polled again
                 self.touch()
@@ -114,7 +114,7 @@ class Reader:
         self._idle = False  # the callbacks send on the same socket
         messages = 0
         finished = False
-        began = monotonic()
+        started_s = monotonic()
         slice_s = _SLICE_S
         try:
             while self._open:
@@ -122,7 +122,7 @@ class Reader:
                     finished = True
                     break
                 messages += 1
-                if monotonic() - began > slice_s:
+                if monotonic() - started_s > slice_s:
                     if slice_s == _CATCH_UP_S or not self._is_late():
                         break
                     slice_s = _CATCH_UP_S
@@ -147,12 +147,12 @@ class Reader:
         if not frame.more:
             deliver([frame.bytes])
             return True
-        parts = self._rest([frame.bytes])
+        parts = self._read_remaining([frame.bytes])
         if parts is not None:
             deliver(parts)
         return True
 
-    def _rest(self, parts: list[Part]) -> list[Part] | None:
+    def _read_remaining(self, parts: list[Part]) -> list[Part] | None:
         """``parts`` and the further parts of the message. None, after a report, if there are too many."""
         recv = self._recv
         excess = 0
@@ -178,7 +178,7 @@ class RouterReader(Reader):
             sender = self._recv(_NOBLOCK)
         except zmq.Again:
             return False
-        parts = self._rest([])
+        parts = self._read_remaining([])
         if len(sender) != NODE_ID_BYTES or sender[0] == 0:
             self._on_stray(f"a message from a peer whose routing id is not a node id: {sender[:NODE_ID_BYTES].hex()}")
         elif parts is not None:

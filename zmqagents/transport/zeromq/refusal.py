@@ -17,12 +17,12 @@ from collections.abc import Callable
 from zmqagents._platform.readiness import SocketWatch
 from zmqagents.endpoints import Endpoint
 
-# A refusal takes one round trip, but Windows retries before it reports one. Silence is no answer.
+# A refusal takes one round trip, but Windows retries before it reports one. A timeout is no refusal.
 _WAIT_S = 3.0 if sys.platform == "win32" else 1.0
 _CONNECTING = errno.EWOULDBLOCK if sys.platform == "win32" else errno.EINPROGRESS
 
 
-class Probe:
+class RefusalProbe:
     """Connects to one endpoint on request. Calls ``refused`` only if the kernel says that nobody listens there."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, endpoint: Endpoint, refused: Callable[[], None]) -> None:
@@ -52,7 +52,7 @@ class Probe:
             self._timer = self._loop.call_later(_WAIT_S, self.cancel)
             return
         probe.close()
-        self._judge(code)
+        self._report_if_refused(code)
 
     def cancel(self) -> None:
         """Abort the attempt; ``refused`` isn't called for it."""
@@ -70,8 +70,8 @@ class Probe:
         if self._socket is not None:
             code = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             self.cancel()
-            self._judge(code)
+            self._report_if_refused(code)
 
-    def _judge(self, code: int) -> None:
+    def _report_if_refused(self, code: int) -> None:
         if code == errno.ECONNREFUSED:
             self._refused()

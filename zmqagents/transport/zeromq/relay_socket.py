@@ -9,8 +9,8 @@ A libzmq frame is passed on as it is, which only counts a reference. From ``_LAR
 reports when libzmq has finished with it. That takes 40 us, and is the only way to know how much memory a connection
 uses.
 
-**Messages that libzmq refuses** are tried again every few milliseconds, because a ROUTER doesn't tell for whom it has
-room again.
+**Messages that libzmq refuses** are retried every few milliseconds, because a ROUTER doesn't report which queue
+accepts messages again.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from zmqagents.protocol.wire.ids import NodeId, is_node_id
 from zmqagents.transport.base import MAX_PARTS, TransportOptions
 from zmqagents.transport.descriptors import allow_descriptors
 from zmqagents.transport.zeromq.admission import Admission
-from zmqagents.transport.zeromq.backlog import Backlog, size_of
+from zmqagents.transport.zeromq.backlog import RelayQueues, size_of
 from zmqagents.transport.zeromq.curve import key_pairs
-from zmqagents.transport.zeromq.options import make_context, prepare, use_family
+from zmqagents.transport.zeromq.options import create_context, prepare, use_family
 from zmqagents.transport.zeromq.paths import sender
 from zmqagents.transport.zeromq.reading import Reader
 from zmqagents.transport.zeromq.shutdown import ContextShutdown
@@ -51,7 +51,7 @@ _OWN_DESCRIPTORS = 32  # besides those of connections: it dials nobody
 _RETRY_S = 0.005
 _RETRY_MAX_S = 0.05
 _RETRY_MESSAGES = 64  # for one destination, before the next gets its turn
-_LAST_WORDS_S = 1.0  # reading the last messages of a lost node takes no longer, unless others send without end
+_LAST_MESSAGES_S = 1.0  # reading the last messages of a lost node takes no longer, unless others send without end
 
 
 class RelayEvents(Protocol):
@@ -61,7 +61,7 @@ class RelayEvents(Protocol):
         """A message has arrived, as bytes or libzmq frames, which ``send`` accepts. Headers are bytes."""
 
     def on_handled(self) -> None:
-        """All input has been read, or it is time for something else: messages made meanwhile can be sent."""
+        """All input has been read, or it is time for something else: messages created meanwhile can be sent."""
 
     def on_unreachable(self, node_id: NodeId, messages: int) -> None:
         """The node has no connection; so many waiting messages were dropped. All it had sent was delivered."""
@@ -73,7 +73,7 @@ class RelayEvents(Protocol):
         """One or more connections have ended."""
 
     def on_stray(self, reason: str) -> None:
-        """Input that is no message was dropped."""
+        """Input that is not a message was dropped."""
 
     def on_turned_away(self, host: str, reason: str) -> None:
         """A connection with a host failed because of keys, or because it doesn't speak ZMTP."""
@@ -154,18 +154,18 @@ class RelaySocket:
         self._loop = asyncio.get_running_loop()
         self._events = events
         self._linger_s = options.linger_ms / 1_000
-        self.backlog = Backlog(each_bytes=limits.each_bytes, all_bytes=limits.all_bytes)
+        self.backlog = RelayQueues(each_bytes=limits.each_bytes, all_bytes=limits.all_bytes)
         self._retry: asyncio.TimerHandle | None = None
-        self._gone: dict[NodeId, int] = {}
+        self._lost: dict[NodeId, int] = {}
         """Nodes without a connection whose last messages may not have been read yet, with the number that
         waited for them."""
-        self._gone_by_s = 0.0
+        self._lost_deadline_s = 0.0
         self._shutdown: ContextShutdown | None = None
         pairs = key_pairs(options)
-        self._context = make_context()
-        may_come = max(allow_descriptors(0) - _OWN_DESCRIPTORS, 1)
+        self._context = create_context()
+        max_connections = max(allow_descriptors(0) - _OWN_DESCRIPTORS, 1)
         self._admission = Admission(
-            self._context, pairs, events.on_turned_away, events.on_disconnected, max_connections=may_come
+            self._context, pairs, events.on_turned_away, events.on_disconnected, max_connections=max_connections
         )
         self._socket = self._context.socket(zmq.ROUTER)
         try:
@@ -181,15 +181,15 @@ class RelaySocket:
         self._reader = RelayReader(self._loop, self._socket, events.on_message, events.on_stray, self._handled)
 
     def send(self, node_id: NodeId, parts: list[Any]) -> bool:
-        """Send, queue or drop a message; the events tell of a drop. False if there is no connection for it."""
+        """Send, queue or drop a message; a drop is reported as an event. False if there is no connection for it."""
         if self._shutdown is not None:
             return False
         if node_id in self.backlog:
-            self._keep(node_id, parts)
+            self._enqueue(node_id, parts)
             return True
         try:
-            if not self._sent(node_id, parts, is_new=True):
-                self._keep(node_id, parts)
+            if not self._try_send(node_id, parts, is_new=True):
+                self._enqueue(node_id, parts)
         except zmq.ZMQError as error:
             self._failed(node_id, error)
             return False
@@ -197,15 +197,15 @@ class RelaySocket:
             self._reader.sent()
         return True
 
-    def _sent(self, node_id: NodeId, parts: list[Any], *, is_new: bool) -> bool:
+    def _try_send(self, node_id: NodeId, parts: list[Any], *, is_new: bool) -> bool:
         """Whether libzmq has accepted it. Raises ZMQError: EHOSTUNREACH if there is no connection."""
         put = self._put
         size_bytes = len(parts[0]) if len(parts) == 1 else size_of(parts)
         tracked: zmq.Frame | None = None
         if size_bytes >= _LARGE_BYTES:
-            if is_new and not self.backlog.has_room(node_id, size_bytes):
+            if is_new and not self.backlog.has_capacity(node_id, size_bytes):
                 return False
-            if not self.backlog.may_be_in_flight(node_id, size_bytes):
+            if not self.backlog.can_send(node_id, size_bytes):
                 return False
             parts = list(parts)
             largest = max(range(len(parts)), key=lambda place: len(parts[place]))
@@ -221,11 +221,11 @@ class RelaySocket:
             self.backlog.add_in_flight(node_id, tracked.tracker, size_bytes)
         return True
 
-    def _keep(self, node_id: NodeId, parts: list[Any]) -> None:
-        if not self.backlog.keep(node_id, parts, size_of(parts)):
+    def _enqueue(self, node_id: NodeId, parts: list[Any]) -> None:
+        if not self.backlog.enqueue(node_id, parts, size_of(parts)):
             self._events.on_overflow(node_id)
         elif self._retry is None:
-            self._retry = self._loop.call_later(_RETRY_S, self._try_again, _RETRY_S)
+            self._retry = self._loop.call_later(_RETRY_S, self._retry_queued, _RETRY_S)
 
     def _failed(self, node_id: NodeId, error: zmq.ZMQError) -> None:
         if error.errno != zmq.EHOSTUNREACH:
@@ -235,40 +235,40 @@ class RelaySocket:
             self._events.on_unreachable(node_id, dropped)
             return
         # libzmq refuses to send as soon as the connection has ended. But the last messages of the node can still be
-        # read, such as its BYE to peers. If its loss were reported at once, they would count as a stranger's.
-        if not self._gone:
-            self._gone_by_s = self._loop.time() + _LAST_WORDS_S
-        self._gone[node_id] = self._gone.get(node_id, 0) + dropped
+        # read, such as its BYE to peers. If its loss were reported at once, they would have an unknown sender.
+        if not self._lost:
+            self._lost_deadline_s = self._loop.time() + _LAST_MESSAGES_S
+        self._lost[node_id] = self._lost.get(node_id, 0) + dropped
         self._reader.touch()
 
     def _handled(self) -> None:
-        if self._gone and (not self._reader.has_input() or self._loop.time() >= self._gone_by_s):
-            gone, self._gone = self._gone, {}
+        if self._lost and (not self._reader.has_input() or self._loop.time() >= self._lost_deadline_s):
+            gone, self._lost = self._lost, {}
             for node_id, dropped in gone.items():
                 self._events.on_unreachable(node_id, dropped)
         self._events.on_handled()
 
-    def _try_again(self, waited_s: float) -> None:
+    def _retry_queued(self, waited_s: float) -> None:
         """Try each destination in turn. The wait grows while none accepts anything."""
         self._retry = None
-        moved = False
+        progressed = False
         for node_id in self.backlog.destinations():
             try:
-                moved = self._move(node_id) or moved
+                progressed = self._send_queued(node_id) or progressed
             except zmq.ZMQError as error:
                 self._failed(node_id, error)
         self._reader.touch()
         if self.backlog.waiting and self._shutdown is None:
-            wait_s = _RETRY_S if moved else min(2 * waited_s, _RETRY_MAX_S)
-            self._retry = self._loop.call_later(wait_s, self._try_again, wait_s)
+            wait_s = _RETRY_S if progressed else min(2 * waited_s, _RETRY_MAX_S)
+            self._retry = self._loop.call_later(wait_s, self._retry_queued, wait_s)
 
-    def _move(self, node_id: NodeId) -> bool:
+    def _send_queued(self, node_id: NodeId) -> bool:
         for count in range(_RETRY_MESSAGES):
             if node_id not in self.backlog:
                 return True
-            if not self._sent(node_id, self.backlog.first(node_id), is_new=False):
+            if not self._try_send(node_id, self.backlog.first(node_id), is_new=False):
                 return count > 0
-            self.backlog.gone(node_id)
+            self.backlog.dequeue(node_id)
         return True
 
     async def close(self) -> None:

@@ -20,14 +20,14 @@ from zmqagents.transport.zeromq.binding import Listener
 from zmqagents.transport.zeromq.curve import key_pairs
 from zmqagents.transport.zeromq.gossip import Subscriber
 from zmqagents.transport.zeromq.malloc import set_thresholds
-from zmqagents.transport.zeromq.options import make_context, prepare
+from zmqagents.transport.zeromq.options import create_context, prepare
 from zmqagents.transport.zeromq.paths import DialledPath, Dialler, sender
 from zmqagents.transport.zeromq.reading import Reader, RouterReader
 from zmqagents.transport.zeromq.shutdown import ContextShutdown
 
 _NOBLOCK = int(zmq.NOBLOCK)
 _MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
-_TAKES_NONE = frozenset({zmq.EAGAIN, zmq.EHOSTUNREACH})  # full, or a routing id that isn't connected
+_NOT_ACCEPTED = frozenset({zmq.EAGAIN, zmq.EHOSTUNREACH})  # full, or a routing id that isn't connected
 
 
 class _Sockets:
@@ -38,9 +38,11 @@ class _Sockets:
         self._options = options
         self._pairs = key_pairs(options)
         self.loop = asyncio.get_running_loop()
-        self.context = make_context()
-        may_come = allow_descriptors(ENOUGH_DESCRIPTORS) // 2  # the rest: outgoing connections, the program itself
-        self.admission = Admission(self.context, self._pairs, events.on_turned_away, max_connections=may_come)
+        self.context = create_context()
+        max_connections = (
+            allow_descriptors(ENOUGH_DESCRIPTORS) // 2
+        )  # the rest: outgoing connections, the program itself
+        self.admission = Admission(self.context, self._pairs, events.on_turned_away, max_connections=max_connections)
         try:
             self.router = self._new(zmq.ROUTER)
             self.publisher = self._new(zmq.PUB)
@@ -110,13 +112,13 @@ class ZeroMqTransport:
         self._linger_s = 0.0
         self._shutdown: ContextShutdown | None = None
         self._forked = False
-        _living.add(self)
+        _instances.add(self)
 
     def bind(self, node_id: NodeId, options: TransportOptions, events: TransportEvents) -> Bound:
         """Listen, and start to call back. Raises ConfigError, saying what to change, if that is impossible."""
         self._check_process()
         if self._sockets is not None:
-            raise RuntimeError("this transport was bound before; make a new one")
+            raise RuntimeError("this transport was bound before; create a new one")
         set_thresholds()
         sockets = self._sockets = _Sockets(node_id, options, events)
         close_in_children(self, ZeroMqTransport._descriptors)
@@ -131,7 +133,7 @@ class ZeroMqTransport:
         return Bound((), ()) if sockets is None else sockets.rebind(addresses)
 
     def open_path(self, path: int, endpoint: str) -> None:
-        """Connect. Raises ValueError if ``path`` is in use; an invalid endpoint is reported as stray."""
+        """Connect. Raises ValueError if ``path`` is in use; an invalid endpoint is reported to ``on_stray``."""
         sockets = self._usable()
         if sockets is not None:
             sockets.dialler.open(path, endpoint)
@@ -164,7 +166,7 @@ class ZeroMqTransport:
                 put(part, _MORE)
             put(last, _NOBLOCK)
         except zmq.ZMQError as error:
-            if error.errno not in _TAKES_NONE:
+            if error.errno not in _NOT_ACCEPTED:
                 raise
             return False
         finally:
@@ -222,7 +224,7 @@ class ZeroMqTransport:
         if self._forked:
             raise ForkedProcessError(
                 "a zmqagents transport was used in a child made by fork; its sockets belong to the parent. "
-                "Make a new runtime in the child"
+                "Create a new runtime in the child"
             )
 
     def disown(self) -> None:
@@ -232,15 +234,14 @@ class ZeroMqTransport:
         self._router = None
 
 
-_living: weakref.WeakSet[ZeroMqTransport] = weakref.WeakSet()
-_inherited: list[
-    ZeroMqTransport
-] = []  # kept for ever: collecting them would warn of sockets that are not ours to close
+_instances: weakref.WeakSet[ZeroMqTransport] = weakref.WeakSet()
+# Never released: collecting them would warn of sockets that are not ours to close.
+_inherited: list[ZeroMqTransport] = []
 
 
 def _disown_all() -> None:
     """Runs in a forked child. Comparing process ids in ``send`` instead would slow down every message."""
-    for transport in list(_living):
+    for transport in list(_instances):
         transport.disown()
         _inherited.append(transport)
 

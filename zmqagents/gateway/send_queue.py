@@ -1,4 +1,4 @@
-"""Messages that wait for somebody who takes them one after the other."""
+"""An ordered queue of messages for a receiver that accepts one at a time."""
 
 from __future__ import annotations
 
@@ -7,48 +7,48 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 
 
-class Outbox:
-    """Passes messages on in their order, as fast as they are taken."""
+class SendQueue:
+    """Sends messages in order, as fast as the receiver accepts them."""
 
-    def __init__(self, pass_on: Callable[[bytes], Awaitable[None]]) -> None:
-        self._pass_on = pass_on
+    def __init__(self, send: Callable[[bytes], Awaitable[None]]) -> None:
+        self._send = send
         self._waiting: deque[tuple[bytes, asyncio.Future[None] | None]] = deque()
         self._filled = asyncio.Event()
         self._emptied = asyncio.Event()
         self._closed = False
         self.waiting_bytes = 0
 
-    def put(self, message: bytes, passed: asyncio.Future[None] | None = None) -> None:
-        """Pass the message on when its turn comes. Then ``passed`` is done; it never is if this ends before."""
+    def put(self, message: bytes, sent: asyncio.Future[None] | None = None) -> None:
+        """Queue the message. ``sent`` is resolved once it is sent, and never if the queue closes first."""
         if self._closed:
             return
-        self._waiting.append((message, passed))
+        self._waiting.append((message, sent))
         self.waiting_bytes += len(message)
         self._filled.set()
 
     def __len__(self) -> int:
-        """How many messages wait, with the one that is being passed on."""
+        """How many messages are queued, including the one being sent."""
         return len(self._waiting)
 
     async def below(self, limit_bytes: int) -> None:
-        """Return once fewer bytes wait. None do when nothing is passed on any more."""
+        """Return once fewer bytes are queued. A closed queue is empty."""
         while self.waiting_bytes >= limit_bytes:
             self._emptied.clear()
             await self._emptied.wait()
 
     async def run(self) -> None:
-        """Pass messages on, until this is cancelled or ``pass_on`` raises."""
+        """Send messages, until this is cancelled or ``send`` raises."""
         try:
             while True:
                 await self._filled.wait()
                 while self._waiting:
-                    message, passed = self._waiting[0]
-                    await self._pass_on(message)
+                    message, sent = self._waiting[0]
+                    await self._send(message)
                     self._waiting.popleft()
                     self.waiting_bytes -= len(message)
                     self._emptied.set()
-                    if passed is not None and not passed.done():
-                        passed.set_result(None)
+                    if sent is not None and not sent.done():
+                        sent.set_result(None)
                 self._filled.clear()
         finally:
             self._closed = True
