@@ -83,3 +83,14 @@ async def test_records_are_paged_by_key_and_by_due_time(stores):
         after = page[-1].due_ms, page[-1].key
     assert [(record.key, record.body) for record in found] == [(key, None) for key in ("z", *KEYS, "0")]
     assert [record.key for record in await store.list_records("a", "a", 99)] == KEYS[2:-1]
+
+
+@pytest.mark.parametrize("length", [0, 5, 6, 11])
+async def test_queue_sizes_are_exact_across_pages(stores, length, monkeypatch):
+    monkeypatch.setattr("zmqagents.state.engine.COUNT_PAGE", 3)
+    store, _ = stores
+    keys = ["x" * 1_000 + key for key in KEYS[:length]]
+    await apply(store, *map(write, keys), write("first", due_ms=0), write("late", due_ms=6), write("r", queue="r"))
+    assert await store.queue_sizes(["q", "none", "r", "q"], 5) == [(length + 1, 0), (0, None), (1, 5), (length + 1, 0)]
+    assert await store.queue_sizes(["q"], 5) == [(length + 1, 0)]
+    assert (await store.queue_sizes(["q"], 5, limit=1))[0].length >= 1

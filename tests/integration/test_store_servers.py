@@ -7,6 +7,7 @@ import random
 import re
 import time
 import uuid
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import psycopg
@@ -14,12 +15,13 @@ import pytest
 import redis
 
 from tests.contract.transports import eventually
-from tests.databases import RedisServer, running
+from tests.databases import PostgresqlServer, RedisServer, running
 from tests.integration.stored import hosting, live_row, opened, values
-from tests.replication import PgBouncer, TcpRedis, sql
+from tests.integration.test_seeds import free_port
+from tests.replication import PgBouncer, Sentinel, TcpRedis, sql
 from zmqagents.errors import ConfigError, StateError, StoreError
 from zmqagents.state import Change
-from zmqagents.state.records import Transaction, Write
+from zmqagents.state.records import StoredRecord, Transaction, Write
 
 pytestmark = pytest.mark.integration
 
@@ -161,6 +163,7 @@ async def test_query_plans_from_small_tables_do_not_scan_them_after_growth(postg
             await store.commit([Change(row.key, row.version, b"state") for row in rows])
             await store.transact([Transaction([Write("missing", None, None)])])
             await store.queued_records("q", (5, "5"), 3)
+            await store.queue_sizes(["none"], 5)
             return (await store.engine._run(pages))[0][0] - before
 
     url, keys = postgresql_server.fresh_url(), "FROM generate_series(1, 20000) n, CAST(n::text AS bytea) AS key"
@@ -199,3 +202,51 @@ async def test_started_store_measures_clock_again_after_pause(engine_url, monkey
         before_us, clock = store.now_us(), store.engine.clock
         clock.uptime_us = lambda uptime_us=clock.uptime_us: uptime_us() - 3_600 * 10**6
         await eventually(lambda: store.now_us() >= before_us, "a measurement")
+
+
+@pytest.mark.parametrize("engine", ["sqlite", "postgresql"])
+async def test_commit_overtakes_count_of_long_queue(engine, tmp_path, postgresql_server, monkeypatch):
+    monkeypatch.setattr("zmqagents.state.engine.COUNT_PAGE", 10)
+    async with opened(f"sqlite://{tmp_path}/shop.db" if engine == "sqlite" else postgresql_server.fresh_url()) as store:
+        records = [StoredRecord(str(number), 1, "q", 0, b"") for number in range(100)]
+        await store.transact([Transaction([Write(record.key, None, record) for record in records])])
+        counting = asyncio.ensure_future(store.queue_sizes(["q"], 0))
+        await asyncio.sleep(0)
+        await store.claim(["a/1"])
+        assert not counting.done()
+        assert await counting == [(100, 0)]
+
+
+class BusyExecutor(ThreadPoolExecutor):
+    def submit(self, *_, **__):
+        return Future()
+
+
+async def test_redis_connects_by_name_while_default_executor_is_busy():
+    asyncio.get_running_loop().set_default_executor(BusyExecutor())
+    with running(TcpRedis()) as server, running(Sentinel(server)) as sentinel:
+        assert await values(f"redis://localhost:{server.port}") == {}
+        assert await values(f"redis+sentinel://localhost:{sentinel.port}/shop") == {}
+
+
+async def test_postgresql_connects_by_name_while_default_executor_is_busy():
+    asyncio.get_running_loop().set_default_executor(BusyExecutor())
+    server, port = PostgresqlServer(), free_port()
+    command = [*server.command(), "-h", "127.0.0.1", "-p", str(port)]
+    server.command, server._url = lambda: command, f"{server._url}&port={port}"
+    with running(server):
+        assert await values(f"postgresql://postgres@localhost:{port}/postgres") == {}
+        assert await values(f"postgresql://postgres@/postgres?host={server.folder}/none,localhost&port={port}") == {}
+
+
+async def test_redis_password_is_read_from_its_file_for_each_connection(tmp_path):
+    file = tmp_path / "password"
+    with running(RedisServer()) as server, redis.Redis.from_url(server.url) as admin:
+        async with opened(f"{server.url}?username=shop&password_file={file}") as store:
+            with pytest.raises(StoreError, match="No such file"):
+                await store.open()
+            for password in ("first", "s3cond/@"):
+                admin.execute_command("ACL SETUSER", "shop", "reset", "on", f">{password}", "~*", "+@all")
+                file.write_text(f"{password}\n")
+                admin.client_kill_filter(user="shop")
+                assert len(await store.claim(["a/1"])) == 1

@@ -19,10 +19,10 @@ import redis
 from tests.contract.transports import DEADLINE_S, eventually
 from tests.databases import PostgresqlServer, RedisServer, Server, running
 from tests.integration.processes import Launch
+from tests.integration.stored import opened
 from tests.replication import ClusterNode
-from tests.requirements import require, require_root
 from zmqagents.errors import StoreError
-from zmqagents.state import Change, Row, Store, open_store, postgresql, sqlite
+from zmqagents.state import Change, Row, Store, StoredRecord, Transaction, Write, open_store, postgresql, sqlite
 
 pytestmark = pytest.mark.integration
 
@@ -193,12 +193,21 @@ async def test_sqlite_deletes_old_outcomes_as_new_ones_come(tmp_path: Path, monk
 async def test_postgresql_deletes_old_outcomes_as_new_ones_come(
     postgresql_server: PostgresqlServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(postgresql, "_OFTEN", 3)
+    monkeypatch.setattr(postgresql, "_PURGE_AFTER", 3)
     monkeypatch.setattr(postgresql, "ADDITIONS", postgresql.ADDITIONS.replace("'600 s'", "'-2 s'"))
     url = postgresql_server.fresh_url()
     await keep_outcomes(url, 20)
     with psycopg.connect(url) as db:
         assert db.execute("SELECT count(*) < 7 FROM zmqagents_outcomes").fetchone() == (True,)
+
+
+async def test_postgresql_outcomes_are_purged_by_short_lived_processes(postgresql_server, monkeypatch):
+    monkeypatch.setattr(postgresql, "ADDITIONS", postgresql.ADDITIONS.replace("'600 s'", "'-2 s'"))
+    url = postgresql_server.fresh_url()
+    for count in (5, 1):
+        await keep_outcomes(url, count)
+    with psycopg.connect(url) as db:
+        assert db.execute("SELECT count(*) FROM zmqagents_outcomes").fetchone() == (1,)
 
 
 async def test_redis_deletes_outcomes_by_itself(redis_server: RedisServer) -> None:
@@ -240,29 +249,35 @@ async def test_file_and_its_folder_are_private_to_the_user(tmp_path: Path) -> No
     await store.close()
 
 
-@pytest.fixture
-def small_disk(tmp_path: Path) -> Iterator[Path]:
-    require_root("to mount a small disk")
-    folder = tmp_path / "disk"
-    folder.mkdir()
-    mounted = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", folder], capture_output=True, check=False
-    )
-    require(mounted.returncode == 0, f"needs to mount a small disk ({mounted.stderr.decode().strip()})")
-    yield folder
-    subprocess.run(["umount", folder], check=True)
+async def test_statistics_of_small_tables_cause_no_scans_when_they_have_grown(tmp_path):
+    async def count_steps():
+        steps, records = [], [StoredRecord(key, 1, "q", 0, b"", b"body") for key in ("a", "b", "c")]
+        async with opened(f"sqlite://{tmp_path}/shop.db") as store:
+            await store.open()
+            await store.engine._do(lambda: store.engine._file._db.set_progress_handler(lambda: steps.append(1), 100))
+            rows = await store.claim(["a/1", "a/2", "a/3"])
+            await store.transact([Transaction([Write(record.key, None, record)]) for record in records])
+            await store.get_records(["a", "b"])
+            await store.commit([Change(row.key, row.version, b"state", {"id": b""}) for row in rows[:1]])
+            deletions = [Change(row.key, row.version, b"") for row in rows[1:]]
+            await store.transact([Transaction([Write(key, None, None) for key in "bc"], deletions)])
+            await store.forget(["a/2"])
+            await store.queue_sizes(["q"], 0)
+            await store.rows("a/", "", 1)
+            await store.list_records("a", "", 1)
+        return len(steps)
 
-
-async def test_full_disk_is_reported_and_work_resumes_once_space_is_freed(small_disk: Path) -> None:
-    store = open_store(f"sqlite://{small_disk}/shop.db")
-    await keep(store, b"first")
-    (small_disk / "other").write_bytes(bytes(600_000))
-    with pytest.raises(StoreError, match=r"shop\.db: database or disk is full; free up disk space"):
-        await keep(store, bytes(500_000))
-    (small_disk / "other").unlink()
-    assert (await store.claim(["cart/1"]))[0].value == b"first"
-    await keep(store, b"second")
-    await store.close()
+    few = await count_steps()
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as db, db:
+        db.execute("ANALYZE")
+        for insert in (
+            "agents VALUES (?1, 1, '')",
+            "outcomes VALUES (?1, '', '', 1e10)",
+            "records VALUES (?1, ?1, 1, 'other', 0, '')",
+            "bodies VALUES (?1, '')",
+        ):
+            db.executemany(f"INSERT INTO {insert}", [(number,) for number in range(100, 5_000)])
+    assert await count_steps() < few + 20
 
 
 async def test_file_of_another_format_is_left_untouched(tmp_path: Path) -> None:

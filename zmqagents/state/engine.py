@@ -7,14 +7,21 @@ that number, which changes only when older releases must be locked out.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import compress
+from typing import NamedTuple
 
+from zmqagents._logging import get_logger
 from zmqagents.errors import StoreError
 from zmqagents.state.chunks import LARGE_BYTES, Chunk, digest_of, digests_in, manifest_of, split
 from zmqagents.state.clock import StoreClock
-from zmqagents.state.records import RecordStore, StoredRecord, Transaction, Write
+from zmqagents.state.records import QueueSize, RecordStore, StoredRecord, Transaction, Write
 from zmqagents.state.store import Change, Row, Store
+
+logger = get_logger()
+
+COUNT_PAGE = 2_048  # records that one request counts: commits wait for it, a few milliseconds
+_COUNTED_QUEUES = 256  # in one request
 
 _INTERNAL = "\U0010ffff"  # begins the keys of the store's own records, which thus sort last and are easily hidden
 _QUEUE = "@store"
@@ -33,6 +40,27 @@ class RejectedError(StoreError):
 
 class LockedError(RejectedError):
     """An item is locked by another transaction, and may succeed later."""
+
+
+class FullError(RejectedError):
+    """The store is out of memory or disk space. A request that only deletes, or a smaller one, may still succeed."""
+
+
+class QueueCursor(NamedTuple):
+    """A position in a queue: after the record with this due time and key."""
+
+    queue: str
+    due_ms: int = -1
+    key: str = ""
+
+
+class QueueCount(NamedTuple):
+    """The due records on one page of a queue."""
+
+    length: int
+    oldest_due_ms: int | None
+    rest: QueueCursor | None
+    """Where the next page starts; None if this is the last."""
 
 
 class Engine(Store, RecordStore):
@@ -60,7 +88,10 @@ class Engine(Store, RecordStore):
     async def register(self, cluster: str) -> list[str]:
         """Prove that the store is writable, and return the other clusters that use it."""
         now_ms, own = self.clock.now_us() // 1_000, _CLUSTERS + cluster
-        await self.transact([Transaction([Write(own, None, StoredRecord(own, 1, _QUEUE, now_ms, b""))])])
+        try:
+            await self.transact([Transaction([Write(own, None, StoredRecord(own, 1, _QUEUE, now_ms, b""))])])
+        except FullError as error:  # only a running process deletes what has expired
+            logger.warning("the state store is full, and refuses writes until there is space: %s", error)
         return [
             record.key.removeprefix(_CLUSTERS)
             for record in await self._list_records(_CLUSTERS, "", _ALL)
@@ -102,6 +133,10 @@ class Engine(Store, RecordStore):
     async def list_records(self, prefix: str, after: str, limit: int) -> list[StoredRecord]:
         """As in ``RecordStore``."""
         return [one for one in await self._list_records(prefix, after, limit) if not one.key.startswith(_INTERNAL)]
+
+    async def queue_sizes(self, queues: Sequence[str], until_ms: int) -> list[QueueSize]:
+        """As in ``RecordStore``."""
+        return await measure_queues(self.count_queued, queues, until_ms)
 
     def _may_chunk(self, key: str) -> bool:
         return key in self._held and self._held[key](key)
@@ -162,6 +197,10 @@ class Engine(Store, RecordStore):
         """Update ``clock``, as ``open`` does."""
 
     @abstractmethod
+    async def count_queued(self, cursors: Sequence[QueueCursor], until_ms: int, limit: int) -> list[QueueCount]:
+        """Count the due records after each cursor, in no more time than reading ``limit`` of them takes."""
+
+    @abstractmethod
     async def _claim(self, keys: Sequence[str]) -> list[Row]: ...
 
     @abstractmethod
@@ -172,6 +211,35 @@ class Engine(Store, RecordStore):
 
     @abstractmethod
     async def _list_records(self, prefix: str, after: str, limit: int) -> list[StoredRecord]: ...
+
+
+async def measure_queues(
+    count: Callable[[Sequence[QueueCursor], int, int], Awaitable[list[QueueCount]]],
+    queues: Sequence[str],
+    until_ms: int,
+    limit: int | None = None,
+) -> list[QueueSize]:
+    """Add up the pages of ``Engine.count_queued``. A queue is counted no further once it has ``limit`` records."""
+    sizes = dict.fromkeys(queues, QueueSize(0, None))
+    pending = list(map(QueueCursor, sizes))
+    while cursors := pending[-_COUNTED_QUEUES:]:
+        del pending[-_COUNTED_QUEUES:]
+        page_size = max(min(COUNT_PAGE // len(cursors), limit or COUNT_PAGE), 1)
+        for (queue, _, _), page in zip(cursors, await count(cursors, until_ms, page_size), strict=True):
+            length, oldest_due_ms = sizes[queue]
+            sizes[queue] = QueueSize(length + page.length, oldest_due_ms if length else page.oldest_due_ms)
+            if page.rest is not None and (limit is None or sizes[queue].length < limit):
+                pending.append(page.rest)
+    return [sizes[queue] for queue in queues]
+
+
+def needs_space(transaction: Transaction) -> bool:
+    """Whether a full store should refuse it. A deletion may bring along headers, such as a notice of itself."""
+    writes, changes = transaction
+    records = [write.record for write in writes if write.record is not None]
+    if any(change.value or change.outcomes for change in changes) or any(record.body for record in records):
+        return True
+    return bool(records) and len(records) == len(writes)
 
 
 def chunk_prefix(key: str) -> str:

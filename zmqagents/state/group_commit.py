@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from zmqagents._logging import get_logger
@@ -16,7 +17,7 @@ from zmqagents._tasks import create_task, raise_if_interrupted
 from zmqagents.errors import ConfigError, StoreError
 from zmqagents.state.batching import MAX_BATCH, MAX_BATCH_BYTES, Batches, Method, Request
 from zmqagents.state.clock import host_now_us
-from zmqagents.state.engine import Engine, LockedError, RejectedError, size_of
+from zmqagents.state.engine import Engine, LockedError, RejectedError, measure_queues, size_of
 from zmqagents.state.records import QueueSize, RecordStore, StoredRecord, Transaction
 from zmqagents.state.server import ServerEngine
 from zmqagents.state.store import Change, Row, Store
@@ -53,6 +54,8 @@ class GroupCommit(Store, RecordStore):
         self._is_open = False
         self._identity = ""
         self._batches = Batches()
+        self._awaiting_open: list[Request] = []
+        """What was queued when the store began to open. If that fails, they don't each wait for another attempt."""
         self._worker: asyncio.Task[None] | None = None
         self._watcher: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle
@@ -161,8 +164,13 @@ class GroupCommit(Store, RecordStore):
         """As in ``RecordStore``."""
         return await self._alone(self._records().queued_records, queue, after, limit)
 
-    async def queue_sizes(self, queues: Sequence[str], until_ms: int) -> list[QueueSize]:
-        """As in ``RecordStore``."""
+    async def queue_sizes(self, queues: Sequence[str], until_ms: int, *, limit: int | None = None) -> list[QueueSize]:
+        """As in ``RecordStore``. A built-in store counts a page at a time, and commits run in between.
+
+        With ``limit``, a length of that much or more is only a lower bound, and a longer queue costs no more time.
+        """
+        if self.engine is not None:
+            return await measure_queues(partial(self._alone, self.engine.count_queued), queues, until_ms, limit)
         return await self._alone(self._records().queue_sizes, queues, until_ms) if queues else []
 
     async def close(self) -> None:
@@ -235,6 +243,7 @@ class GroupCommit(Store, RecordStore):
         task = asyncio.current_task()
         while self._worker is task and (batch := self._batches.take()):
             self._count_down(batch, _TICKS)
+            self._awaiting_open = [] if self._is_open else list(self._batches)
             try:
                 await self._serve(batch)
             except asyncio.CancelledError:
@@ -273,10 +282,12 @@ class GroupCommit(Store, RecordStore):
             elif not (isinstance(error, LockedError) and self._retry_later(batch[0])):
                 self._fail(batch, str(error), committed=False)
             return
-        if isinstance(error, ConfigError) and not self._identity and not batch[0].answer.done():
-            batch[0].answer.set_exception(ConfigError(f"state={self._name!r}: {error}"))
+        if isinstance(error, ConfigError) and not self._identity:
+            for request in batch + self._awaiting_open:
+                if not request.answer.done():
+                    request.answer.set_exception(ConfigError(f"state={self._name!r}: {error}"))
         committed = error.committed if isinstance(error, StoreError) else None
-        self._fail(batch, _reason(error), committed=committed if self._is_open else False)
+        self._fail(batch + self._awaiting_open, _reason(error), committed=committed if self._is_open else False)
         await self._close_store(_CLOSE_S)
 
     def _retry_later(self, request: Request) -> bool:
@@ -309,7 +320,8 @@ class GroupCommit(Store, RecordStore):
             await self._close_store(_CLOSE_S)
             await self._work()
 
-        self._fail(batch, f"no response within {self._timeout_s:g} s", committed=None if self._is_open else False)
+        reason = f"no response within {self._timeout_s:g} s"
+        self._fail(batch + self._awaiting_open, reason, committed=None if self._is_open else False)
         if self._worker is not None:
             self._abandon(self._worker)
         self._worker = create_task(start_again())
@@ -332,7 +344,7 @@ class GroupCommit(Store, RecordStore):
                 " back, or restart all processes that use it"
             )
         self._identity = identity
-        self._is_open = True
+        self._is_open, self._awaiting_open = True, []
 
     async def _close_store(self, within_s: float) -> None:
         self._is_open = False

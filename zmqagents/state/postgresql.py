@@ -21,7 +21,15 @@ from psycopg.errors import InsufficientPrivilege, ReadOnlySqlTransaction
 
 from zmqagents._platform.forking import close_in_children
 from zmqagents.errors import StoreError
-from zmqagents.state.engine import LockedError, RejectedError, chunk_prefix, key_range
+from zmqagents.state.engine import (
+    FullError,
+    LockedError,
+    QueueCount,
+    QueueCursor,
+    RejectedError,
+    chunk_prefix,
+    key_range,
+)
 from zmqagents.state.postgresql_arrays import Array, ArrayDumper, columns, text_array
 from zmqagents.state.postgresql_connection import connect
 from zmqagents.state.postgresql_schema import (
@@ -35,7 +43,7 @@ from zmqagents.state.postgresql_schema import (
     WRITES_LOST,
     record_id,
 )
-from zmqagents.state.records import QueueSize, StoredRecord, Transaction, Write
+from zmqagents.state.records import StoredRecord, Transaction, Write
 from zmqagents.state.server import SESSION_KEPT_S, ConfirmedRow, ServerEngine, Ticket, UnavailableError, WritesLostError
 from zmqagents.state.store import Row, check_layout
 from zmqagents.state.urls import replica_count, take_option
@@ -80,10 +88,31 @@ WHERE queue = %s AND (due_ms, {QUEUED_HEAD}) >= (%s, %s) AND (due_ms <> %s OR ke
 ORDER BY due_ms, {QUEUED_HEAD}, key LIMIT %s
 """
 
-_QUEUE_SIZES = """
-SELECT size.* FROM unnest(%s::bytea[]) WITH ORDINALITY AS asked (name, number),
-LATERAL (SELECT count(*), min(due_ms) FROM zmqagents_records WHERE queue = name AND due_ms <= %s) AS size
-ORDER BY number
+_COUNT_QUEUED = f"""
+SELECT number, page.* FROM unnest(%s::bytea[], %s::bigint[], %s::bytea[]) WITH ORDINALITY
+    AS asked (name, after_ms, after_key, number),
+LATERAL (
+    SELECT count(*), min(due_ms), max(due_ms), (array_agg(key))[count(*)] FROM (
+        SELECT due_ms, key FROM zmqagents_records
+        WHERE queue = name AND due_ms <= %s AND (due_ms <> after_ms OR key > after_key)
+            AND (due_ms, {QUEUED_HEAD}) >= (after_ms, substr(after_key, 1, {HEAD_BYTES}))
+        ORDER BY due_ms, {QUEUED_HEAD}, key LIMIT %s
+    ) AS due
+) AS page
+"""
+
+# The planner assumes an average queue and trusts stale statistics: it would scan or sort the table for one page.
+_BY_INDEX = "SET LOCAL enable_sort = off; SET LOCAL enable_seqscan = off; SET LOCAL jit = off"
+
+# For a full disk: zmqagents_forget also inserts, into the outcomes and the sessions.
+_FORGET_WITHOUT_TRACE = """
+WITH agents AS (DELETE FROM zmqagents_agents WHERE key = ANY (%s::bytea[])),
+    outcomes AS (DELETE FROM zmqagents_outcomes WHERE key = ANY (%s::bytea[]))
+DELETE FROM zmqagents_records WHERE ctid = ANY (ARRAY(
+    SELECT chunk.ctid FROM unnest(%s::bytea[]) AS prefix, LATERAL (
+        SELECT ctid FROM zmqagents_records WHERE head >= prefix AND head < prefix || decode('ff', 'hex') ORDER BY head
+    ) AS chunk
+))
 """
 
 _PURGE_OUTCOMES = """
@@ -95,7 +124,7 @@ DELETE FROM zmqagents_outcomes WHERE ctid = ANY (ARRAY(
 _PURGE_SESSIONS = f"DELETE FROM zmqagents_sessions WHERE used < now() - interval '{SESSION_KEPT_S} s'"
 
 _RECONNECT_TIMEOUT_S = 4  # after a failover, the host's name may lead to another server
-_OFTEN = 1_000  # so many new outcomes let twice as many old ones be deleted
+_PURGE_AFTER = 1_000  # new outcomes; then up to twice as many expired ones are deleted
 _READ_ONLY = "it is read-only, as a standby is; name the primary, or all hosts: postgresql://one,two/database"
 
 
@@ -111,7 +140,7 @@ class PostgresqlStore(ServerEngine):
         self._replicas = replica_count("0" if replicas is None else replicas)
         self._options = _with_defaults(url)
         self._connection: psycopg.AsyncConnection[Any] | None = None
-        self._new_outcomes = 0
+        self._new_outcomes = _PURGE_AFTER  # purge at once: this process may never write that many
         self._incomplete = ""
         """Why the additions to layout 1 could not be made. The store can be read without them."""
 
@@ -128,6 +157,7 @@ class PostgresqlStore(ServerEngine):
                 f" on and synchronous_standby_names = 'ANY {self._replicas} (*)'"
             )
         await self._read(_PURGE_SESSIONS)
+        await self._retrying(self._purge_outcomes, 0)
         return await super().register(cluster)
 
     async def measure_clock(self) -> None:
@@ -171,11 +201,15 @@ class PostgresqlStore(ServerEngine):
         return [is_ours for (is_ours,) in await self._call("zmqagents_reinstate", *ticket, *arrays)]
 
     async def _send_forget(self, ticket: Ticket, keys: Sequence[str]) -> None:
+        names, chunks = text_array(keys), text_array(map(chunk_prefix, keys))
         await self._purge_outcomes(len(keys))
-        await self._call("zmqagents_forget", *ticket, text_array(keys), text_array(map(chunk_prefix, keys)))
+        if ticket.number:
+            await self._call("zmqagents_forget", *ticket, names, chunks)
+        else:
+            await self._run(_FORGET_WITHOUT_TRACE, names, names, chunks)
 
     async def _purge_outcomes(self, added: int) -> None:
-        if self._new_outcomes >= _OFTEN:
+        if self._new_outcomes >= _PURGE_AFTER:
             await self._run(_PURGE_OUTCOMES, 2 * self._new_outcomes)
             self._new_outcomes = 0
         self._new_outcomes += added
@@ -204,11 +238,15 @@ class PostgresqlStore(ServerEngine):
         due_ms, key = after[0], after[1].encode()
         return await self._scan_records(_QUEUED_RECORDS, queue.encode(), due_ms, key[:HEAD_BYTES], due_ms, key, limit)
 
-    async def queue_sizes(self, queues: Sequence[str], until_ms: int) -> list[QueueSize]:
-        """As in ``RecordStore``."""
-        if self._incomplete:
-            return [QueueSize(0, None)] * len(queues)
-        return list(map(QueueSize._make, await self._read(_QUEUE_SIZES, text_array(queues), until_ms)))
+    async def count_queued(self, cursors: Sequence[QueueCursor], until_ms: int, limit: int) -> list[QueueCount]:
+        """As in ``Engine``."""
+        counts = [QueueCount(0, None, None)] * len(cursors)
+        asked = zip(*((queue.encode(), due_ms, key.encode()) for queue, due_ms, key in cursors), strict=True)
+        rows = [] if self._incomplete else await self._scan(_COUNT_QUEUED, *map(list, asked), until_ms, limit)
+        for number, length, oldest_ms, latest_ms, key in rows:
+            rest = QueueCursor(cursors[number - 1].queue, latest_ms, key.decode()) if length == limit else None
+            counts[number - 1] = QueueCount(length, oldest_ms, rest)
+        return counts
 
     async def _scan_records(self, statement: str, *arguments: Any) -> list[StoredRecord]:
         return [] if self._incomplete else list(map(_decode_record, await self._scan(statement, *arguments)))
@@ -218,21 +256,26 @@ class PostgresqlStore(ServerEngine):
     async def _call(self, function: str, *arguments: Any) -> list[Any]:
         if self._incomplete:
             raise StoreError(self._incomplete, committed=False)
-        return await self._run(f"SELECT * FROM {function}({', '.join(['%s'] * len(arguments))})", *arguments)
+        try:
+            return await self._run(f"SELECT * FROM {function}({', '.join(['%s'] * len(arguments))})", *arguments)
+        except FullError:
+            self._new_outcomes = _PURGE_AFTER
+            raise
 
     async def _read(self, statement: str, *arguments: Any) -> list[Any]:
         return await self._retrying(self._run, statement, *arguments)
 
     async def _scan(self, statement: str, *arguments: Any) -> list[Any]:
-        """A page in the order of an index. With stale statistics, the planner would sort all rows for each page."""
+        """Read a page in the order of an index."""
 
         async def scan() -> list[Any]:
-            cursor = psycopg.AsyncClientCursor(self._connected())  # two statements in one transaction and round trip
+            cursor = psycopg.AsyncClientCursor(self._connected())  # all statements in one transaction and round trip
             try:
-                await cursor.execute(f"SET LOCAL enable_sort = off; {statement}", arguments)
+                await cursor.execute(f"{_BY_INDEX}; {statement}", arguments)
             except psycopg.Error as error:
                 raise _explained(error) from None
-            cursor.nextset()
+            while cursor.nextset():
+                pass
             return await cursor.fetchall()
 
         return await self._retrying(scan)
@@ -358,6 +401,8 @@ def _explained(error: psycopg.Error) -> StoreError:
         return UnavailableError(text if state == SESSION_BUSY else _READ_ONLY, committed=False)
     if state in {"55P03", "40001", "40P01", "23505", "57014"}:  # a lock timeout that comes late reads as a cancellation
         return LockedError(f"the row is locked by another transaction ({text})")
+    if state == "53100":
+        return FullError(f"{text}; free up disk space")
     if state.startswith(("22", "23", "54", "P0", "XX")):  # data, constraints, limits, triggers, corruption
         return RejectedError(f"{text}; use a shorter agent key or message id" if "index row" in text else text)
     return StoreError(text, committed=False)

@@ -23,8 +23,16 @@ from zmqagents._logging import get_logger
 from zmqagents._platform.forking import close_in_children
 from zmqagents.errors import ConfigError, StoreError
 from zmqagents.state import redis_scripts as scripts
-from zmqagents.state.engine import RejectedError, chunk_prefix, key_range
-from zmqagents.state.records import MAX_NUMBER, QueueSize, StoredRecord, Transaction, Write
+from zmqagents.state.engine import (
+    FullError,
+    QueueCount,
+    QueueCursor,
+    RejectedError,
+    chunk_prefix,
+    key_range,
+    needs_space,
+)
+from zmqagents.state.records import MAX_NUMBER, StoredRecord, Transaction, Write
 from zmqagents.state.redis_scripts import SHARED_KEYS, TAG
 from zmqagents.state.redis_topology import Address, Topology
 from zmqagents.state.server import ConfirmedRow, ServerEngine, Ticket, UnavailableError, WritesLostError
@@ -91,7 +99,7 @@ class RedisStore(ServerEngine):
                 rows += owner, key, str(version), _or_false(value), dict(outcomes) if outcomes else False, is_live
             if writes:
                 records += ((owner, *_encode_write(write)) for write in writes)
-        items = len(transactions), rows, records
+        items = len(transactions), rows, records, not self._is_repairing and any(map(needs_space, transactions))
         return str(await self._run(scripts.TRANSACT, items, declared, ticket), "ascii")
 
     async def _send_reinstate(self, ticket: Ticket, rows: Sequence[ConfirmedRow]) -> list[bool]:
@@ -137,11 +145,11 @@ class RedisStore(ServerEngine):
         scan = (*_range(f"{queue}\0", first), limit, len(_place(queue, 0).encode()))
         return [_decode_record(*one) for one in await self._read(scripts.SCAN_RECORDS, scan)]
 
-    async def queue_sizes(self, queues: Sequence[str], until_ms: int) -> list[QueueSize]:
-        """As in ``RecordStore``."""
-        ranges = [(f"[{queue}\0", "(" + _place(queue, min(until_ms, MAX_NUMBER) + 1)) for queue in queues]
+    async def count_queued(self, cursors: Sequence[QueueCursor], until_ms: int, limit: int) -> list[QueueCount]:  # noqa: ARG002
+        """As in ``Engine``. A sorted set counts in logarithmic time, so the first page is the whole queue."""
+        ranges = [(f"[{queue}\0", "(" + _place(queue, min(until_ms, MAX_NUMBER) + 1)) for queue, _, _ in cursors]
         return [
-            QueueSize(length, int(oldest.partition(b"\0")[2][:_DUE_DIGITS]) if oldest else None)
+            QueueCount(length, int(oldest.partition(b"\0")[2][:_DUE_DIGITS]) if oldest else None, None)
             for length, oldest in await self._read(scripts.QUEUE_SIZES, ranges)
         ]
 
@@ -284,7 +292,9 @@ def _explained(error: Exception) -> StoreError:
         return UnavailableError(text)
     if "WRONGTYPE" in text:
         return RejectedError("the row is damaged: its Redis key holds another type of value")
-    is_refusal = isinstance(error, (exceptions.OutOfMemoryError, exceptions.NoPermissionError)) or "MISCONF" in text
+    if isinstance(error, exceptions.OutOfMemoryError) or "OOM command" in text:
+        return FullError("its memory is full (maxmemory); raise the limit, or delete agents and jobs")
+    is_refusal = isinstance(error, exceptions.NoPermissionError) or "MISCONF" in text
     return StoreError(text, committed=False if is_refusal else None)
 
 

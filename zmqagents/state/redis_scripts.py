@@ -49,6 +49,9 @@ local function advance(result)
     redis.call('HSET', sessions, session, string.format('%.0f ', number) .. result)
     redis.call('ZADD', used, time[1], session)
 end
+local function ignore_maxmemory()  -- a server whose memory is full lets a script finish once it has begun to write
+    if number > 0 then redis.call('HDEL', sessions, '') end
+end
 local function dequeue(key, head)
     local place = head and string.match(head, '^%d+ (%Z*%z%d+) ')
     if place then redis.call('ZREM', queues, place .. key) end
@@ -80,13 +83,15 @@ end
 return reply(found)
 """
 
-# The versions are those of ``next_version``.
+# The versions are those of ``next_version``. An agent that expires is claimed first, also on a full server.
 CLAIM = f"""{_WRITE}
-local rows = {{}}
+local rows, all_exist = {{}}, true
 for i in ipairs(items) do
     rows[i] = next_key()
     found[i] = redis.call('HMGET', rows[i], 'version', 'value')
+    all_exist = all_exist and found[i][1]
 end
+if all_exist then ignore_maxmemory() end
 advance('')
 for i, key in ipairs(items) do
     found[i][1] = string.format('%.0f', math.max((tonumber(found[i][1]) or 0) + 1, now))
@@ -99,11 +104,12 @@ return reply(found)
 # Changes are one flat list, which Lua unpacks faster; their owner is the number of their transaction.
 # A row that is missing but still listed was evicted, not forgotten.
 TRANSACT = f"""{_WRITE}
+local total, changes, writes, needs_space = unpack(items)
+if is_retry or not needs_space then ignore_maxmemory() end
 if is_retry then
     advance(result)  -- WAIT covers only what this connection has written
     return reply(result)
 end
-local total, changes, writes = unpack(items)
 local call, vanished, rows, hashes, old_heads = redis.call, {{}}, {{}}, {{}}, {{}}
 for i = 1, total do found[i] = '1' end
 for i = 1, #changes, 6 do
@@ -160,6 +166,7 @@ return reply(result)
 """
 
 REINSTATE = f"""{_WRITE}
+ignore_maxmemory()
 advance('')
 for i, item in ipairs(items) do
     local key, version, is_claim_lost = unpack(item)
@@ -176,8 +183,8 @@ end
 return reply(found)
 """
 
-# It deletes first: a server whose memory is full lets such a script finish.
 FORGET = f"""{_WRITE}
+ignore_maxmemory()
 for _, item in ipairs(is_retry and {{}} or items) do
     local key, first_chunk, last_chunk = unpack(item)
     local row, outcomes = next_key(), next_key()

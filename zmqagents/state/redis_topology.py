@@ -8,20 +8,24 @@ from __future__ import annotations
 
 import inspect
 import re
+from functools import partial
+from pathlib import Path
 from typing import Any, TypeAlias
 from urllib.parse import unquote, urlsplit
 
 from redis.asyncio.cluster import ClusterNode, RedisCluster
-from redis.asyncio.connection import Connection, parse_url
+from redis.asyncio.connection import parse_url
 from redis.asyncio.retry import Retry
 from redis.asyncio.sentinel import Sentinel
 from redis.backoff import NoBackoff
 
+from zmqagents.state.redis_connection import TcpConnection, TlsConnection, on_private_loop
 from zmqagents.state.redis_scripts import TAG
 from zmqagents.state.urls import replica_count
 
 Address: TypeAlias = tuple[str, int]
 
+_LOGIN = ("username", "password", "password_file")
 _DISCOVERY_S = 1.0  # for one sentinel or cluster node, before the next is asked
 
 
@@ -45,15 +49,17 @@ class Topology:
         self._nodes: list[Address] = []
         self._options: dict[str, Any] = dict(parse_url(f"{scheme}://{user}{hosts.split(',')[0]}{path}{query}"))
         self._is_tls = scheme == "rediss"
-        self._connection_class = self._options.pop("connection_class", Connection)
-        self._sentinel_login = {name: self._options.pop(f"sentinel_{name}", None) for name in ("username", "password")}
+        self._connection_class = self._options.pop("connection_class", None)
+        if scheme != "unix":
+            self._connection_class = TlsConnection if self._is_tls else TcpConnection
+        self._sentinel_login = {name: self._options.pop(f"sentinel_{name}", None) for name in _LOGIN}
         self._options.pop("max_connections", None)  # an option of pools
         self.replicas = replica_count(self._options.pop("replicas", "0"))
         self.is_direct = not kind
         """Whether the URL names the server itself, which may still turn out to be a cluster node."""
         self.has_database_name = scheme != "unix" and bool(path.strip("/")) and "db" not in self._options
         try:
-            self.connection(None)
+            self._connection_class(**{name: value for name, value in self._options.items() if name != "password_file"})
         except TypeError as error:
             raise ValueError(f"{error}; the options are those of redis.asyncio.Connection") from None
 
@@ -63,9 +69,9 @@ class Topology:
         return bool(self._seeds or self._nodes)
 
     def connection(self, address: Address | None) -> Any:
-        """An unopened connection to that server, or to the URL's own."""
+        """An unopened connection to that server, or to the URL's own. Raises OSError for a missing password file."""
         # A socket timeout would also expire while a handler blocks the event loop.
-        options = {"socket_timeout": None, "socket_connect_timeout": None, **self._options}
+        options = {"socket_timeout": None, "socket_connect_timeout": None, **_with_password(self._options)}
         if address is not None:
             options["host"], options["port"] = address
         return self._connection_class(**{**options, "retry": Retry(NoBackoff(), 0), "decode_responses": False})
@@ -82,10 +88,10 @@ class Topology:
         options = {name: value for name, value in self._options.items() if name.startswith("ssl_")}
         options.update(ssl=self._is_tls, socket_timeout=_DISCOVERY_S, socket_connect_timeout=_DISCOVERY_S)
         options.update(retry=Retry(NoBackoff(), 0))
-        return await (self._ask_sentinels(options) if self._service else self._ask_cluster(options))
+        return await on_private_loop(partial(self._ask_sentinels if self._service else self._ask_cluster, options))
 
     async def _ask_sentinels(self, options: dict[str, Any]) -> Address:
-        sentinel = Sentinel(self._seeds, sentinel_kwargs=options | self._sentinel_login)
+        sentinel = Sentinel(self._seeds, sentinel_kwargs=options | _with_password(self._sentinel_login))
         try:
             host, port = await sentinel.discover_master(self._service)
             return host, port
@@ -98,7 +104,7 @@ class Topology:
         cluster = RedisCluster(
             startup_nodes=[ClusterNode(*address) for address in dict.fromkeys(self._nodes + self._seeds)],
             require_full_coverage=False,
-            **{name: value for name, value in (self._options | options).items() if name in known},
+            **{name: value for name, value in (_with_password(self._options) | options).items() if name in known},
         )
         try:
             await cluster.initialize()
@@ -106,6 +112,14 @@ class Topology:
             return node.host, int(node.port)
         finally:
             await cluster.aclose()
+
+
+def _with_password(options: dict[str, Any]) -> dict[str, Any]:
+    """The file is read for each connection, so that a password can be rotated without a restart."""
+    options = dict(options)
+    if path := options.pop("password_file", None):
+        options["password"] = Path(path).read_bytes().rstrip(b"\r\n")
+    return options
 
 
 def _address(text: str, default_port: int) -> Address:

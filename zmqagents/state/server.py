@@ -30,9 +30,10 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
 from zmqagents._logging import get_logger
+from zmqagents._platform.threads import resolve_tcp
 from zmqagents._text import printable
 from zmqagents.errors import StoreError
-from zmqagents.state.engine import Engine, RejectedError
+from zmqagents.state.engine import Engine, FullError, RejectedError
 from zmqagents.state.journal import MAX_LAG_S, Journal
 from zmqagents.state.records import Transaction
 from zmqagents.state.store import Change, Row
@@ -66,7 +67,7 @@ class Ticket(NamedTuple):
 
     session: int
     number: int
-    """0 if the request only checks."""
+    """0 if the session is not updated: the request only checks, or it deletes and there is no space for that."""
     confirmed: int
 
 
@@ -109,6 +110,10 @@ class ServerEngine(Engine):
     def has_recent_writes(self) -> bool:
         """Whether a replica may still lack some."""
         return time.monotonic() - self._written_s < MAX_LAG_S
+
+    @property
+    def _is_repairing(self) -> bool:
+        return bool(self._lost_rows or self._lost_requests)
 
     def release(self, key: str) -> None:
         """The row stays repairable until the next response: a failover is a common reason for an agent to end."""
@@ -165,16 +170,21 @@ class ServerEngine(Engine):
         return await self._send(self._send_claim, self._ticket(), keys)
 
     async def _forget(self, keys: Sequence[str]) -> None:
-        await self._send(self._send_forget, self._ticket(), keys)
+        try:
+            await self._send(self._send_forget, self._ticket(), keys)
+        except FullError as error:
+            if error.committed is None:
+                raise
+            await self._send(self._send_forget, self._ticket(writes=False), keys)
 
     async def _transact(self, transactions: Sequence[Transaction]) -> list[bool]:
         ticket = self._ticket(writes=any(map(_writes, transactions)))
         try:
             result = await self._send(self._send_transactions, ticket, transactions)
         except RejectedError as error:
-            if error.committed is False:
-                raise
-            result = await self._settle(ticket)
+            result = "" if error.committed is False else await self._settle(ticket)
+            if not result and isinstance(error, FullError) and all(map(_is_repeatable_deletion, transactions)):
+                result = await self._send(self._send_transactions, self._ticket(writes=False), transactions)
             if not result:
                 error.committed = False
                 raise
@@ -235,7 +245,7 @@ class ServerEngine(Engine):
     async def _repairing(self, method: Callable[[Any], Awaitable[T]], items: Sequence[Any]) -> T:
         while True:
             try:
-                if self._lost_rows or self._lost_requests:
+                if self._is_repairing:
                     await self._repair()
                 result = await method(items)
             except WritesLostError as loss:
@@ -330,6 +340,20 @@ class ServerEngine(Engine):
     @abstractmethod
     async def _send_reinstate(self, ticket: Ticket, rows: Sequence[ConfirmedRow]) -> list[bool]:
         """Give rows their versions back, unless they were claimed or forgotten since. Returns which have them now."""
+
+
+async def resolve_addresses(host: str) -> list[str]:
+    """The IP addresses of a host, found without the event loop's default executor. Raises OSError."""
+    try:
+        found = [address for *_, address in await resolve_tcp(host, None)]
+    except UnicodeError as error:
+        raise OSError(f"invalid host name: {error}") from None
+    return list(dict.fromkeys(f"{one[0]}%{one[3]}" if any(one[3:]) else one[0] for one in found))
+
+
+def _is_repeatable_deletion(transaction: Transaction) -> bool:
+    """Deleting a given version of a record is harmless if it is repeated or arrives late, so it needs no session."""
+    return not transaction.changes and all(write.expected and not write.record for write in transaction.writes)
 
 
 def _has_more_than_states(transaction: Transaction) -> bool:

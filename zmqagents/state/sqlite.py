@@ -20,8 +20,18 @@ from typing import Any, TypeVar
 
 from zmqagents._platform.locks import FileLock
 from zmqagents.errors import StoreError
-from zmqagents.state.engine import Engine, RejectedError, chunk_prefix, key_range
-from zmqagents.state.records import ABSENT, QueueSize, StoredRecord, Transaction, Write
+from zmqagents.state.engine import (
+    Engine,
+    FullError,
+    QueueCount,
+    QueueCursor,
+    RejectedError,
+    chunk_prefix,
+    key_range,
+    needs_space,
+)
+from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
+from zmqagents.state.sqlite_reserve import DiskReserve
 from zmqagents.state.store import OUTCOMES_KEPT_S, Change, Row, check_layout
 from zmqagents.state.worker import Worker
 
@@ -51,6 +61,10 @@ _ADDITIONS = (
 )
 
 _NOW_MS = "SELECT CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)"
+# After an ANALYZE of small tables, SQLite would scan them for joins and lists of keys, however large they become. So
+# statements name their index, or look up one unique key in a subquery.
+_AGENTS = "agents INDEXED BY sqlite_autoindex_agents_1"
+_RECORDS = "records INDEXED BY sqlite_autoindex_records_1"
 _IN_RANGE = "key >= CAST(? AS TEXT) AND key < CAST(? AS TEXT)"
 _ROW = "key, CAST(version AS INTEGER), CAST(value AS BLOB)"  # a manual edit may have left other types
 _RECORD = "key, version, queue, due_ms, CAST(header AS BLOB)"
@@ -58,7 +72,20 @@ _PUT_RECORD = """
 INSERT INTO records (key, version, queue, due_ms, header) VALUES {} ON CONFLICT (key) DO UPDATE
 SET version = excluded.version, queue = excluded.queue, due_ms = excluded.due_ms, header = excluded.header
 """
+_QUEUED = "FROM records INDEXED BY records_by_time WHERE queue = ? AND (due_ms, key) > (?, ?)"
+_COUNT_QUEUED = f"SELECT count(*), min(due_ms) FROM (SELECT due_ms {_QUEUED} AND due_ms <= ? ORDER BY due_ms LIMIT ?)"
+_NTH_QUEUED = f"SELECT queue, due_ms, key {_QUEUED} ORDER BY due_ms, key LIMIT 1 OFFSET ?"
+# Row ids follow the order of insertion, and so of expiry.
+_PURGE_OUTCOMES = """
+DELETE FROM outcomes INDEXED BY outcomes_by_message WHERE (key, message_id) IN (
+    SELECT key, message_id FROM (SELECT key, message_id, kept_until FROM outcomes ORDER BY rowid LIMIT ?)
+    WHERE kept_until < {}
+)
+"""
 
+_FULL = "is full"
+_PURGED_WHEN_FULL = 256
+_MAX_PAGES = 0xFFFFFFFE  # the most that SQLite supports
 _STATEMENT_ROWS = 64
 _CACHED_STATEMENTS = 512  # each number of rows makes another one
 _LOCKED_S = 5.0  # how long to wait for a program that doesn't know the file beside the database, such as a backup
@@ -68,7 +95,7 @@ _SHARED = {"afs", "ceph", "cifs", "fuse.glusterfs", "fuse.sshfs", "lustre", "nfs
 
 # What to do, by a part of SQLite's message.
 _ADVICE = {
-    "is full": "free up disk space",
+    _FULL: "free up disk space",
     "readonly": "let this user write to the file and its folder",
     "unable to open": "let this user write to the file and its folder",
     "is locked": "another program holds its lock; stop that program",
@@ -121,7 +148,8 @@ class SqliteStore(Engine):
 
     async def _transact(self, transactions: Sequence[Transaction]) -> list[bool]:
         apply = partial(_apply, transactions, self.clock.now_us() // 1_000_000)
-        return await self._do(partial(self._file.write, apply, durable=self._durable))
+        grows = any(map(needs_space, transactions))
+        return await self._do(partial(self._file.write, apply, durable=self._durable, needs_space=grows))
 
     async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
         """As in ``Store``."""
@@ -133,38 +161,46 @@ class SqliteStore(Engine):
         return await self._do(partial(self._file.read, outcomes))
 
     async def _rows(self, prefix: str, after: str, limit: int) -> list[Row]:
-        find = f"SELECT {_ROW} FROM agents WHERE {_IN_RANGE} ORDER BY key LIMIT ?"
+        find = f"SELECT {_ROW} FROM {_AGENTS} WHERE {_IN_RANGE} ORDER BY key LIMIT ?"
         return list(map(Row._make, await self._select(find, (*key_range(prefix, after), limit))))
 
     async def get_records(self, keys: Sequence[str]) -> list[StoredRecord | None]:
         """As in ``RecordStore``."""
-        find = f"SELECT {_RECORD}, coalesce(body, x'') FROM records LEFT JOIN bodies USING (id) WHERE key = ?"
+        body = "coalesce((SELECT body FROM bodies WHERE id = records.id), x'')"
+        find = f"SELECT {_RECORD}, {body} FROM records WHERE key = ?"
         found = {row[0]: StoredRecord(*row) for row in await self._select(find, *((key,) for key in keys))}
         return [found.get(key) for key in keys]
 
     async def _list_records(self, prefix: str, after: str, limit: int) -> list[StoredRecord]:
-        find = f"SELECT {_RECORD} FROM records WHERE {_IN_RANGE} ORDER BY key LIMIT ?"
+        find = f"SELECT {_RECORD} FROM {_RECORDS} WHERE {_IN_RANGE} ORDER BY key LIMIT ?"
         return [StoredRecord(*row) for row in await self._select(find, (*key_range(prefix, after), limit))]
 
     async def queued_records(self, queue: str, after: tuple[int, str], limit: int) -> list[StoredRecord]:
         """As in ``RecordStore``."""
-        find = f"SELECT {_RECORD} FROM records WHERE queue = ? AND (due_ms, key) > (?, ?) ORDER BY due_ms, key LIMIT ?"
+        find = f"SELECT {_RECORD} {_QUEUED} ORDER BY due_ms, key LIMIT ?"
         return [StoredRecord(*row) for row in await self._select(find, (queue, *after, limit))]
 
-    async def queue_sizes(self, queues: Sequence[str], until_ms: int) -> list[QueueSize]:
-        """As in ``RecordStore``."""
-        find = "SELECT count(*), min(due_ms) FROM records WHERE queue = ? AND due_ms <= ?"
-        return list(map(QueueSize._make, await self._select(find, *((queue, until_ms) for queue in queues))))
+    async def count_queued(self, cursors: Sequence[QueueCursor], until_ms: int, limit: int) -> list[QueueCount]:
+        """As in ``Engine``."""
+
+        def count(db: sqlite3.Connection, cursor: QueueCursor) -> QueueCount:
+            length, oldest_due_ms = db.execute(_COUNT_QUEUED, (*cursor, until_ms, limit)).fetchone()
+            last = db.execute(_NTH_QUEUED, (*cursor, limit - 1)).fetchone() if length == limit else None
+            return QueueCount(length, oldest_due_ms, last and QueueCursor(*last))
+
+        return await self._do(partial(self._file.read, lambda db: [count(db, cursor) for cursor in cursors]))
 
     async def forget(self, keys: Sequence[str]) -> None:
         """As in ``Store``."""
 
         def forget(db: sqlite3.Connection) -> None:
             db.executemany("DELETE FROM agents WHERE key = ?", [(key,) for key in keys])
-            db.executemany("DELETE FROM outcomes WHERE key = ?", [(key,) for key in keys])
-            db.executemany(f"DELETE FROM records WHERE {_IN_RANGE}", [key_range(chunk_prefix(key)) for key in keys])
+            db.executemany(
+                "DELETE FROM outcomes INDEXED BY outcomes_by_message WHERE key = ?", [(key,) for key in keys]
+            )
+            db.executemany(f"DELETE FROM {_RECORDS} WHERE {_IN_RANGE}", [key_range(chunk_prefix(key)) for key in keys])
 
-        await self._do(partial(self._file.write, forget, durable=self._durable))
+        await self._do(partial(self._file.write, forget, durable=self._durable, needs_space=False))
 
     async def close(self) -> None:
         """As in ``Store``."""
@@ -187,8 +223,8 @@ class SqliteStore(Engine):
 
 
 def _apply(transactions: Sequence[Transaction], now_s: int, db: sqlite3.Connection) -> list[bool]:
-    rows = _versions(db, "agents", [change.key for one in transactions for change in one.changes])
-    records = _versions(db, "records", [write.key for one in transactions for write in one.writes])
+    rows = _versions(db, _AGENTS, [change.key for one in transactions for change in one.changes])
+    records = _versions(db, _RECORDS, [write.key for one in transactions for write in one.writes])
     applied = [True] * len(transactions)
     for number, transaction in enumerate(transactions):
         for change in transaction.changes:
@@ -198,7 +234,7 @@ def _apply(transactions: Sequence[Transaction], now_s: int, db: sqlite3.Connecti
     changes = [change for one in compress(transactions, applied) for change in one.changes]
     values = [(change.key, change.version, change.value) for change in changes if change.value]
     _for_all(db, "INSERT INTO agents VALUES {} ON CONFLICT (key) DO UPDATE SET value = excluded.value", values)
-    _for_all(db, "DELETE FROM agents WHERE key IN ({})", [(change.key,) for change in changes if change.value == b""])
+    _delete(db, _AGENTS, [change.key for change in changes if change.value == b""])
     _write_outcomes(db, changes, now_s)
     if writes := [write for one in compress(transactions, applied) for write in one.writes]:
         _write_records(db, writes)
@@ -216,10 +252,14 @@ def _versions(db: sqlite3.Connection, table: str, keys: list[str]) -> dict[str, 
 
 def _write_records(db: sqlite3.Connection, writes: list[Write]) -> None:
     records = [write.record for write in writes if write.record is not None]
-    _for_all(db, "DELETE FROM records WHERE key IN ({})", [(write.key,) for write in writes if write.record is None])
+    _delete(db, _RECORDS, [write.key for write in writes if write.record is None])
     _for_all(db, _PUT_RECORD, [record[:5] for record in records])
-    put = "INSERT OR REPLACE INTO bodies SELECT id, column2 FROM (VALUES {}) CROSS JOIN records ON key = column1"
+    put = "INSERT OR REPLACE INTO bodies SELECT (SELECT id FROM records WHERE key = column1), column2 FROM (VALUES {})"
     _for_all(db, put, [(record.key, record.body) for record in records if record.body is not None])
+
+
+def _delete(db: sqlite3.Connection, table: str, keys: list[str]) -> None:
+    _for_all(db, f"DELETE FROM {table} WHERE key IN ({{}})", [(key,) for key in keys])
 
 
 def _for_all(db: sqlite3.Connection, statement: str, rows: Sequence[Sequence[object]]) -> list[Any]:
@@ -244,9 +284,7 @@ def _write_outcomes(db: sqlite3.Connection, changes: Iterable[Change], now_s: in
     if not outcomes:
         return
     _for_all(db, "INSERT OR REPLACE INTO outcomes VALUES {}", outcomes)
-    # For each new one, two old ones go if it is time. They stand in the order in which they came.
-    old = "DELETE FROM outcomes WHERE rowid < (SELECT min(rowid) FROM outcomes) + ? AND kept_until < ?"
-    db.execute(old, (2 * len(outcomes), now_s))
+    db.execute(_PURGE_OUTCOMES.format("?"), (2 * len(outcomes), now_s))
 
 
 class _File:
@@ -255,7 +293,9 @@ class _File:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._resources = ExitStack()
+        self._reserve = DiskReserve(path)
         self._is_durable: bool | None = None
+        self._may_grow = True
 
     def open(self) -> str:
         """Returns the identity of the data."""
@@ -266,6 +306,7 @@ class _File:
             self._lock = FileLock(Path(f"{self._path}-lock"))
             self._resources.callback(self._lock.close)
             with self._lock:
+                self._reserve.release_if_full()
                 # SQLite would create it for others to read. One that exists must not be opened here: closing it would
                 # release the locks of other connections in this process.
                 with suppress(FileExistsError):
@@ -277,22 +318,46 @@ class _File:
                 self._db.execute("PRAGMA journal_mode = WAL")
                 self._db.execute("PRAGMA fullfsync = ON")  # on macOS, fsync leaves data in the drive's cache
                 self._db.execute("PRAGMA checkpoint_fullfsync = ON")
-        return self.write(_migrate, durable=True)
+        return self.write(_migrate, durable=True, needs_space=False)
 
     def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Nobody waits for this. Raises StoreError for what SQLite raises."""
         with _explained():
             return work(self._db)
 
-    def write(self, work: Callable[[sqlite3.Connection], T], *, durable: bool) -> T:
+    def write(self, work: Callable[[sqlite3.Connection], T], *, durable: bool, needs_space: bool = True) -> T:
         """In one transaction, flushed to the disk if it is to be durable. Raises StoreError for what SQLite raises."""
         with _explained(), self._lock:
             if durable != self._is_durable:
                 self._db.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
                 self._is_durable = durable
-            with self._db:
-                self._db.execute("BEGIN IMMEDIATE")
-                return work(self._db)
+            try:
+                return self._transact(work, needs_space=needs_space)
+            except sqlite3.OperationalError as error:
+                if _FULL not in str(error):
+                    raise
+            self._free_space()
+            return self._transact(work, needs_space=needs_space)
+
+    def _transact(self, work: Callable[[sqlite3.Connection], T], *, needs_space: bool) -> T:
+        may_grow = self._reserve.permits_growth() or not needs_space
+        if may_grow != self._may_grow:  # SQLite raises a limit that is too low to the present size
+            self._db.execute(f"PRAGMA max_page_count = {_MAX_PAGES if may_grow else 1}")
+            self._may_grow = may_grow
+        with self._db:
+            self._db.execute("BEGIN IMMEDIATE")
+            return work(self._db)
+
+    def _free_space(self) -> None:
+        """Empty the log, so that the next transaction reuses it, and delete expired outcomes."""
+        self._reserve.release()
+        self._db.execute("PRAGMA secure_delete = FAST")  # some builds overwrite deleted pages, through the log
+        self._db.execute(
+            f"PRAGMA journal_size_limit = {self._reserve.size_bytes}"
+        )  # a failed write may have bloated it
+        with suppress(sqlite3.OperationalError):  # the transaction reports it, if it matters
+            self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")
+            self._db.execute(_PURGE_OUTCOMES.format(f"({_NOW_MS}) / 1000"), (_PURGED_WHEN_FULL,))
 
     def close(self) -> None:
         """Release everything."""
@@ -328,6 +393,8 @@ def _explained() -> Iterator[None]:
     except sqlite3.Error as error:
         advice = next((advice for part, advice in _ADVICE.items() if part in str(error)), "")
         text = f"{error}; {advice}" if advice else str(error)
+        if _FULL in text:
+            raise FullError(text) from error
         if isinstance(error, (sqlite3.DataError, sqlite3.IntegrityError)) or "malformed" in text:
             raise RejectedError(text) from error
         raise StoreError(text, committed=None if "I/O error" in text else False) from error

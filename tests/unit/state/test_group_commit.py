@@ -155,3 +155,13 @@ def test_nobody_waits_forever_if_all_other_tasks_are_cancelled(caplog: pytest.Lo
     with caplog.at_level(logging.WARNING):
         asyncio.run(main())
     assert caplog.records == []
+
+
+async def test_waiting_requests_share_one_failed_attempt_to_open(front, store):
+    async def hang():
+        attempts.append(await asyncio.sleep(0))
+        await asyncio.Event().wait()
+
+    attempts, store.open = [], hang
+    ended = await asyncio.gather(*(front.rows("", "", 1) for _ in range(5)), return_exceptions=True)
+    assert ([error.committed for error in ended], len(attempts)) == ([False] * 5, 1)

@@ -1,0 +1,56 @@
+"""Makes redis-py independent of the event loop's default executor, where asyncio resolves host names."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import Future
+from threading import Thread
+from typing import Any, TypeVar
+
+from redis.asyncio.connection import Connection, SSLConnection
+
+from zmqagents.state.server import resolve_addresses
+
+T = TypeVar("T")
+
+
+class TcpConnection(Connection):
+    """Resolves its host in a thread of its own, and tries each address."""
+
+    _address = ""
+
+    async def _connect(self) -> None:
+        addresses = await resolve_addresses(self.host)
+        for address in addresses:
+            self._address = address
+            try:
+                await super()._connect()  # type: ignore[no-untyped-call]
+            except OSError:
+                if address == addresses[-1]:
+                    raise
+            else:
+                return
+
+    def _connection_arguments(self) -> Mapping[str, Any]:
+        arguments = {**super()._connection_arguments(), "host": self._address or self.host}
+        return {**arguments, "server_hostname": self.host} if arguments.get("ssl") else arguments
+
+
+class TlsConnection(TcpConnection, SSLConnection):
+    """Checks the certificate against the host's name, not its address."""
+
+
+async def on_private_loop(work: Callable[[], Awaitable[T]]) -> T:
+    """Run ``work`` in a new thread and event loop, for clients that create their connections themselves."""
+    outcome: Future[T] = Future()
+    outcome.set_running_or_notify_cancel()
+
+    async def run() -> None:  # the result doesn't wait for the loop to close, which waits for abandoned lookups
+        try:
+            outcome.set_result(await work())
+        except Exception as error:  # noqa: BLE001 - raised in the caller
+            outcome.set_exception(error)
+
+    Thread(target=lambda: asyncio.run(run()), name="zmqagents-redis-discovery", daemon=True).start()
+    return await asyncio.wrap_future(outcome)
