@@ -134,7 +134,7 @@ async def test_older_layout_is_migrated_and_then_refused_by_older_versions(
     assert (await new.claim(["cart/1"]))[0].value == b"from before, and migrated"
     monkeypatch.setattr(engine, "LAYOUTS", known)
     older = open_store(url)
-    with pytest.raises(StoreError, match=r"a newer zmqagents made its layout \(2; this one knows up to 1\)"):
+    with pytest.raises(StoreError, match=r"its layout \(2\) is from a newer zmqagents"):
         await older.open()
     for store in (old, new, older):
         await store.close()
@@ -254,7 +254,9 @@ async def test_statistics_of_small_tables_cause_no_scans_when_they_have_grown(tm
         steps, records = [], [StoredRecord(key, 1, "q", 0, b"", b"body") for key in ("a", "b", "c")]
         async with opened(f"sqlite://{tmp_path}/shop.db") as store:
             await store.open()
-            await store.engine._do(lambda: store.engine._file._db.set_progress_handler(lambda: steps.append(1), 100))
+            await store.engine._in_thread(
+                lambda: store.engine._file._db.set_progress_handler(lambda: steps.append(1), 100)
+            )
             rows = await store.claim(["a/1", "a/2", "a/3"])
             await store.transact([Transaction([Write(record.key, None, record)]) for record in records])
             await store.get_records(["a", "b"])
@@ -306,7 +308,7 @@ async def test_unwritable_location_is_an_error(tmp_path: Path) -> None:
 
 async def test_file_on_a_network_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     kind = sqlite._file_system(tmp_path)
-    monkeypatch.setattr(sqlite, "_SHARED", {kind})
+    monkeypatch.setattr(sqlite, "_NETWORK_FILE_SYSTEMS", {kind})
     assert f"SQLite can't share a file over {kind}; name one on a disk of this host" in await failure(tmp_path / "a.db")
 
 

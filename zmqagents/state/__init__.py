@@ -1,4 +1,4 @@
-"""Stores that keep the states of agents: SQLite, Redis, PostgreSQL, or one of your own."""
+"""State stores: SQLite, Redis, PostgreSQL, or a custom one."""
 
 from zmqagents.state.opening import default_url, describe_store, file_of, open_store
 from zmqagents.state.records import ABSENT, QueueSize, RecordStore, StoredRecord, Transaction, Write

@@ -1,7 +1,7 @@
-"""The requests that wait for a store, and which of them go together next.
+"""The queue of requests to a store, and how they are grouped into batches.
 
-A batch that one item has spoiled is halved until that item is alone. A request for a locked row is *parked* while the
-others go on; later requests for its keys are parked behind it, so the order for each key holds.
+A batch that fails because of one item is bisected to isolate it. A request for a locked row is *parked* while the
+others continue; later requests for its keys are parked behind it, so the order for each key holds.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from typing import Any, TypeAlias
 from zmqagents.state.engine import LockedError
 
 MAX_BATCH = 1_000  # items in one call to the store
-MAX_BATCH_BYTES = 16 << 20  # more gains nothing, and delays those that come next; a single item may be larger
+MAX_BATCH_BYTES = 16 << 20  # more gains nothing, and delays the next batch; a single item may be larger
 
 Method: TypeAlias = Callable[[Sequence[Any]], Awaitable[Sequence[Any]]]
 
 
 @dataclass(slots=True, eq=False)
-class Request:
+class StoreRequest:
     """One caller's items. They are never separated."""
 
     method: Method
@@ -30,9 +30,9 @@ class Request:
     keys: Collection[str]
     """No other request of its batch may have them."""
     size_bytes: int
-    answer: asyncio.Future[Sequence[Any]]
+    future: asyncio.Future[Sequence[Any]]
     is_divisible: bool
-    """Whether its caller would rather submit the items one by one than have one of them hold up the others."""
+    """Whether the caller resubmits the items one by one if one of them is locked or rejected."""
     locked_since_s: float | None = None
 
 
@@ -40,27 +40,27 @@ class Batches:
     """A queue of requests that are taken out in batches."""
 
     def __init__(self) -> None:
-        self._waiting: deque[Request] = deque()
+        self._waiting: deque[StoreRequest] = deque()
         self.add = self._waiting.append
-        self._halves: list[list[Request]] = []
-        self._parked: dict[Request, list[Request]] = {}
+        self._halves: list[list[StoreRequest]] = []
+        self._parked: dict[StoreRequest, list[StoreRequest]] = {}
         """Each locked request, with those that wait behind it."""
-        self._parked_keys: dict[str, Request] = {}
+        self._parked_keys: dict[str, StoreRequest] = {}
 
-    def __iter__(self) -> Iterator[Request]:
+    def __iter__(self) -> Iterator[StoreRequest]:
         return chain(*self._halves, self._parked, *self._parked.values(), self._waiting)
 
-    def take(self) -> list[Request]:
+    def take(self) -> list[StoreRequest]:
         """The first request, and those for the same method that have other keys, up to the limits; or nothing."""
         if self._halves:
             return self._halves.pop()
-        batch: list[Request] = []
-        later: list[Request] = []
+        batch: list[StoreRequest] = []
+        later: list[StoreRequest] = []
         keys: set[str] = set()
         count = size_bytes = 0
         while self._waiting and count < MAX_BATCH and len(later) < MAX_BATCH and size_bytes < MAX_BATCH_BYTES:
             request = self._waiting.popleft()
-            if request.answer.done() or (self._parked and self._park_behind(request)):
+            if request.future.done() or (self._parked and self._park_behind(request)):
                 continue
             if batch and (request.method != batch[0].method or not keys.isdisjoint(request.keys)):
                 later.append(request)
@@ -72,23 +72,23 @@ class Batches:
         self._waiting.extendleft(reversed(later))
         return batch
 
-    def halve(self, batch: list[Request]) -> None:
-        """Its halves are the next batches."""
+    def halve(self, batch: list[StoreRequest]) -> None:
+        """Retry its two halves next."""
         self._halves += batch[len(batch) // 2 :], batch[: len(batch) // 2]
 
-    def park(self, request: Request) -> None:
+    def park(self, request: StoreRequest) -> None:
         """Hold it back until ``resume``."""
         self._parked[request] = []
         self._parked_keys.update(dict.fromkeys(request.keys, request))
 
-    def resume(self, request: Request) -> None:
-        """A parked request is tried again, alone."""
+    def resume(self, request: StoreRequest) -> None:
+        """Retry a parked request in a batch of its own."""
         behind = self._parked.pop(request)
         for key in chain(request.keys, *(one.keys for one in behind)):
             if self._parked_keys.get(key) is request:
                 del self._parked_keys[key]
         self._waiting.extendleft(reversed(behind))
-        if not request.answer.done():
+        if not request.future.done():
             self._halves.insert(0, [request])
 
     @property
@@ -96,10 +96,10 @@ class Batches:
         """How many requests have found a row locked."""
         return len(self._parked)
 
-    def _park_behind(self, request: Request) -> bool:
+    def _park_behind(self, request: StoreRequest) -> bool:
         locked = next((self._parked_keys[key] for key in request.keys if key in self._parked_keys), None)
         if locked is not None and request.is_divisible:
-            request.answer.set_exception(LockedError("one of the rows is locked"))
+            request.future.set_exception(LockedError("one of the rows is locked"))
         elif locked is not None:
             self._parked[locked].append(request)
             for key in request.keys:

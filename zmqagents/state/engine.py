@@ -1,4 +1,4 @@
-"""What the built-in stores share: large states in chunks, and the check that a runtime makes at its start.
+"""What the built-in stores share: large states in chunks, and the check at a runtime's startup.
 
 Release 0.1.0 refuses any layout number above 1. Records were therefore added beside its tables and keys without raising
 that number, which changes only when older releases must be locked out.
@@ -23,11 +23,11 @@ logger = get_logger()
 COUNT_PAGE = 2_048  # records that one request counts: commits wait for it, a few milliseconds
 _COUNTED_QUEUES = 256  # in one request
 
-_INTERNAL = "\U0010ffff"  # begins the keys of the store's own records, which thus sort last and are easily hidden
+_INTERNAL = "\U0010ffff"  # prefixes the store's own records, which thus sort last and are easily hidden
 _QUEUE = "@store"
 _PROBE = f"{_INTERNAL}probe"
 _CLUSTERS = f"{_INTERNAL}cluster/"
-_CLUSTER_REMEMBERED_MS = 30 * 86_400_000  # after its last start; then a renamed cluster no longer causes a warning
+_CLUSTER_RETENTION_MS = 30 * 86_400_000  # after its last start; then a renamed cluster no longer causes a warning
 _ALL = (1 << 31) - 1
 
 
@@ -69,11 +69,11 @@ class Engine(Store, RecordStore):
     def __init__(self) -> None:
         self.clock = StoreClock()
         self._chunks: dict[str, list[Chunk]] = {}
-        """Of the chunked rows that this process has claimed."""
+        """The chunks of the rows that this process has claimed."""
         self._held: dict[str, Callable[[str], bool]] = {}
 
     def hold(self, key: str, may_chunk: Callable[[str], bool]) -> None:
-        """Announce that a live agent will claim this row. ``may_chunk(key)``: whether all its readers know chunks."""
+        """Announce that a live agent will claim this row. ``may_chunk(key)``: whether all readers support chunks."""
         self._held[key] = may_chunk
 
     def release(self, key: str) -> None:
@@ -95,7 +95,7 @@ class Engine(Store, RecordStore):
         return [
             record.key.removeprefix(_CLUSTERS)
             for record in await self._list_records(_CLUSTERS, "", _ALL)
-            if record.key != own and now_ms - record.due_ms < _CLUSTER_REMEMBERED_MS
+            if record.key != own and now_ms - record.due_ms < _CLUSTER_RETENTION_MS
         ]
 
     async def check_writable(self) -> None:
@@ -243,7 +243,7 @@ def needs_space(transaction: Transaction) -> bool:
 
 
 def chunk_prefix(key: str) -> str:
-    """What the record keys of a row's chunks begin with. ``forget`` deletes them with the row."""
+    """What the record keys of a row's chunks start with. ``forget`` deletes them with the row."""
     return f"{_INTERNAL}chunk/{digest_of(key.encode()).hex()}/"
 
 

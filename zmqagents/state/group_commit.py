@@ -1,7 +1,7 @@
-"""Stands in front of every store, so that many callers share one transaction, and one flush of the disk.
+"""Batches the requests to a store, so that many callers share one transaction and one disk flush.
 
-While the store is busy with one call, others wait here. Then all that wait for the same method go to it as one call. So
-a store that flushes the disk 500 times a second commits the changes of thousands of callers.
+While the store is busy with one call, other requests queue here. All queued requests for the same method then become
+one call, so a store that flushes 500 times a second can commit for thousands of callers.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast
 from zmqagents._logging import get_logger
 from zmqagents._tasks import create_task, raise_if_interrupted
 from zmqagents.errors import ConfigError, StoreError
-from zmqagents.state.batching import MAX_BATCH, MAX_BATCH_BYTES, Batches, Method, Request
+from zmqagents.state.batching import MAX_BATCH, MAX_BATCH_BYTES, Batches, Method, StoreRequest
 from zmqagents.state.clock import host_now_us
 from zmqagents.state.engine import Engine, LockedError, RejectedError, measure_queues, size_of
 from zmqagents.state.records import QueueSize, RecordStore, StoredRecord, Transaction
@@ -27,18 +27,18 @@ __all__ = ["MAX_BATCH", "MAX_BATCH_BYTES", "TIMEOUT_S", "GroupCommit"]
 logger = get_logger()
 T = TypeVar("T")
 
-TIMEOUT_S = 10.0  # a store that takes longer for one call hangs, or waits for a lock that somebody holds
+TIMEOUT_S = 10.0  # a call that takes longer is hung, or blocked on a lock
 _TICKS = 20  # the timeout is counted in steps, so that a blocked or frozen event loop uses up only one
 _CLOSE_S = 1.0  # for a store that has failed
-_LOCKED_PAUSE_S = 0.5  # the longest between two attempts at a locked row
-_LOCKED_SHARE_S = 0.01  # more for each locked row, so that these attempts leave time for the other rows
+_MAX_LOCKED_PAUSE_S = 0.5  # the longest pause before a locked row is retried
+_PAUSE_PER_LOCKED_ROW_S = 0.01  # added per locked row, so that retries leave time for the other rows
 WATCH_S = 1.0  # between checks that a failover has lost nothing, while writes are recent
 
 
 class GroupCommit(Store, RecordStore):
     """Makes one call at a time to its store. Its own methods may run concurrently, and be cancelled.
 
-    They raise StoreError, whose text calls the store ``name``, or ConfigError for a URL that proves wrong. After a
+    They raise StoreError, whose message starts with ``name``, or ConfigError for a URL that proves invalid. After a
     failure the store is closed, and the next call opens it again.
     """
 
@@ -54,12 +54,12 @@ class GroupCommit(Store, RecordStore):
         self._is_open = False
         self._identity = ""
         self._batches = Batches()
-        self._awaiting_open: list[Request] = []
+        self._awaiting_open: list[StoreRequest] = []
         """What was queued when the store began to open. If that fails, they don't each wait for another attempt."""
         self._worker: asyncio.Task[None] | None = None
         self._watcher: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle
-        """Ends the call that is under way."""
+        """Times out the current call."""
         self._abandoned: set[asyncio.Task[None]] = set()
 
     def now_us(self) -> int:
@@ -74,17 +74,17 @@ class GroupCommit(Store, RecordStore):
         return self._now_us() // 1_000
 
     async def open(self) -> str:
-        """As in ``Store``. Every other method does it by itself."""
+        """As in ``Store``. The other methods open the store automatically."""
 
         async def identity() -> str:
             return self._identity
 
-        return await self._alone(identity)
+        return await self._call_unbatched(identity)
 
     async def start(self, cluster: str) -> str:
         """As ``open``, for a runtime: refuses a read-only store, and follows its clock and its failovers."""
         identity = await self.open()
-        if self.engine is not None and (others := await self._alone(self.engine.register, cluster)):
+        if self.engine is not None and (others := await self._call_unbatched(self.engine.register, cluster)):
             logger.warning(
                 "%s is used by the cluster %r and also by %s. Agents with the same id share one state and take it from"
                 " each other: give each cluster its own store",
@@ -99,15 +99,15 @@ class GroupCommit(Store, RecordStore):
     async def check_writable(self) -> None:
         """Raises StoreError unless a write succeeds now."""
         if self.engine is not None:
-            await self._alone(self.engine.check_writable)
+            await self._call_unbatched(self.engine.check_writable)
         else:
             await self.claim(["@probe"])
             await self.forget(["@probe"])
 
     async def claim(self, keys: Sequence[str]) -> list[Row]:
         """As in ``Store``."""
-        _check(keys)
-        return list(await self._ask(self._store.claim, keys, keys))
+        _check_encodable(keys)
+        return list(await self._enqueue(self._store.claim, keys, keys))
 
     async def commit(self, changes: Sequence[Change]) -> list[bool]:
         """As in ``Store``."""
@@ -118,7 +118,7 @@ class GroupCommit(Store, RecordStore):
         return list(await self.submit(transactions))
 
     def submit(self, transactions: Sequence[Transaction], *, divisible: bool = False) -> asyncio.Future[Sequence[bool]]:
-        """As ``transact``, without needing a task. Any store can do transactions that are a single change.
+        """As ``transact``, without needing a task. Every store supports transactions of a single change.
 
         If they are ``divisible``, a locked or bad row raises RejectedError at once, and the caller submits each alone.
         """
@@ -131,38 +131,38 @@ class GroupCommit(Store, RecordStore):
             for write in writes:
                 keys.append(f"\0{write.key}")  # records have a key space of their own
                 texts.append(write.record.queue if write.record else "")
-        _check(keys + texts)
+        _check_encodable(keys + texts)
         size_bytes = sum(map(size_of, transactions))
         if self.engine is None and all(not writes and len(changes) == 1 for writes, changes in transactions):
-            return self._ask(self._store.commit, [one.changes[0] for one in transactions], keys, size_bytes)
-        return self._ask(self._records().transact, transactions, keys, size_bytes, divisible=divisible)
+            return self._enqueue(self._store.commit, [one.changes[0] for one in transactions], keys, size_bytes)
+        return self._enqueue(self._records().transact, transactions, keys, size_bytes, divisible=divisible)
 
     async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
         """As in ``Store``."""
-        _check(text for one in asked for text in one)
-        return list(await self._ask(self._store.outcomes, asked))
+        _check_encodable(text for one in asked for text in one)
+        return list(await self._enqueue(self._store.outcomes, asked))
 
     async def rows(self, prefix: str, after: str, limit: int) -> list[Row]:
         """As in ``Store``."""
-        return list(await self._alone(self._store.rows, prefix, after, limit))
+        return list(await self._call_unbatched(self._store.rows, prefix, after, limit))
 
     async def forget(self, keys: Sequence[str]) -> None:
         """As in ``Store``."""
-        _check(keys)
-        await self._ask(self._forget, keys, keys)
+        _check_encodable(keys)
+        await self._enqueue(self._forget, keys, keys)
 
     async def get_records(self, keys: Sequence[str]) -> list[StoredRecord | None]:
         """As in ``RecordStore``."""
-        _check(keys)
-        return list(await self._ask(self._records().get_records, keys))
+        _check_encodable(keys)
+        return list(await self._enqueue(self._records().get_records, keys))
 
     async def list_records(self, prefix: str, after: str, limit: int) -> list[StoredRecord]:
         """As in ``RecordStore``."""
-        return await self._alone(self._records().list_records, prefix, after, limit)
+        return await self._call_unbatched(self._records().list_records, prefix, after, limit)
 
     async def queued_records(self, queue: str, after: tuple[int, str], limit: int) -> list[StoredRecord]:
         """As in ``RecordStore``."""
-        return await self._alone(self._records().queued_records, queue, after, limit)
+        return await self._call_unbatched(self._records().queued_records, queue, after, limit)
 
     async def queue_sizes(self, queues: Sequence[str], until_ms: int, *, limit: int | None = None) -> list[QueueSize]:
         """As in ``RecordStore``. A built-in store counts a page at a time, and commits run in between.
@@ -170,20 +170,22 @@ class GroupCommit(Store, RecordStore):
         With ``limit``, a length of that much or more is only a lower bound, and a longer queue costs no more time.
         """
         if self.engine is not None:
-            return await measure_queues(partial(self._alone, self.engine.count_queued), queues, until_ms, limit)
-        return await self._alone(self._records().queue_sizes, queues, until_ms) if queues else []
+            return await measure_queues(
+                partial(self._call_unbatched, self.engine.count_queued), queues, until_ms, limit
+            )
+        return await self._call_unbatched(self._records().queue_sizes, queues, until_ms) if queues else []
 
     async def close(self) -> None:
-        """Finish what was begun, then release all resources."""
+        """Finish the pending requests, then release all resources."""
         watcher, self._watcher = self._watcher, None
         if watcher is not None:
             self._abandon(watcher)
             if isinstance(self.engine, ServerEngine):
                 await self._verify()
-        if answers := [request.answer for request in self._batches if not request.answer.done()]:
-            await asyncio.wait(answers)
+        if futures := [request.future for request in self._batches if not request.future.done()]:
+            await asyncio.wait(futures)
         while self._worker is not None and not self._worker.done():
-            await asyncio.wait([self._worker], timeout=self._timeout_s)  # another one may have taken over
+            await asyncio.wait([self._worker], timeout=self._timeout_s)  # a timeout may replace the worker
         self._fail(list(self._batches), "it was closed while the row was locked", committed=False)
         await self._close_store(self._timeout_s)
 
@@ -203,7 +205,7 @@ class GroupCommit(Store, RecordStore):
                 await self._verify()
             if engine.clock.is_stale:
                 with suppress(StoreError):
-                    await self._alone(engine.measure_clock)
+                    await self._call_unbatched(engine.measure_clock)
 
     async def _verify(self) -> None:
         with suppress(StoreError):  # the calls that need the store report it
@@ -211,13 +213,13 @@ class GroupCommit(Store, RecordStore):
 
     # -- serving -----------------------------------------------------------------------------------------------
 
-    async def _alone(self, method: Callable[..., Awaitable[T]], *arguments: object) -> T:
+    async def _call_unbatched(self, method: Callable[..., Awaitable[T]], *arguments: object) -> T:
         async def call(_: Sequence[None]) -> Sequence[T]:
             return [await method(*arguments)]
 
-        return cast("T", (await self._ask(call, [None]))[0])
+        return cast("T", (await self._enqueue(call, [None]))[0])
 
-    def _ask(
+    def _enqueue(
         self,
         method: Method,
         items: Sequence[Any],
@@ -226,20 +228,20 @@ class GroupCommit(Store, RecordStore):
         *,
         divisible: bool = False,
     ) -> asyncio.Future[Sequence[Any]]:
-        answer: asyncio.Future[Sequence[Any]] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[Sequence[Any]] = asyncio.get_running_loop().create_future()
         if items:
-            self._batches.add(Request(method, items, keys, size_bytes, answer, divisible))
+            self._batches.add(StoreRequest(method, items, keys, size_bytes, future, divisible))
             self._wake()
         else:
-            answer.set_result([])
-        return answer
+            future.set_result([])
+        return future
 
     def _wake(self) -> None:
         if self._worker is None or self._worker.done():
             self._worker = create_task(self._work())
 
     async def _work(self) -> None:
-        """Serve all that waits, then end; also if another task has taken over, as this one hung."""
+        """Serve requests until the queue is empty, or until a timeout has replaced this task."""
         task = asyncio.current_task()
         while self._worker is task and (batch := self._batches.take()):
             self._count_down(batch, _TICKS)
@@ -260,37 +262,37 @@ class GroupCommit(Store, RecordStore):
                 if self._worker is task:
                     self._timer.cancel()
 
-    async def _serve(self, batch: list[Request]) -> None:
+    async def _serve(self, batch: list[StoreRequest]) -> None:
         if not self._is_open:
             await self._open_store()
         results = await batch[0].method([item for request in batch for item in request.items])
-        begin = 0
+        start = 0
         for request in batch:
-            end = begin + len(request.items)
-            if not request.answer.done():
-                request.answer.set_result(results[begin:end])
-            begin = end
+            end = start + len(request.items)
+            if not request.future.done():
+                request.future.set_result(results[start:end])
+            start = end
 
     # -- failures ----------------------------------------------------------------------------------------------
 
-    async def _recover(self, batch: list[Request], error: BaseException) -> None:
+    async def _recover(self, batch: list[StoreRequest], error: BaseException) -> None:
         if isinstance(error, RejectedError) and self._is_open:
             if len(batch) > 1:
                 self._batches.halve(batch)
-            elif batch[0].is_divisible and not batch[0].answer.done():
-                batch[0].answer.set_exception(error)
+            elif batch[0].is_divisible and not batch[0].future.done():
+                batch[0].future.set_exception(error)
             elif not (isinstance(error, LockedError) and self._retry_later(batch[0])):
                 self._fail(batch, str(error), committed=False)
             return
         if isinstance(error, ConfigError) and not self._identity:
             for request in batch + self._awaiting_open:
-                if not request.answer.done():
-                    request.answer.set_exception(ConfigError(f"state={self._name!r}: {error}"))
+                if not request.future.done():
+                    request.future.set_exception(ConfigError(f"state={self._name!r}: {error}"))
         committed = error.committed if isinstance(error, StoreError) else None
         self._fail(batch + self._awaiting_open, _reason(error), committed=committed if self._is_open else False)
         await self._close_store(_CLOSE_S)
 
-    def _retry_later(self, request: Request) -> bool:
+    def _retry_later(self, request: StoreRequest) -> bool:
         """Park a request whose row is locked. False if it has waited for long enough."""
 
         def resume() -> None:
@@ -303,20 +305,20 @@ class GroupCommit(Store, RecordStore):
         waited_s = loop.time() - request.locked_since_s
         if waited_s < self._timeout_s:
             self._batches.park(request)
-            loop.call_later(min(waited_s, _LOCKED_PAUSE_S) + _LOCKED_SHARE_S * self._batches.parked, resume)
+            loop.call_later(min(waited_s, _MAX_LOCKED_PAUSE_S) + _PAUSE_PER_LOCKED_ROW_S * self._batches.parked, resume)
         return waited_s < self._timeout_s
 
-    def _count_down(self, batch: list[Request], ticks: int) -> None:
+    def _count_down(self, batch: list[StoreRequest], ticks: int) -> None:
         if ticks:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(self._timeout_s / _TICKS, self._count_down, batch, ticks - 1)
         else:
-            self._give_up(batch)
+            self._time_out(batch)
 
-    def _give_up(self, batch: list[Request]) -> None:
-        """The store hangs, perhaps even when it is cancelled, so nobody waits for its end."""
+    def _time_out(self, batch: list[StoreRequest]) -> None:
+        """Abandon a hung call without waiting for it: it may ignore cancellation too."""
 
-        async def start_again() -> None:
+        async def restart() -> None:
             await self._close_store(_CLOSE_S)
             await self._work()
 
@@ -324,13 +326,13 @@ class GroupCommit(Store, RecordStore):
         self._fail(batch + self._awaiting_open, reason, committed=None if self._is_open else False)
         if self._worker is not None:
             self._abandon(self._worker)
-        self._worker = create_task(start_again())
+        self._worker = create_task(restart())
 
-    def _fail(self, requests: list[Request], reason: str, *, committed: bool | None) -> None:
-        """Also fails the writes that wait for a key of one in doubt: that may still be applied, after them."""
+    def _fail(self, requests: list[StoreRequest], reason: str, *, committed: bool | None) -> None:
+        """If a write is in doubt, the queued writes of its keys fail too, because it could be applied after them."""
         for request in requests:
-            if not request.answer.done():
-                request.answer.set_exception(StoreError(f"{self._name}: {reason}", committed=committed))
+            if not request.future.done():
+                request.future.set_exception(StoreError(f"{self._name}: {reason}", committed=committed))
         if committed is None:
             doubtful = {key for request in requests if _is_write(request) for key in request.keys}
             after = [one for one in self._batches if _is_write(one) and not doubtful.isdisjoint(one.keys)]
@@ -340,8 +342,8 @@ class GroupCommit(Store, RecordStore):
         identity = await self._store.open()
         if self._identity not in ("", identity):
             raise StoreError(
-                f"its data is not that which this process began with (id {identity}, not {self._identity}); bring that"
-                " back, or restart all processes that use it"
+                f"its data has been replaced since this process started (id {identity}, not {self._identity}); restore"
+                " it, or restart all processes that use it"
             )
         self._identity = identity
         self._is_open, self._awaiting_open = True, []
@@ -361,7 +363,7 @@ class GroupCommit(Store, RecordStore):
         task.add_done_callback(self._abandoned.discard)
 
 
-def _is_write(request: Request) -> bool:
+def _is_write(request: StoreRequest) -> bool:
     return isinstance(request.items[0], (Change, Transaction))
 
 
@@ -369,8 +371,8 @@ def _reason(error: BaseException) -> str:
     return str(error) if isinstance(error, StoreError) else " ".join(f"{type(error).__name__}: {error}".split())
 
 
-def _check(texts: Iterable[str]) -> None:
-    """Raises StoreError for a text that would fail the whole batch."""
+def _check_encodable(texts: Iterable[str]) -> None:
+    """Raises StoreError for a string that would fail the whole batch."""
     try:
         "".join(texts).encode()
     except UnicodeEncodeError as error:

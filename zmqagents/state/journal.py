@@ -1,4 +1,4 @@
-"""A process's latest commits, to be repeated if a lagging replica takes over."""
+"""A process's latest commits, to be replayed if a lagging replica takes over."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import NamedTuple
 from zmqagents.state.engine import size_of
 from zmqagents.state.records import Transaction
 
-MAX_LAG_S = 300.0  # well below the lifetime of the marker that says that an agent was forgotten
+MAX_LAG_S = 300.0  # well below the lifetime of the marker of a forgotten agent
 MAX_BYTES = 8 << 20
 _OVERHEAD_BYTES = 1_000  # the Python objects of one transaction
 
 
-class _Entry(NamedTuple):
+class _JournalEntry(NamedTuple):
     number: int
     at_s: float
     size_bytes: int
@@ -24,14 +24,14 @@ class Journal:
     """Applied transactions by the number of their request. The oldest are dropped beyond MAX_BYTES or MAX_LAG_S."""
 
     def __init__(self) -> None:
-        self._entries: deque[_Entry] = deque()
+        self._entries: deque[_JournalEntry] = deque()
         self._size_bytes = 0
         self._dropped = 0
 
     def add(self, number: int, transactions: list[Transaction], now_s: float) -> None:
-        """Numbers must rise."""
+        """Append the transactions of a request. Numbers must increase."""
         size_bytes = sum(map(size_of, transactions)) + _OVERHEAD_BYTES * (len(transactions) + 1)
-        self._entries.append(_Entry(number, now_s, size_bytes, transactions))
+        self._entries.append(_JournalEntry(number, now_s, size_bytes, transactions))
         self._size_bytes += size_bytes
         self._trim(now_s)
 

@@ -1,4 +1,4 @@
-"""From what a user writes as ``state=`` to a store."""
+"""Creates a store from the setting ``state``."""
 
 from __future__ import annotations
 
@@ -29,9 +29,15 @@ _ENGINES = {
 
 
 def open_store(state: str | Store | type[Store], *, timeout_s: float = TIMEOUT_S) -> GroupCommit:
-    """The store behind a URL, or a custom one; a class is called without arguments.
+    """Create a store, which connects on first use.
 
-    It connects on first use. Raises ConfigError for a wrong URL, and StoreError if an extra is not installed.
+    Args:
+        state: A URL, a custom store, or a class of one, which is called without arguments.
+        timeout_s: The time limit of one call to the store.
+
+    Raises:
+        ConfigError: The URL is invalid.
+        StoreError: The extra for its database is not installed.
     """
     if isinstance(state, GroupCommit):
         return state
@@ -45,7 +51,7 @@ def open_store(state: str | Store | type[Store], *, timeout_s: float = TIMEOUT_S
 
 
 def describe_store(state: str | Store | type[Store]) -> str:
-    """A text for logs and errors: the URL without user, password and options, or the name of the class."""
+    """A description for logs and errors: the URL without user, password and options, or the name of the class."""
     if isinstance(state, str):
         return urls.describe(state)
     return state.__name__ if inspect.isclass(state) else type(state).__name__

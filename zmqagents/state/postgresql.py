@@ -44,7 +44,14 @@ from zmqagents.state.postgresql_schema import (
     record_id,
 )
 from zmqagents.state.records import StoredRecord, Transaction, Write
-from zmqagents.state.server import SESSION_KEPT_S, ConfirmedRow, ServerEngine, Ticket, UnavailableError, WritesLostError
+from zmqagents.state.server import (
+    SESSION_RETENTION_S,
+    ConfirmedRow,
+    ServerEngine,
+    Ticket,
+    UnavailableError,
+    WritesLostError,
+)
 from zmqagents.state.store import Row, check_layout
 from zmqagents.state.urls import replica_count, take_option
 
@@ -121,15 +128,15 @@ DELETE FROM zmqagents_outcomes WHERE ctid = ANY (ARRAY(
 ))
 """
 
-_PURGE_SESSIONS = f"DELETE FROM zmqagents_sessions WHERE used < now() - interval '{SESSION_KEPT_S} s'"
+_PURGE_SESSIONS = f"DELETE FROM zmqagents_sessions WHERE used < now() - interval '{SESSION_RETENTION_S} s'"
 
-_RECONNECT_TIMEOUT_S = 4  # after a failover, the host's name may lead to another server
+_RECONNECT_TIMEOUT_S = 4  # after a failover, the host name may resolve to another server
 _PURGE_AFTER = 1_000  # new outcomes; then up to twice as many expired ones are deleted
 _READ_ONLY = "it is read-only, as a standby is; name the primary, or all hosts: postgresql://one,two/database"
 
 
 class PostgresqlStore(ServerEngine):
-    """The database that a libpq URL names. Raises ValueError for a wrong one. ``name`` is for the log.
+    """The database that a libpq URL names. Raises ValueError for an invalid one. ``name`` is for the log.
 
     The tables are in the first schema of its ``search_path``.
     """
@@ -142,7 +149,7 @@ class PostgresqlStore(ServerEngine):
         self._connection: psycopg.AsyncConnection[Any] | None = None
         self._new_outcomes = _PURGE_AFTER  # purge at once: this process may never write that many
         self._incomplete = ""
-        """Why the additions to layout 1 could not be made. The store can be read without them."""
+        """Why the additions to layout 1 could not be created. The store can be read without them."""
 
     async def register(self, cluster: str) -> list[str]:
         """As in ``Engine``."""
@@ -150,7 +157,7 @@ class PostgresqlStore(ServerEngine):
         if is_read_only or self._incomplete:
             raise StoreError(_READ_ONLY if is_read_only else self._incomplete)
         if not is_permitted:
-            raise StoreError(await self._instructions([]))
+            raise StoreError(await self._admin_instructions([]))
         if self._replicas > (0 if commit_mode in {"off", "local"} else _synchronous_standbys(standbys)):
             raise StoreError(
                 f"replicas={self._replicas} needs synchronous replication; on every server, set synchronous_commit ="
@@ -273,7 +280,7 @@ class PostgresqlStore(ServerEngine):
             try:
                 await cursor.execute(f"{_BY_INDEX}; {statement}", arguments)
             except psycopg.Error as error:
-                raise _explained(error) from None
+                raise _as_store_error(error) from None
             while cursor.nextset():
                 pass
             return await cursor.fetchall()
@@ -284,12 +291,12 @@ class PostgresqlStore(ServerEngine):
         try:
             cursor = await self._connected().execute(statement, arguments, binary=True)
         except psycopg.Error as error:
-            raise _explained(error) from None
+            raise _as_store_error(error) from None
         return [] if cursor.rownumber is None else await cursor.fetchall()
 
     async def _within(self, timeout_s: float, request: Awaitable[T]) -> T:
         # Not by cancelling: psycopg would then wait for the silent server to confirm that.
-        timer = asyncio.get_running_loop().call_later(timeout_s, _cut, self._connected())
+        timer = asyncio.get_running_loop().call_later(timeout_s, _shut_down, self._connected())
         try:
             return await request
         finally:
@@ -311,12 +318,12 @@ class PostgresqlStore(ServerEngine):
             close_in_children(connection, lambda one: [] if one.closed else [one.fileno()])
             connection.adapters.register_dumper(Array, ArrayDumper)
             self._incomplete = ""
-            if statements := await self._missing():
+            if statements := await self._pending_migrations():
                 await self._migrate(statements)
             [(identity,)] = await self._run("SELECT identity FROM zmqagents_data")
             await self._read_clock()
         except psycopg.Error as error:
-            raise _explained(error) from None
+            raise _as_store_error(error) from None
         return str(identity)
 
     async def _disconnect(self) -> None:
@@ -324,17 +331,17 @@ class PostgresqlStore(ServerEngine):
         if connection is not None:
             await connection.close()
 
-    async def _missing(self) -> list[str]:
+    async def _pending_migrations(self) -> list[str]:
         """The statements that bring the schema up to date."""
         [(has_tables, has_additions)] = await self._run(_INSPECT)
         statements = [] if has_additions else [ADDITIONS]
         if has_tables and await self._run("SELECT 1 WHERE NOT has_table_privilege('zmqagents_data', 'SELECT')"):
-            raise StoreError(await self._instructions(statements))
+            raise StoreError(await self._admin_instructions(statements))
         layout = (await self._run("SELECT layout FROM zmqagents_data"))[0][0] if has_tables else 0
         check_layout(layout, len(LAYOUTS))
         if layout == len(LAYOUTS):
             return statements
-        # Release 0.1.0 made this table without a key, which a publication needs for an update.
+        # Release 0.1.0 created this table without a key, which a publication needs for an update.
         update = f"ALTER TABLE zmqagents_data REPLICA IDENTITY FULL;\nUPDATE zmqagents_data SET layout = {len(LAYOUTS)}"
         return [*LAYOUTS[layout:], update, *statements]
 
@@ -346,15 +353,15 @@ class PostgresqlStore(ServerEngine):
                 await self._run("SELECT pg_advisory_xact_lock(%s)", _LOCK)
                 # Another process may have been first. Opening a table makes the server refresh its catalog cache.
                 await self._run("SELECT 1 FROM pg_catalog.pg_class LIMIT 1")
-                for statement in await self._missing():
+                for statement in await self._pending_migrations():
                     await connection.execute(statement)
         except (InsufficientPrivilege, ReadOnlySqlTransaction) as error:
             is_read_only = isinstance(error, ReadOnlySqlTransaction)
-            self._incomplete = _READ_ONLY if is_read_only else await self._instructions(statements)
+            self._incomplete = _READ_ONLY if is_read_only else await self._admin_instructions(statements)
             if statements != [ADDITIONS]:
                 raise StoreError(self._incomplete) from None
 
-    async def _instructions(self, statements: list[str]) -> str:
+    async def _admin_instructions(self, statements: list[str]) -> str:
         [(role, schema)] = await self._run("SELECT quote_ident(current_user), quote_ident(current_schema)")
         script = [
             f"SET search_path = {schema}",
@@ -366,7 +373,7 @@ class PostgresqlStore(ServerEngine):
 
 
 def _with_defaults(url: str) -> str:
-    # Many networks forget a connection that is silent for some minutes.
+    # Many networks drop a connection that is idle for some minutes.
     defaults: dict[str, Any] = {"fallback_application_name": "zmqagents", "keepalives_idle": 60}
     try:
         given = conninfo_to_dict(url)
@@ -384,13 +391,13 @@ def _synchronous_standbys(names: str) -> int:
     return int(count[1]) if count else int(bool(names.strip()))
 
 
-def _cut(connection: psycopg.AsyncConnection[Any]) -> None:
+def _shut_down(connection: psycopg.AsyncConnection[Any]) -> None:
     with suppress(OSError, psycopg.Error), socket.socket(fileno=socket.dup(connection.fileno())) as duplicate:
         duplicate.shutdown(socket.SHUT_RDWR)
 
 
-def _explained(error: psycopg.Error) -> StoreError:
-    """By SQLSTATE. A statement that the server answers with an ordinary error was rolled back."""
+def _as_store_error(error: psycopg.Error) -> StoreError:
+    """Classify by SQLSTATE. A statement that fails with an ordinary error was rolled back."""
     state = error.sqlstate or "08"
     text = " ".join(f"{type(error).__name__}: {error.diag.message_primary or error}".split())
     if state == WRITES_LOST:

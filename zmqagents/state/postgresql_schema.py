@@ -1,7 +1,7 @@
 """The tables and functions of the PostgreSQL store.
 
-Texts are stored as UTF-8 bytes: PostgreSQL's own texts can't hold every key, and sort by language. Writes are
-functions, whose plans the server caches without prepared statements, which a pooler may not support. They hardly wait
+Strings are stored as UTF-8 bytes: PostgreSQL's text types can't hold every key, and sort by language. Writes are
+functions, whose plans the server caches without prepared statements, which a pooler may not support. They barely wait
 for a lock: GroupCommit retries the locked row alone. A released function never changes; its successor gets a new name.
 """
 
@@ -27,7 +27,7 @@ CREATE TABLE zmqagents_outcomes (
 );
 CREATE INDEX zmqagents_outcomes_by_time ON zmqagents_outcomes (kept_until)""",
 )
-"""Each makes its layout from the one before. The table zmqagents_data says which one there is."""
+"""Migrations: each creates its layout from the previous one. The table zmqagents_data holds the current number."""
 
 
 def record_id(key: str) -> str:
@@ -35,11 +35,11 @@ def record_id(key: str) -> str:
     return f"substr({key}, 1, {HEAD_BYTES}), CASE WHEN length({key}) > {HEAD_BYTES} THEN sha256({key}) ELSE '' END"
 
 
-# A plan that was made while a table was empty must not scan it when it has grown.
+# A plan that was cached while a table was empty must not scan it when it has grown.
 _FUNCTION = """LANGUAGE plpgsql SET lock_timeout = '3ms' SET plan_cache_mode = force_generic_plan SET jit = off
 SET enable_seqscan = off"""
 _TICKET = "session bigint, request bigint, confirmed bigint"
-_KEPT_UNTIL = f"now() + interval '{OUTCOMES_KEPT_S} s'"
+_EXPIRES = f"now() + interval '{OUTCOMES_KEPT_S} s'"
 
 # zmqagents_begin is the table in server.py: it returns the earlier result if the request is a retry.
 # In zmqagents_transact, the arrays *_of say which transaction a row or record, and which row an outcome belongs to.
@@ -100,7 +100,7 @@ BEGIN
             DELETE FROM zmqagents_outcomes WHERE key = keys[i];
             DELETE FROM zmqagents_records WHERE head >= chunks[i] AND head < chunks[i] || decode('ff', 'hex');
             CONTINUE WHEN length(keys[i]) > 2600;
-            INSERT INTO zmqagents_outcomes VALUES (keys[i], '{FORGOTTEN}', int8send({NOW_US}), {_KEPT_UNTIL});
+            INSERT INTO zmqagents_outcomes VALUES (keys[i], '{FORGOTTEN}', int8send({NOW_US}), {_EXPIRES});
         END LOOP;
     END IF;
     PERFORM zmqagents_end(session, request, '');
@@ -176,7 +176,7 @@ BEGIN
         END IF;
     END LOOP;
     IF cardinality(outcomes) > 0 THEN
-        INSERT INTO zmqagents_outcomes SELECT keys[owner], id, outcome, {_KEPT_UNTIL}
+        INSERT INTO zmqagents_outcomes SELECT keys[owner], id, outcome, {_EXPIRES}
         FROM unnest(outcome_of, message_ids, outcomes) AS given (owner, id, outcome) WHERE applied[row_of[owner]] = 1
         ON CONFLICT (key, message_id) DO UPDATE SET value = excluded.value, kept_until = excluded.kept_until;
     END IF;
@@ -197,4 +197,4 @@ BEGIN
     END LOOP;
     RETURN zmqagents_end(session, request, array_to_string(applied, ''));
 END $$"""
-"""What release 0.1.0 does not have, and ignores. It can be run twice."""
+"""What release 0.1.0 does not have, and ignores. It is idempotent."""

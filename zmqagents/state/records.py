@@ -2,7 +2,7 @@
 
 A record is two opaque byte strings under a key, and a position in one queue that is sorted by due time. Writes are
 compare-and-set, and can share a transaction with an agent's state. Records and rows have separate key spaces, so
-``Store.forget`` and ``Store.rows`` don't see records. The store interprets nothing: it has no clock and no expiry.
+``Store.forget`` and ``Store.rows`` don't see records. The store interprets nothing, and expires nothing.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """States in Redis, or in a compatible server. Each request is one script, which Redis runs atomically.
 
-All keys have one hash tag, so a cluster keeps them on one node. Outcomes are in a hash for each agent and period of
+All keys have one hash tag, so a cluster stores them on one node. Outcomes are in a hash for each agent and period of
 time, which Redis deletes after the next period.
 """
 
@@ -41,20 +41,20 @@ from zmqagents.state.store import OUTCOMES_KEPT_S, Row, check_layout
 logger = get_logger()
 T = TypeVar("T")
 
-# Each makes its layout from the one before; the hash TAG says which one there is.
+# Migrations: each creates its layout from the previous one. The hash TAG holds the current number.
 LAYOUTS = ("redis.call('HSET', KEYS[1], 'identity', ARGV[2])",)
 
 _CONNECT_S = 1.5  # when there are other servers to try
-_LONE_CONNECT_S = 4.0  # when there are none, though the name may soon lead to another
+_SINGLE_SERVER_CONNECT_S = 4.0  # when there are none, though the name may soon resolve to another
 _REPLICAS_MS = 1_500  # one wait for acknowledgements; it is repeated as for any unavailable server
 _FAILURES = (exceptions.RedisError, exceptions.RedisClusterException, OSError)
-_ELSEWHERE = (exceptions.AskError, exceptions.TryAgainError, exceptions.ClusterDownError)  # MOVED is an AskError
+_REDIRECTS = (exceptions.AskError, exceptions.TryAgainError, exceptions.ClusterDownError)  # MOVED is an AskError
 _HEAD = re.compile(rb"(\d+) ([^\0]*)\0(\d+) (.*)", re.DOTALL)
 _DUE_DIGITS = 16
 
 
 class RedisStore(ServerEngine):
-    """The database that a Redis URL names. Raises ValueError for a wrong one. ``name`` is for the log."""
+    """The database that a Redis URL names. Raises ValueError for an invalid one. ``name`` is for the log."""
 
     def __init__(self, url: str, name: str) -> None:
         super().__init__(name)
@@ -141,13 +141,15 @@ class RedisStore(ServerEngine):
 
     async def queued_records(self, queue: str, after: tuple[int, str], limit: int) -> list[StoredRecord]:
         """As in ``RecordStore``."""
-        first = _place(queue, after[0]) + after[1] if after[0] >= 0 else ""
-        scan = (*_range(f"{queue}\0", first), limit, len(_place(queue, 0).encode()))
+        first = _queue_position(queue, after[0]) + after[1] if after[0] >= 0 else ""
+        scan = (*_range(f"{queue}\0", first), limit, len(_queue_position(queue, 0).encode()))
         return [_decode_record(*one) for one in await self._read(scripts.SCAN_RECORDS, scan)]
 
     async def count_queued(self, cursors: Sequence[QueueCursor], until_ms: int, limit: int) -> list[QueueCount]:  # noqa: ARG002
         """As in ``Engine``. A sorted set counts in logarithmic time, so the first page is the whole queue."""
-        ranges = [(f"[{queue}\0", "(" + _place(queue, min(until_ms, MAX_NUMBER) + 1)) for queue, _, _ in cursors]
+        ranges = [
+            (f"[{queue}\0", "(" + _queue_position(queue, min(until_ms, MAX_NUMBER) + 1)) for queue, _, _ in cursors
+        ]
         return [
             QueueCount(length, int(oldest.partition(b"\0")[2][:_DUE_DIGITS]) if oldest else None, None)
             for length, oldest in await self._read(scripts.QUEUE_SIZES, ranges)
@@ -166,7 +168,7 @@ class RedisStore(ServerEngine):
         try:
             response = await self._evaluate(script, [*SHARED_KEYS, *declared], argument)
         except _FAILURES as error:
-            raise _explained(error) from None
+            raise _as_store_error(error) from None
         now_us, lost_after, result = msgpack.unpackb(response, raw=True)
         self.clock.observe(int(now_us), sent_us)
         if lost_after is not False:
@@ -185,7 +187,7 @@ class RedisStore(ServerEngine):
 
     async def _evaluate(self, script: str, keys: Sequence[str], *arguments: str | int | bytes) -> Any:
         try:
-            return await self._command("EVALSHA", _name_of(script), len(keys), *keys, *arguments)
+            return await self._command("EVALSHA", _script_sha(script), len(keys), *keys, *arguments)
         except exceptions.NoScriptError:
             name = await self._command("SCRIPT", "LOAD", script)
             return await self._command("EVALSHA", name, len(keys), *keys, *arguments)
@@ -203,7 +205,7 @@ class RedisStore(ServerEngine):
 
     async def _within(self, timeout_s: float, request: Awaitable[T]) -> T:
         try:
-            if sys.version_info >= (3, 11):  # without the task that wait_for makes
+            if sys.version_info >= (3, 11):  # without the task that wait_for creates
                 async with asyncio.timeout(timeout_s):
                     return await request
             else:
@@ -227,14 +229,16 @@ class RedisStore(ServerEngine):
             except exceptions.MovedError as moved:
                 return await self._connect_to((moved.host, moved.port))
         except _FAILURES as error:
-            raise _explained(error) from None
+            raise _as_store_error(error) from None
 
     async def _connect_to(self, address: Address | None) -> str:
         await self._disconnect()
         self._connection = self._topology.connection(address)
-        if not self._identity:  # a start is in no hurry
+        if not self._identity:  # the first connection may take longer
             return await self._prepare()
-        return await self._within(_CONNECT_S if self._topology.can_discover else _LONE_CONNECT_S, self._prepare())
+        return await self._within(
+            _CONNECT_S if self._topology.can_discover else _SINGLE_SERVER_CONNECT_S, self._prepare()
+        )
 
     async def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
@@ -271,7 +275,7 @@ class RedisStore(ServerEngine):
         elif "always" not in str(await self._optional("CONFIG", "GET", "appendfsync")):
             risks.append("a power cut loses the last second or two; set appendfsync always if that matters")
         if (policy := info.get("maxmemory_policy", "noeviction")) != "noeviction":
-            lost = "the responses that keep retried calls from running twice" if "volatile" in policy else "states"
+            lost = "the responses that prevent retried calls from running twice" if "volatile" in policy else "states"
             risks.append(f"{policy} evicts {lost} when memory is full; set maxmemory-policy noeviction")
         return risks
 
@@ -281,12 +285,12 @@ def _descriptors(connection: Any) -> list[int]:
     return [] if writer is None or writer.is_closing() else [writer.get_extra_info("socket").fileno()]
 
 
-def _explained(error: Exception) -> StoreError:
+def _as_store_error(error: Exception) -> StoreError:
     # An old server quotes the arguments of a command that it doesn't know: for HELLO, the password.
     text = f"{type(error).__name__}: {error}".partition(", with args")[0]
     if isinstance(error, exceptions.ReadOnlyError) or "READONLY" in text:
         return UnavailableError("it is a read-only replica; name the primary", committed=False)
-    if isinstance(error, _ELSEWHERE) or "NOREPLICAS" in text or "BUSY " in text:
+    if isinstance(error, _REDIRECTS) or "NOREPLICAS" in text or "BUSY " in text:
         return UnavailableError(text, committed=False)
     if not isinstance(error, exceptions.ResponseError):
         return UnavailableError(text)
@@ -299,7 +303,7 @@ def _explained(error: Exception) -> StoreError:
 
 
 @cache
-def _name_of(script: str) -> str:
+def _script_sha(script: str) -> str:
     return hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest()
 
 
@@ -316,7 +320,7 @@ def _range(prefix: str, after: str = "") -> tuple[bytes, bytes]:
     return b"[" + first, b"(" + end
 
 
-def _place(queue: str, due_ms: int) -> str:
+def _queue_position(queue: str, due_ms: int) -> str:
     return f"{queue}\0{due_ms:0{_DUE_DIGITS}}"
 
 
@@ -330,7 +334,7 @@ def _encode_write(write: Write) -> tuple[object, ...]:
     condition = False if expected is None else str(expected)
     if record is None:
         return key, condition
-    place = _place(record.queue, record.due_ms)
+    place = _queue_position(record.queue, record.due_ms)
     return key, condition, str(record.version), place, record.header, _or_false(record.body)
 
 

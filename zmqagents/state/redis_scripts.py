@@ -5,7 +5,7 @@ one MessagePack value each, which is much cheaper for a Python client than many 
 since Lua prints large numbers rounded. Redis has no rollback, so a script reads all that can fail before it writes.
 """
 
-from zmqagents.state.server import FORGOTTEN, SESSION_KEPT_S
+from zmqagents.state.server import FORGOTTEN, SESSION_RETENTION_S
 
 TAG = "{zmqagents}"
 _SHARED = ("agents", "sessions", "sessions:used", "records", "records:heads", "records:bodies", "records:queues")
@@ -76,7 +76,7 @@ for _, command in ipairs({{
     local response = redis.pcall(command[1], probe, unpack(command, 2))
     if type(response) == 'table' and response.err then return redis.error_reply(response.err .. ': ' .. command[1]) end
 end
-for _, session in ipairs(redis.call('ZRANGEBYSCORE', used, 0, time[1] - {SESSION_KEPT_S}, 'LIMIT', 0, 1000)) do
+for _, session in ipairs(redis.call('ZRANGEBYSCORE', used, 0, time[1] - {SESSION_RETENTION_S}, 'LIMIT', 0, 1000)) do
     redis.call('HDEL', sessions, session)
     redis.call('ZREM', used, session)
 end

@@ -1,6 +1,6 @@
 """Finds the Redis primary that has our keys: a single server, one that Sentinel names, or a node of a cluster.
 
-redis-py's Sentinel and cluster clients do the finding. Requests then use one plain connection, because WAIT counts only
+redis-py's Sentinel and cluster clients discover it. Requests then use one plain connection, because WAIT counts only
 the writes of its own connection, and because retries have to go through the session (server.py).
 """
 
@@ -30,7 +30,7 @@ _DISCOVERY_S = 1.0  # for one sentinel or cluster node, before the next is asked
 
 
 class Topology:
-    """The servers that a URL names. Raises ValueError for a wrong one."""
+    """The servers that a URL names. Raises ValueError for an invalid one."""
 
     def __init__(self, url: str) -> None:
         parts = re.fullmatch(r"(\w+)(?:\+(\w+))?://([^/?#]*@)?([^/?#]*)([^?#]*)(.*)", url, re.DOTALL)

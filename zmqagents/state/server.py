@@ -11,7 +11,7 @@ that write. A request carries its own number and the last one that was confirmed
 | otherwise                | a new write                             | applies it            |
 
 So any request can be retried on a new connection, and a failover is noticed even behind a proxy that hides it. The
-process then repeats its journal, and rewrites the last confirmed state of each live agent that was affected.
+process then replays its journal, and rewrites the last confirmed state of each live agent that was affected.
 
 *Rejected:* reading a row back after a failure, which can't rule out that the write arrives later.
 """
@@ -43,9 +43,9 @@ T = TypeVar("T")
 
 RECONNECT_S = 5.0  # requests wait for this much of an outage; later ones fail at once until the server is back
 SILENCE_S = 2.0  # without a response, before a new connection is tried: another server may have been promoted
-SESSION_KEPT_S = 30 * 86_400
-FORGOTTEN = "@forgotten"  # the message id of an outcome that says when a row was forgotten, as a version
-_PAUSE_S = 0.1
+SESSION_RETENTION_S = 30 * 86_400
+FORGOTTEN = "@forgotten"  # the message id of an outcome that records when a row was forgotten, as a version
+_RECONNECT_PAUSE_S = 0.1
 _REPAIR_ROWS = 32  # in one request; each may have megabytes
 
 
@@ -63,7 +63,7 @@ class WritesLostError(StoreError):
 
 
 class Ticket(NamedTuple):
-    """The place of a request in its session."""
+    """The position of a request in its session."""
 
     session: int
     number: int
@@ -81,7 +81,7 @@ class ConfirmedRow:
     claimed: int
     written: int
     is_claim_lost: bool = False
-    """If not, and the row is missing, somebody has deleted it."""
+    """If not, and the row is missing, it was deleted on purpose."""
 
 
 class ServerEngine(Engine):
@@ -93,7 +93,7 @@ class ServerEngine(Engine):
         self._identity = ""
         self._is_connected = False
         self._is_verified = True
-        self._give_up_s = math.inf
+        self._reconnect_deadline_s = math.inf
         self._session = secrets.randbits(63)
         self._numbers = itertools.count(1)
         self._confirmed = 0
@@ -104,7 +104,7 @@ class ServerEngine(Engine):
         self._lost_rows: dict[str, ConfirmedRow] = {}
         self._lost_requests: deque[list[Transaction]] = deque()
         self._diverged: set[str] = set()
-        """Rows whose repeated transaction was refused; the later ones build on it."""
+        """Rows whose replayed transaction was refused; the later ones build on it."""
 
     @property
     def has_recent_writes(self) -> bool:
@@ -189,12 +189,12 @@ class ServerEngine(Engine):
                 error.committed = False
                 raise
         applied = [flag == "1" for flag in result]
-        if notable := list(filter(_has_more_than_states, itertools.compress(transactions, applied))):
-            self._journal.add(ticket.number, notable, time.monotonic())
+        if journaled := list(filter(_has_more_than_states, itertools.compress(transactions, applied))):
+            self._journal.add(ticket.number, journaled, time.monotonic())
         return applied
 
     async def _settle(self, ticket: Ticket) -> str:
-        """Use up the number of a request that may still be under way. Returns its result if it came first."""
+        """Use up the number of a request that may still be in flight. Returns its result if it came first."""
         try:
             return await self._send(self._send_transactions, ticket, [])
         except StoreError as error:
@@ -211,7 +211,7 @@ class ServerEngine(Engine):
         return result
 
     async def _retrying(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
-        """Make a request, on a new connection if need be. Its error says whether any attempt may have been applied."""
+        """Send a request, reconnecting if necessary. Its error says whether any attempt may have been applied."""
         is_in_doubt = False
         while True:
             was_connected = self._is_connected
@@ -227,12 +227,12 @@ class ServerEngine(Engine):
                 if not isinstance(error, UnavailableError):
                     raise
                 await self.close()
-                self._give_up_s = min(self._give_up_s, time.monotonic() + RECONNECT_S)
-                if time.monotonic() >= self._give_up_s and not was_connected:
+                self._reconnect_deadline_s = min(self._reconnect_deadline_s, time.monotonic() + RECONNECT_S)
+                if time.monotonic() >= self._reconnect_deadline_s and not was_connected:
                     raise
-                await asyncio.sleep(0 if was_connected else _PAUSE_S)
+                await asyncio.sleep(0 if was_connected else _RECONNECT_PAUSE_S)
             else:
-                self._give_up_s = math.inf
+                self._reconnect_deadline_s = math.inf
                 return result
 
     async def _reconnect(self) -> None:
@@ -249,7 +249,7 @@ class ServerEngine(Engine):
                     await self._repair()
                 result = await method(items)
             except WritesLostError as loss:
-                self._note(loss)
+                self._plan_repair(loss)
             else:
                 for key in self._released:
                     if key not in self._held:
@@ -257,7 +257,7 @@ class ServerEngine(Engine):
                 self._released.clear()
                 return result
 
-    def _note(self, loss: WritesLostError) -> None:
+    def _plan_repair(self, loss: WritesLostError) -> None:
         vanished = set(loss.keys)
         rows = [row for row in self._live.values() if row.written > loss.number or row.key in vanished]
         for row in rows:
@@ -291,11 +291,11 @@ class ServerEngine(Engine):
                 row.written = self._confirmed
                 del self._lost_rows[row.key]
         while self._lost_requests:
-            await self._repeat(self._lost_requests[0])
+            await self._replay(self._lost_requests[0])
             self._lost_requests.popleft()
         self._diverged.clear()
 
-    async def _repeat(self, lost: list[Transaction]) -> None:
+    async def _replay(self, lost: list[Transaction]) -> None:
         """Apply transactions again, under their own conditions. The states of live agents are already rewritten."""
 
         def adapted(change: Change) -> Change:
@@ -311,7 +311,7 @@ class ServerEngine(Engine):
             if not is_applied:
                 self._diverged.update(one.key for one in transaction.changes if one.key not in self._live)
 
-    # -- what each server does in its own way; all of it raises StoreError alone -------------------------------
+    # -- implemented by each server; these raise only StoreError -----------------------------------------------
 
     @abstractmethod
     async def _connect(self) -> str:
@@ -339,7 +339,7 @@ class ServerEngine(Engine):
 
     @abstractmethod
     async def _send_reinstate(self, ticket: Ticket, rows: Sequence[ConfirmedRow]) -> list[bool]:
-        """Give rows their versions back, unless they were claimed or forgotten since. Returns which have them now."""
+        """Restore the versions of rows, unless they were claimed or forgotten since. Returns which were restored."""
 
 
 async def resolve_addresses(host: str) -> list[str]:

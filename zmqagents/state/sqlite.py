@@ -1,7 +1,7 @@
 """States in an SQLite file, for the processes of one host.
 
-A thread does all the work. Before each transaction it takes a lock on a file beside the database: the kernel gives that
-to the processes that wait in turn, while SQLite's own lock goes to whoever happens to ask at the right moment.
+A thread does all the work. Before each transaction it takes a lock on a file beside the database: the kernel grants it
+to waiting processes in turn, whereas SQLite's own lock is polled, and can starve a process.
 """
 
 # ruff: noqa: S608 - only constants are interpolated
@@ -32,8 +32,8 @@ from zmqagents.state.engine import (
 )
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
 from zmqagents.state.sqlite_reserve import DiskReserve
+from zmqagents.state.sqlite_thread import SqliteThread
 from zmqagents.state.store import OUTCOMES_KEPT_S, Change, Row, check_layout
-from zmqagents.state.worker import Worker
 
 T = TypeVar("T")
 
@@ -46,7 +46,7 @@ LAYOUTS: tuple[tuple[str, ...], ...] = (
         "CREATE UNIQUE INDEX outcomes_by_message ON outcomes (key, message_id)",
     ),
 )
-"""The statements that make each layout from the one before. The file's ``user_version`` says which one it has."""
+"""Migrations: each creates its layout from the previous one. The file's ``user_version`` holds the current number."""
 
 # Release 0.1.0 ignores these. Bodies have a table of their own, as SQLite rewrites a whole row to change a column.
 _ADDITIONS = (
@@ -87,13 +87,13 @@ _FULL = "is full"
 _PURGED_WHEN_FULL = 256
 _MAX_PAGES = 0xFFFFFFFE  # the most that SQLite supports
 _STATEMENT_ROWS = 64
-_CACHED_STATEMENTS = 512  # each number of rows makes another one
-_LOCKED_S = 5.0  # how long to wait for a program that doesn't know the file beside the database, such as a backup
+_CACHED_STATEMENTS = 512  # each row count needs its own statement
+_LOCKED_S = 5.0  # how long to wait for a program that doesn't use our lock file, such as a backup
 
-# File systems of several hosts, where SQLite's write-ahead log would be damaged.
-_SHARED = {"afs", "ceph", "cifs", "fuse.glusterfs", "fuse.sshfs", "lustre", "nfs", "nfs4", "smb3"}
+# Network file systems, where SQLite's write-ahead log would be damaged.
+_NETWORK_FILE_SYSTEMS = {"afs", "ceph", "cifs", "fuse.glusterfs", "fuse.sshfs", "lustre", "nfs", "nfs4", "smb3"}
 
-# What to do, by a part of SQLite's message.
+# Advice, by substring of SQLite's message.
 _ADVICE = {
     _FULL: "free up disk space",
     "readonly": "let this user write to the file and its folder",
@@ -115,14 +115,14 @@ class SqliteStore(Engine):
         super().__init__()
         self._path = path
         self._durable = durable
-        self._thread: Worker | None = None
-        self._file = _File(path)
+        self._thread: SqliteThread | None = None
+        self._file = _DatabaseFile(path)
 
     async def open(self) -> str:
         """As in ``Store``."""
-        self._file = _File(self._path)
-        self._thread = Worker(f"zmqagents {self._path.name}")
-        identity = await self._thread.do(self._file.open)
+        self._file = _DatabaseFile(self._path)
+        self._thread = SqliteThread(f"zmqagents {self._path.name}")
+        identity = await self._thread.run(self._file.open)
         await self.measure_clock()
         return identity
 
@@ -143,13 +143,13 @@ class SqliteStore(Engine):
             db.executemany(put, [row[:2] for row in rows])
             return rows
 
-        # Not flushed: a power cut ends whoever knows the version, too.
-        return await self._do(partial(self._file.write, claim, durable=False))
+        # Not flushed: a power cut also ends every process that knows the version.
+        return await self._in_thread(partial(self._file.write, claim, durable=False))
 
     async def _transact(self, transactions: Sequence[Transaction]) -> list[bool]:
         apply = partial(_apply, transactions, self.clock.now_us() // 1_000_000)
         grows = any(map(needs_space, transactions))
-        return await self._do(partial(self._file.write, apply, durable=self._durable, needs_space=grows))
+        return await self._in_thread(partial(self._file.write, apply, durable=self._durable, needs_space=grows))
 
     async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
         """As in ``Store``."""
@@ -158,7 +158,7 @@ class SqliteStore(Engine):
             find = "SELECT value FROM outcomes WHERE key = ? AND message_id = ?"
             return [(db.execute(find, one).fetchone() or (None,))[0] for one in asked]
 
-        return await self._do(partial(self._file.read, outcomes))
+        return await self._in_thread(partial(self._file.read, outcomes))
 
     async def _rows(self, prefix: str, after: str, limit: int) -> list[Row]:
         find = f"SELECT {_ROW} FROM {_AGENTS} WHERE {_IN_RANGE} ORDER BY key LIMIT ?"
@@ -188,7 +188,7 @@ class SqliteStore(Engine):
             last = db.execute(_NTH_QUEUED, (*cursor, limit - 1)).fetchone() if length == limit else None
             return QueueCount(length, oldest_due_ms, last and QueueCursor(*last))
 
-        return await self._do(partial(self._file.read, lambda db: [count(db, cursor) for cursor in cursors]))
+        return await self._in_thread(partial(self._file.read, lambda db: [count(db, cursor) for cursor in cursors]))
 
     async def forget(self, keys: Sequence[str]) -> None:
         """As in ``Store``."""
@@ -200,13 +200,13 @@ class SqliteStore(Engine):
             )
             db.executemany(f"DELETE FROM {_RECORDS} WHERE {_IN_RANGE}", [key_range(chunk_prefix(key)) for key in keys])
 
-        await self._do(partial(self._file.write, forget, durable=self._durable, needs_space=False))
+        await self._in_thread(partial(self._file.write, forget, durable=self._durable, needs_space=False))
 
     async def close(self) -> None:
         """As in ``Store``."""
         thread, self._thread = self._thread, None
         if thread is not None:
-            await thread.end(self._file.close)
+            await thread.stop(self._file.close)
 
     async def _select(self, statement: str, *parameters: Sequence[object]) -> list[Any]:
         """The rows that the statement finds with each set of parameters."""
@@ -214,12 +214,12 @@ class SqliteStore(Engine):
         def select(db: sqlite3.Connection) -> list[Any]:
             return [row for one in parameters for row in db.execute(statement, one)]
 
-        return await self._do(partial(self._file.read, select))
+        return await self._in_thread(partial(self._file.read, select))
 
-    async def _do(self, job: Callable[[], T]) -> T:
+    async def _in_thread(self, function: Callable[[], T]) -> T:
         if self._thread is None:
             raise StoreError("the store is not open")
-        return await self._thread.do(job)
+        return await self._thread.run(function)
 
 
 def _apply(transactions: Sequence[Transaction], now_s: int, db: sqlite3.Connection) -> list[bool]:
@@ -287,7 +287,7 @@ def _write_outcomes(db: sqlite3.Connection, changes: Iterable[Change], now_s: in
     db.execute(_PURGE_OUTCOMES.format("?"), (2 * len(outcomes), now_s))
 
 
-class _File:
+class _DatabaseFile:
     """The connection to a file, and the lock beside it. Used by one thread."""
 
     def __init__(self, path: Path) -> None:
@@ -299,9 +299,9 @@ class _File:
 
     def open(self) -> str:
         """Returns the identity of the data."""
-        with _explained():
+        with _as_store_errors():
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            if (kind := _file_system(self._path.parent)) in _SHARED:
+            if (kind := _file_system(self._path.parent)) in _NETWORK_FILE_SYSTEMS:
                 raise StoreError(f"SQLite can't share a file over {kind}; name one on a disk of this host")
             self._lock = FileLock(Path(f"{self._path}-lock"))
             self._resources.callback(self._lock.close)
@@ -321,13 +321,13 @@ class _File:
         return self.write(_migrate, durable=True, needs_space=False)
 
     def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Nobody waits for this. Raises StoreError for what SQLite raises."""
-        with _explained():
+        """Takes no lock. Raises StoreError for what SQLite raises."""
+        with _as_store_errors():
             return work(self._db)
 
     def write(self, work: Callable[[sqlite3.Connection], T], *, durable: bool, needs_space: bool = True) -> T:
         """In one transaction, flushed to the disk if it is to be durable. Raises StoreError for what SQLite raises."""
-        with _explained(), self._lock:
+        with _as_store_errors(), self._lock:
             if durable != self._is_durable:
                 self._db.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
                 self._is_durable = durable
@@ -387,7 +387,7 @@ def _file_system(folder: Path) -> str:
 
 
 @contextmanager
-def _explained() -> Iterator[None]:
+def _as_store_errors() -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:

@@ -3,18 +3,18 @@
 Claiming a row raises its version, and only the latest version may write. A stale instance of an agent therefore can't
 overwrite the state of its successor.
 
-``open_store`` puts a ``GroupCommit`` in front of every store. So a store has one call at a time to do, is closed and
-opened again after a failure, and needs neither locks nor a pool of connections.
+``open_store`` puts a ``GroupCommit`` in front of every store. So a store gets one call at a time, is reopened after a
+failure, and needs neither locks nor a connection pool.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from zmqagents.errors import StoreError
+from zmqagents.state.clock import host_now_us
 
 OUTCOMES_KEPT_S = 600
 """The minimum retention of an outcome. Calls are retried within seconds."""
@@ -24,7 +24,7 @@ class Row(NamedTuple):
     """The stored value and version of a key."""
 
     key: str
-    """``type/key`` of an agent. Keys that begin with ``@`` are the runtime's own."""
+    """``type/key`` of an agent. Keys that start with ``@`` belong to the runtime."""
     version: int
     value: bytes | None
     """None if the row was claimed, but never written."""
@@ -46,17 +46,21 @@ class Change(NamedTuple):
 class Store(Protocol):
     """Storage for versioned rows. All processes that use the same database see the same rows.
 
-    A method that fails raises any exception, and then may have done its work or not, but never a part of it. The keys
-    in one call differ from each other.
+    A method that fails may raise any exception, and must have done either all of its work or none. The keys in one
+    call are distinct.
     """
 
     async def open(self) -> str:
-        """Connect, and create what is missing. Returns the random id that the data got when it was created."""
+        """Connect, and create anything that is missing.
+
+        Returns:
+            The random id that was assigned when the data was created.
+        """
 
     async def claim(self, keys: Sequence[str]) -> list[Row]:
         """Give each row a higher version than it ever had, and return the rows in this order.
 
-        Missing rows are created. ``next_version`` says which version to take.
+        Missing rows are created. ``next_version`` gives a suitable version.
         """
 
     async def commit(self, changes: Sequence[Change]) -> list[bool]:
@@ -70,7 +74,7 @@ class Store(Protocol):
         """The persisted outcomes, by key and message id."""
 
     async def rows(self, prefix: str, after: str, limit: int) -> list[Row]:
-        """The first ``limit`` rows whose keys begin with ``prefix`` and are greater than ``after``, sorted by key.
+        """The first ``limit`` rows whose keys start with ``prefix`` and are greater than ``after``, sorted by key.
 
         Keys compare by code points, as Python's do.
         """
@@ -83,16 +87,22 @@ class Store(Protocol):
 
 
 def next_version(former: int = 0) -> int:
-    """The version for a row that had the version ``former`` until now: the time in microseconds, if that is higher.
+    """Choose the version for a row that is being claimed.
 
-    A counter would give versions a second time after data was lost, for example when a replica takes over.
+    A plain counter would reuse versions after data was lost, for example when a replica takes over.
+
+    Args:
+        former: The row's current version, or 0 if it is missing.
+
+    Returns:
+        This host's time in microseconds, or ``former + 1`` if that is higher.
     """
-    return max(former + 1, time.time_ns() // 1_000)
+    return max(former + 1, host_now_us())
 
 
 def check_layout(found: int, known: int) -> None:
-    """Raises StoreError if a newer version of this package has made the layout of the data."""
+    """Raises StoreError if the data has the layout of a newer release."""
     if found > known:
         raise StoreError(
-            f"a newer zmqagents made its layout ({found}; this one knows up to {known}): install that here"
+            f"its layout ({found}) is from a newer zmqagents, and this one supports up to {known}: upgrade it"
         )

@@ -1,4 +1,4 @@
-"""Reads the setting ``state`` as people mean it, and names a store without revealing a password.
+"""Parses the setting ``state`` leniently, and describes a store without revealing a password.
 
 In a malformed URL a password can be anywhere. So only a well-formed one is ever shown, or passed to a database client,
 whose errors quote what it was given.

@@ -1,0 +1,63 @@
+"""The thread that makes SQLite's blocking calls."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, TypeAlias, TypeVar
+
+T = TypeVar("T")
+_Call: TypeAlias = tuple[Callable[[], Any], "asyncio.Future[Any]"]
+
+
+class SqliteThread:
+    """Runs functions one at a time. Unlike an executor's thread, it never prevents the interpreter from exiting."""
+
+    def __init__(self, name: str) -> None:
+        self._calls: SimpleQueue[_Call | None] = SimpleQueue()
+        self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
+        self._thread.start()
+
+    async def run(self, function: Callable[[], T]) -> T:
+        """Return or raise what the function does. Cancellation doesn't interrupt a function that has started."""
+        return await self._enqueue(function)
+
+    async def stop(self, cleanup: Callable[[], None]) -> None:
+        """Run ``cleanup`` and end the thread. That also happens if this is cancelled."""
+        done = self._enqueue(cleanup)
+        self._calls.put(None)
+        await asyncio.shield(done)
+        self._thread.join()
+
+    def _enqueue(self, function: Callable[[], T]) -> asyncio.Future[T]:
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._calls.put((function, future))
+        return future
+
+    def _serve(self) -> None:
+        while self._execute(self._calls.get()):  # no variable here holds the last result while the thread waits
+            pass
+
+    def _execute(self, call: _Call | None) -> bool:
+        if call is None:
+            return False
+        function, future = call
+        if future.cancelled():
+            return True
+        resolve: Callable[[], None]
+        try:
+            resolve = partial(future.set_result, function())
+        except BaseException as error:  # noqa: BLE001 - raised in the caller
+            resolve = partial(future.set_exception, error)
+        with suppress(RuntimeError):  # the event loop has closed
+            future.get_loop().call_soon_threadsafe(_resolve_unless_done, future, resolve)
+        return True
+
+
+def _resolve_unless_done(future: asyncio.Future[Any], resolve: Callable[[], None]) -> None:
+    if not future.done():
+        resolve()
