@@ -107,7 +107,7 @@ async def test_calls_held_during_a_failed_save_state_are_answered_by_the_next_ho
     await cluster.host(Unsaved, drain_timeout_s=0.3)
     await within(asyncio.gather(*(one.wait_for_agents("unsaved", 2) for one in (host, caller))))
     stop = asyncio.ensure_future(host.stop())
-    await eventually(lambda: node_of(host).agents.moves.under_way)
+    await eventually(lambda: node_of(host).agents.migrations.under_way)
     assert await within(caller.send_message(Number(5), agent("unsaved"))) == Number(5)
     await within(stop)
     assert "1 calls of save_state() still ran after drain_timeout_s=0.3" in caplog.text

@@ -8,7 +8,6 @@ from random import Random
 import pytest
 
 from tests.unit.protocol.agents.wiring import QUIET, Site, Wiring
-from zmqagents.protocol.agents.arrivals import Hold
 from zmqagents.protocol.link.events import EventLimits
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire.ids import NodeId
@@ -42,7 +41,7 @@ class Circles:
         site, place = self.sites[name], self.sites[where].node_id
         self.views[name] = where
 
-        def take_to_be_there(key: str, now_s: float) -> NodeId | Hold | None:
+        def take_to_be_there(key: str, type_name: str, now_s: float) -> NodeId:
             return place
 
         site.node.agents.arrivals._place_of_absent = take_to_be_there  # type: ignore[method-assign]
@@ -80,7 +79,7 @@ class Circles:
         ended |= {text.strip() for site in self.sites for text, _ in site.dead}
         assert ended == {f"{name}:{number}" for name, count in self.published.items() for number in range(count)}, run
         assert [site.node.unfinished_events for site in self.sites] == [0] * len(self.sites), run
-        assert not any(site.node.agents.routes.ways for site in self.sites), run
+        assert not any(site.node.agents.routes.flows for site in self.sites), run
 
     def check_order(self, run: str) -> None:
         """Those of one publisher were handled once, in the order in which they were published."""

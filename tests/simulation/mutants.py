@@ -245,7 +245,7 @@ def stay_closed(original: Function) -> Function:
         if move.calls:
             original(self, resident, move)
         else:
-            move.turn_s += 1.0
+            move.toggle_at_s += 1.0
 
     return turn
 
@@ -257,7 +257,7 @@ AGENTS = [
     Mutant("held messages are forgotten", ActivationDirectory, "take_held", forget_held),
     Mutant("an agent's state is lost as it moves", MigrationManager, "packed", lose_state, "moves"),
     Mutant("an agent that drains holds what it waits for", Chains, "is_at", nothing(False), "moves"),
-    Mutant("an agent that drains stays closed", MigrationManager, "_turn", stay_closed, "moves"),
+    Mutant("an agent that drains stays closed", MigrationManager, "_toggle_window", stay_closed, "moves"),
     Mutant("a node that leaves keeps its agents", MigrationManager, "leave", nothing(), "moves"),
     Mutant("what is said of an agent's place is not learned", LocationCache, "learn", nothing()),
     Mutant("an agent serves while its state arrives", Arrivals, "_arrived", nothing(), "moves"),

@@ -68,10 +68,10 @@ class BoundedTables(Bounded):
         yield "agents", len(router.activations), agents
         yield "claims", len(router.claims._entries) + len(router.claims._contested), 2 * agents
         yield "locations", len(router.locations._known), agents
-        yield "ways of events", len(router.routes.ways), agents * (1 + lives * MAX_EVENT_HOPS)
+        yield "ways of events", len(router.routes.flows), agents * (1 + lives * MAX_EVENT_HOPS)
         yield "events that wait", router.routes.waiting, MOST_WAITING
         if node.record.phase is Phase.ACTIVE:  # a leaving node interrupts handlers
-            yield "copies of events that run", len(router.arrivals.repeats.copies), len(process.listening)
+            yield "copies of events that run", len(router.arrivals.duplicates.copies), len(process.listening)
 
 
 class BoundedQueues(Bounded):

@@ -28,6 +28,7 @@ from zmqagents.protocol.wire.records import (
     HostedType,
     Phase,
     Record,
+    Release,
     SubscriptionEntry,
     SubscriptionKind,
     apply_changes,
@@ -37,8 +38,8 @@ from zmqagents.protocol.wire.records import (
 from zmqagents.transport.zeromq.curve import KeyPair
 
 FOLDER = Path(__file__).parents[2] / "vectors"
-VALID_FILES = ("control", "data", "gossip", "records", "causality", "stored_events")
-FEATURE_FIELDS = ("cause", "stamp", "token", "crashes")
+VALID_FILES = ("control", "data", "gossip", "records", "causality", "stored_events", "releases")
+FEATURE_FIELDS = ("cause", "stamp", "token", "crashes", "requires", "release")
 """Fields at the end of a frame that vectors leave out where they are nil, as nodes without the feature do."""
 
 
@@ -195,12 +196,19 @@ def _record(value: dict[str, Any]) -> Record:
             "endpoints": tuple(named["endpoints"]),
             "gossip_endpoints": tuple(named["gossip_endpoints"]),
             "protocol": tuple(named["protocol"]),
-            "types": {name: HostedType(**item) for name, item in named["types"].items()},
+            "types": {name: _hosted(item) for name, item in named["types"].items()},
             "pinned": frozenset(named["pinned"]),
             "features": frozenset(named.get("features", ())),
             "subscriptions": {name: _subscription(item) for name, item in named["subscriptions"].items()},
             "readable": {name: tuple(item) for name, item in named["readable"].items()},
         }
+    )
+
+
+def _hosted(value: dict[str, Any]) -> HostedType:
+    release = value.get("release")
+    return HostedType(
+        **{**value, "release": release and Release(**{**release, "messages": frozenset(release["messages"])})}
     )
 
 
@@ -214,8 +222,9 @@ def _plain(value: Any) -> Any:
         return {"hex": value.hex()}
     if isinstance(value, (Phase, SubscriptionKind)):
         return value.name
-    if isinstance(value, (Record, HostedType, SubscriptionEntry, f.Cause, f.Stamp)):
-        return {name: _plain(item) for name, item in asdict(value).items()}
+    if isinstance(value, (Record, HostedType, Release, SubscriptionEntry, f.Cause, f.Stamp, f.Requirement)):
+        fields = asdict(value).items()
+        return {name: _plain(item) for name, item in fields if item is not None or name not in FEATURE_FIELDS}
     if isinstance(value, f.Wired):
         return _from_frame(value)
     if isinstance(value, Mapping):
@@ -231,7 +240,7 @@ def _bytes_in(value: Any) -> Any:
     """The value with its ``{"hex": text}`` made bytes."""
     if isinstance(value, dict) and value.get("kind") in _KINDS:
         return _to_frame(value)
-    for kind in (f.Cause, f.Stamp):
+    for kind in (f.Cause, f.Stamp, f.Requirement):
         if isinstance(value, dict) and tuple(value) == kind.__struct_fields__:
             return kind(*map(_bytes_in, value.values()))
     if isinstance(value, dict):

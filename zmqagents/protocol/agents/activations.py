@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from zmqagents.errors import LocalProtocolError
-from zmqagents.protocol.wire.frames import Agent, Event, Request
+from zmqagents.protocol.wire.frames import Agent, Cause, Event, Request
 from zmqagents.protocol.wire.ids import AgentKey, CallId, NodeId, agent_type_of
 
 SCAN_BATCH = 1_000  # agents examined per loop iteration: a few milliseconds
@@ -58,10 +58,8 @@ class HeldMessage(NamedTuple):
     """Orders the events that were handed back; they arrived before all other held messages."""
 
 
-class ActivationEntry(
-    Struct, eq=False, gc=False
-):  # never in a reference cycle; the collector would take long to scan many
-    """One local agent."""
+class ActivationEntry(Struct, eq=False, gc=False):
+    """One local agent. It is never in a reference cycle, and the garbage collector would take long to scan many."""
 
     key: AgentKey
     state: ActivationState
@@ -71,6 +69,10 @@ class ActivationEntry(
     """The node to which its state was sent and which has yet to respond."""
     claimed_at: NodeId | None = None
     """The home at which this node has claimed the agent."""
+    is_new: bool = True
+    """Whether it has neither admitted a message nor arrived from another host."""
+    is_stuck: bool = False
+    """Whether its state could not be handed over, so that it no longer migrates for a message."""
 
     def become(self, state: ActivationState) -> None:
         """Change the state; LocalProtocolError if the transition is illegal."""
@@ -158,6 +160,18 @@ class ActivationDirectory:
         if not self.held[key]:
             del self.held[key]
         return True
+
+    def holds_event(self, key: AgentKey, peer: NodeId) -> bool:
+        """Whether an event for the agent is held that came from the peer."""
+        return any(held.peer == peer and isinstance(held.frame, Event) for held in self.held.get(key, ()))
+
+    def holds_cause(self, key: AgentKey, cause: Cause | None) -> bool:
+        """Whether an event for the agent is held that a message with this cause must not overtake."""
+        if cause is None or not cause.after:
+            return False
+        latest = {(stamp.node, stamp.sender): stamp.number for stamp in cause.after}
+        stamps = (held.frame.stamp for held in self.held.get(key, ()) if isinstance(held.frame, Event))
+        return any(stamp and stamp.number <= latest.get((stamp.node, stamp.sender), 0) for stamp in stamps)
 
     def held_events(self) -> list[tuple[NodeId, Event]]:
         """All held events, each with the peer it came from."""

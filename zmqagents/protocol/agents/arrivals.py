@@ -7,7 +7,9 @@ awaits no response, and is retained until its next hop has finished it.
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from enum import Enum, auto
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -42,6 +44,16 @@ class Hold(Enum):
 
 HOLD = Hold.HOLD
 
+_HANDED_BACK = frozenset({f.ErrorCode.UNDELIVERABLE, f.ErrorCode.MOVED})
+
+
+class RoutedCall(Hashable, Protocol):
+    """What decides whether a local call is admitted."""
+
+    type_name: str
+    chain: ChainId | None
+    cause: f.Cause | None
+
 
 class Arrivals:
     """Admits messages for agents, from other nodes and from this one."""
@@ -52,42 +64,56 @@ class Arrivals:
         activations: ActivationDirectory,
         locations: LocationCache,
         claims: Claims,
-        moves: MigrationManager,
+        migrations: MigrationManager,
         send: SendFrame,
         *,
         routes: EventOrder,
-        repeats: DuplicateFilter,
+        duplicates: DuplicateFilter,
     ) -> None:
         self._state = state
         self._directory = state.directory
+        self._mixed = state.directory.mixed
         self._activations = activations
         self._locations = locations
         self._claims = claims
-        self._moves = moves
+        self._migrations = migrations
         self._send_frame = send
         self.routes = routes
-        self.repeats = repeats
+        self.duplicates = duplicates
         self._serving: dict[tuple[NodeId, CallId], AgentKey] = {}
-        self._adopting: dict[tuple[NodeId, CallId], None] = {}
+        self._adopting: dict[tuple[NodeId, CallId], f.Requirement | None] = {}
         self._now_s = 0.0
         self._given_up = False
         self._refuses_events = False
 
     # -- locating an agent -------------------------------------------------------------------------------------
 
-    def place(self, key: AgentKey, *, call: bool, now_s: float, chain: ChainId | None = None) -> NodeId | Hold | None:
-        """Where a message for the agent belongs: this node, another one, nowhere (None), or on hold.
+    def _place_call(self, key: AgentKey, call: RoutedCall | f.Request | f.Agent, now_s: float) -> NodeId | Hold | None:
+        """Where a call belongs: this node, another one, nowhere (None), or on hold.
 
         An agent that is active nowhere is activated here, if this is its home.
         """
-        activation = self._activations.get(key)
-        if activation is not None:
-            if activation.state is ACTIVE or self._moves.is_open(activation, call=call, chain=chain):
-                return self._state.node_id
-            return HOLD
-        return self._place_of_absent(key, now_s)
+        activation = self._find(key, call.type_name, now_s)
+        if not isinstance(activation, ActivationEntry):
+            return activation
+        cause = None if isinstance(call, f.Agent) else call.cause
+        return (
+            self._state.node_id if self._migrations.admits_call(activation, call.type_name, call.chain, cause) else HOLD
+        )
 
-    def _place_of_absent(self, key: AgentKey, now_s: float) -> NodeId | Hold | None:
+    def _place_event(
+        self, key: AgentKey, type_name: str, peer: NodeId, cause: f.Cause | None, now_s: float
+    ) -> NodeId | Hold | None:
+        """As ``_place_call``, for an event that came from the peer."""
+        activation = self._find(key, type_name, now_s)
+        if not isinstance(activation, ActivationEntry):
+            return activation
+        return self._state.node_id if self._migrations.admits_event(activation, type_name, peer, cause) else HOLD
+
+    def _find(self, key: AgentKey, type_name: str, now_s: float) -> ActivationEntry | NodeId | None:
+        return self._activations.get(key) or self._place_of_absent(key, type_name, now_s)
+
+    def _place_of_absent(self, key: AgentKey, type_name: str, now_s: float) -> ActivationEntry | NodeId | None:
         own = self._state.node_id
         pinned = self._directory.pinned_at(key)
         if pinned is not None:
@@ -96,28 +122,23 @@ class Arrivals:
         policy = self._directory.policy(agent_type)
         record = self._state.membership.own
         if isinstance(policy, Policy) and not policy.keyed:
-            here = agent_type in record.types and record.phase is Phase.ACTIVE
-            return own if here else self._locations.balanced(agent_type, policy)
+            is_host = own in self._directory.hosts_handling(agent_type, type_name)
+            return own if is_host else self._locations.balanced(agent_type, policy, type_name)
         home = self._directory.home(key)
         if home is None:
             return self._place_without_hosts(key, now_s)
-        if (
-            home != own or agent_type not in record.types
-        ):  # only instances of the type are hosted: the caller gets an error
+        if home != own or agent_type not in record.types:  # if it only pins instances, the caller gets an error
             return home
         return self._place_at_home(key, now_s)
 
-    def _place_at_home(self, key: AgentKey, now_s: float) -> NodeId | Hold:
+    def _place_at_home(self, key: AgentKey, now_s: float) -> ActivationEntry | NodeId:
         entry = self._claims.entry(key)
         if entry is not None:
             return entry
-        if self._claims.is_known(agent_type_of(key), now_s):
-            self._activations.add(key, ACTIVE)
-            return self._state.node_id
-        self._activations.add(key, ActivationState.AWAITED)
-        return HOLD
+        is_known = self._claims.is_known(agent_type_of(key), now_s)
+        return self._activations.add(key, ACTIVE if is_known else ActivationState.AWAITED)
 
-    def _place_without_hosts(self, key: AgentKey, now_s: float) -> NodeId | Hold | None:
+    def _place_without_hosts(self, key: AgentKey, now_s: float) -> ActivationEntry | NodeId | None:
         """While this node is leaving, its handlers may need an agent whose only hosts are leaving, too."""
         if not self._locations.hosted_while_leaving(key):
             return None
@@ -130,37 +151,37 @@ class Arrivals:
 
     # -- calls -------------------------------------------------------------------------------------------------
 
-    def enter(self, key: AgentKey, now_s: float, chain: ChainId | None = None) -> NodeId | Hold | None:
+    def enter(self, key: AgentKey, call: RoutedCall, now_s: float) -> NodeId | Hold | None:
         """Admit a local call, and return the agent's location. If that is this node, ``left`` must follow."""
-        activation = self._activations.get(key)
-        if activation is not None and activation.state is ACTIVE:
-            activation.running += 1
-            return self._state.node_id
-        place = self.place(key, call=True, now_s=now_s, chain=chain)
+        place = self._place_call(key, call, now_s)
         if place == self._state.node_id:
-            self._admit(key)
+            self._admit_call(key, call, call.type_name, now_s)
         elif isinstance(place, bytes):
             self._disclaim(key, place)
             self._locations.learn(key, place)
         return place
 
-    def enter_event(self, key: AgentKey, now_s: float) -> bool:
-        """Admit a local event, unless it would overtake one in transit or the agent is elsewhere.
+    def enter_event(self, key: AgentKey, now_s: float, type_name: str = "", cause: f.Cause | None = None) -> bool:
+        """Admit a local event, unless it would overtake one in transit, or the agent is elsewhere or has to migrate.
 
         Returns whether it was admitted; ``left`` must follow then.
         """
-        if not self.routes.is_free(key) or self.place(key, call=False, now_s=now_s) != self._state.node_id:
+        own = self._state.node_id
+        if not self.routes.is_free(key) or self._place_event(key, type_name, own, cause, now_s) != own:
             return False
         self._admit(key)
         return True
 
-    def enter_active(self, key: AgentKey) -> bool:
-        """As ``enter``, for an agent that is active here; False if it isn't."""
+    def enter_active(self, key: AgentKey, type_name: str = "") -> bool:
+        """The fast path of ``enter``: False unless the agent is active here, and need not migrate for the class."""
         activation = self._activations.get(key)
-        if activation is None or activation.state is not ACTIVE:
+        if activation is None or activation.state is not ACTIVE or (self._mixed and self._lacks(key, type_name)):
             return False
         activation.running += 1
         return True
+
+    def _lacks(self, key: AgentKey, type_name: str) -> bool:
+        return not self._directory.handles(agent_type_of(key), type_name, self._state.node_id)
 
     def left(self, key: AgentKey) -> None:
         """A handler that one of the ``enter`` methods admitted has ended."""
@@ -168,19 +189,26 @@ class Arrivals:
         if activation is not None:
             activation.running -= 1
             if activation.state is DRAINING:
-                self._moves.handler_ended(activation)
+                self._migrations.handler_ended(activation)
 
     def _admit(self, key: AgentKey) -> None:
         activation = self._activations.get(key)
         if activation is not None:
             activation.running += 1
+            activation.is_new = False
+
+    def _admit_call(self, key: AgentKey, call: Hashable, type_name: str, now_s: float) -> None:
+        self._admit(key)
+        activation = self._activations.get(key)
+        if activation is not None and activation.state is DRAINING:
+            self._migrations.call_started(key, call, type_name, now_s)
 
     def call(self, peer: NodeId, frame: f.Request | f.Agent, now_s: float) -> None:
         """Serve, hold or refuse an incoming call, which is already registered in ``served``."""
         key = frame.agent
         activation = self._activations.get(key)
-        leaves = self._state.membership.own.phase is LEAVING
-        if activation is not None and activation.state is ACTIVE and type(frame) is f.Request and not leaves:
+        is_plain = type(frame) is f.Request and not self._mixed and self._state.membership.own.phase is not LEAVING
+        if activation is not None and activation.state is ACTIVE and is_plain:
             activation.running += 1  # the fast path
             self._serving[peer, frame.call_id] = key
             self._state.effects.append(Incoming(peer, None, frame))
@@ -194,11 +222,9 @@ class Arrivals:
         if self._given_up:
             self._redirect_call(peer, frame.call_id, key)
             return
-        place = (
-            None if self._delays_shutdown(peer, frame) else self.place(key, call=True, now_s=now_s, chain=frame.chain)
-        )
+        place = None if self._delays_shutdown(peer, frame) else self._place_call(key, frame, now_s)
         if place == self._state.node_id:
-            self._serve(peer, frame, key)
+            self._serve(peer, frame, now_s)
         elif isinstance(place, Hold):
             activation = self._activations.get(key)
             if activation is None:
@@ -214,15 +240,15 @@ class Arrivals:
         """
         if not self._is_leaving or self._directory.home(frame.agent) is not None:
             return False
-        return peer not in self._directory.leaving and not self._moves.chains.is_here(frame.chain)
+        return peer not in self._directory.leaving and not self._migrations.chains.is_here(frame.chain)
 
     @property
     def _is_leaving(self) -> bool:
         return self._state.membership.own.phase is LEAVING
 
-    def _serve(self, peer: NodeId, frame: f.Request | f.Agent, key: AgentKey) -> None:
-        self._admit(key)
-        self._serving[peer, frame.call_id] = key
+    def _serve(self, peer: NodeId, frame: f.Request | f.Agent, now_s: float) -> None:
+        self._admit_call(frame.agent, (peer, frame.call_id), frame.type_name, now_s)
+        self._serving[peer, frame.call_id] = frame.agent
         self._state.effects.append(Incoming(peer, None, frame))
 
     def _refuse(self, peer: NodeId, call_id: CallId, key: AgentKey, place: NodeId | None) -> None:
@@ -281,10 +307,12 @@ class Arrivals:
         if key is None:
             return
         if (peer, frame.call_id) in self._adopting:
-            del self._adopting[peer, frame.call_id]
-            self._arrived(key)
-        else:
-            self.left(key)
+            self._arrived(key, peer, self._adopting.pop((peer, frame.call_id)))
+            return
+        self.left(key)
+        if self._migrations.under_way:
+            handed_back = type(frame) is f.Error and frame.code in _HANDED_BACK
+            self._migrations.call_ended(key, (peer, frame.call_id), handed_back=handed_back)
 
     def cancelled(self, peer: NodeId, call_id: CallId) -> bool:
         """Handle a CANCEL. Returns whether the call was held, and has now ended."""
@@ -299,12 +327,12 @@ class Arrivals:
         """Deliver, hold or forward an incoming event, separately for each recipient."""
         if self._refuses_events:
             return
-        is_plain = not (frame.hops or frame.losses or self.routes.ways or self.repeats.resent)
+        is_plain = not (frame.hops or frame.losses or self._mixed or self.routes.flows or self.duplicates.resent)
         if is_plain and len(frame.recipients) == 1:  # the fast path
             activation = self._activations.get(frame.recipients[0])
             if activation is not None and activation.state is ACTIVE:
                 activation.running += 1
-                self.repeats.started(receipt, frame, activation.key)
+                self.duplicates.started(receipt, frame, activation.key)
                 self._state.effects.append(Incoming(peer, receipt, frame))
                 return
         self._deliver(peer, receipt, frame, now_s)
@@ -317,18 +345,18 @@ class Arrivals:
             self._deliver(origin.peer, origin.receipt, replace(frame, hops=origin.hops), now_s)
 
     def hand_back(self, peer: NodeId, receipt: Receipt | None, frame: f.Event, rank: int) -> bool:
-        """This node is leaving, and has not finished an event for one agent: it follows the agent to its next home.
+        """The application can't finish an event for one agent, which migrates: the event follows it.
 
-        Call this instead of ``left``. ``rank`` rises in the order of delivery. Returns False if there is no such home.
+        Call this instead of ``left``. ``rank`` rises in the order of delivery. Returns False if the agent stays.
         """
         [key] = frame.recipients
         has_home = self._directory.hosts(agent_type_of(key)) or self._directory.pinned_at(key)
-        if not self._is_leaving or not has_home:
+        activation = self._activations.get(key)
+        if not has_home or not (self._is_leaving or (activation is not None and activation.state is DRAINING)):
             return False
-        self.repeats.forget(frame, key)
+        self.duplicates.forget(frame, key)
         if receipt is None or peer not in self._state.membership:  # this node stands in for a publisher that is gone
             peer, receipt, frame = self._state.node_id, Receipt(1), replace(frame, hops=0)
-        activation = self._activations.get(key)
         if activation is None:
             self._locations.forget(key)
             self.routes.forward(frame, self._origin(peer, receipt, frame))
@@ -345,11 +373,11 @@ class Arrivals:
         origin = self._origin(peer, receipt, frame)
         here: list[AgentKey] = []
         for key in frame.recipients:
-            if self.repeats.is_copy(frame, key, origin):
-                if origin is None and frame.token is not None and not self.repeats.is_running(frame, key):
+            if self.duplicates.is_copy(frame, key, origin):
+                if origin is None and frame.token is not None and not self.duplicates.is_running(frame, key):
                     self._state.effects.append(EventFinished(replace(frame, recipients=[key])))
                 continue
-            place = self.place(key, call=False, now_s=now_s)
+            place = self._place_event(key, frame.type_name, peer, frame.cause, now_s)
             if self._refuses_events and self._activations.get(key) is not None:
                 place = HOLD
             is_here = place == self._state.node_id
@@ -359,7 +387,7 @@ class Arrivals:
             elif is_here:
                 here.append(key)
                 self._admit(key)
-                self.repeats.started(receipt, frame, key)
+                self.duplicates.started(receipt, frame, key)
             elif isinstance(place, Hold):
                 self._hold_event(peer, receipt, replace(frame, recipients=[key]), now_s)
             else:
@@ -416,11 +444,13 @@ class Arrivals:
                     self.redirect(activation, home)
 
     def release(self, activation: ActivationEntry) -> None:
-        """Serve the held messages of an agent that is active here."""
+        """Serve those held messages of a local agent that it admits now."""
         self._locations.learn(activation.key, self._state.node_id)
         for held in self._activations.take_held(activation):
             if isinstance(held.frame, f.Event):
                 self._deliver(held.peer, held.receipt, held.frame, held.since_s)
+            elif self._place_call(activation.key, held.frame, self._now_s) is HOLD:
+                self._activations.hold(activation, held)
             else:
                 self._serve_held(held, held.frame)
 
@@ -429,7 +459,7 @@ class Arrivals:
         if timeout_ms is not None:
             timeout_ms = max(timeout_ms - int((self._now_s - held.since_s) * 1_000), 0)
             frame = replace(frame, timeout_ms=timeout_ms)
-        self._serve(held.peer, frame, frame.agent)
+        self._serve(held.peer, frame, self._now_s)
 
     def redirect(self, activation: ActivationEntry, to: NodeId | None) -> None:
         """Remove the agent, and redirect its held messages to that node."""
@@ -442,6 +472,8 @@ class Arrivals:
             self._locations.forget(key)
         else:
             self._locations.learn(key, to)
+            if self._directory.home(key) == self._state.node_id:
+                self._claims.handed_over(key, to)
             if held:
                 self._disclaim(key, to)
             senders = {message.peer: None for message in held if isinstance(message.frame, f.Event)}
@@ -462,41 +494,42 @@ class Arrivals:
         key = frame.agent
         activation = self._activations.get(key)
         record = self._state.membership.own
-        if (
-            activation is not None and activation.state is not ActivationState.AWAITED
-        ):  # the sender's activation ends with this
-            self._moves.stays(activation, peer)
+        if activation is not None and activation.state is not ActivationState.AWAITED:
+            self._migrations.stays(activation, peer)  # the sender's activation ends with this response
             self._respond(peer, f.Error(frame.call_id, f.ErrorCode.MOVED, "", "", self._state.node_id))
             return
         is_host = agent_type_of(key) in record.types and record.phase is Phase.ACTIVE
-        if not is_host or self._directory.home(key) != self._state.node_id:  # the sender retries
+        home = self._directory.home(key)
+        if not is_host or (
+            home != self._state.node_id and (home != peer or frame.requires is None)
+        ):  # the sender retries
             self._refuse(peer, frame.call_id, key, None)
             return
         if activation is None:
             activation = self._activations.add(key, ActivationState.ARRIVING)
         else:
             activation.become(ActivationState.ARRIVING)
+        activation.is_new, activation.claimed_at = False, peer if home == peer else None
         self._claims.arrives(activation, peer)
         self._locations.learn(key, self._state.node_id)
         self._serving[peer, frame.call_id] = key
-        self._adopting[peer, frame.call_id] = None
+        self._adopting[peer, frame.call_id] = frame.requires
         self._state.effects.append(Incoming(peer, None, frame))
 
-    def _arrived(self, key: AgentKey) -> None:
+    def _arrived(self, key: AgentKey, peer: NodeId, requires: f.Requirement | None) -> None:
         """The handoff has ended. If the state could not be loaded, the agent starts fresh."""
         activation = self._activations.get(key)
         if activation is None:
             return
         activation.become(ACTIVE)
-        self.release(activation)
-        self._moves.arrived(activation)
+        self._migrations.arrived(activation, peer, requires)
 
     # -- timers and resets -------------------------------------------------------------------------------------
 
     def tick(self, now_s: float) -> None:
         """Advance the clock of held calls and of deduplication."""
         self._now_s = now_s
-        self.repeats.tick(now_s)
+        self.duplicates.tick(now_s)
 
     def link_lost(self, peer: NodeId) -> None:
         """Drop the peer's held calls; also its held events if it is still a member, since it sends them again."""

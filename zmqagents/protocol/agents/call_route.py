@@ -16,7 +16,7 @@ from zmqagents.protocol.agents.claims import BUSY_S
 from zmqagents.protocol.agents.router import AgentRouter
 from zmqagents.protocol.effects import Fate
 from zmqagents.protocol.members.directory import PolicyConflict
-from zmqagents.protocol.wire.frames import Error, ErrorCode, Reply
+from zmqagents.protocol.wire.frames import Cause, Error, ErrorCode, Reply
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId, agent_type_of, is_node_id
 
 MAX_HOPS = 4  # redirections without a pause (SPEC.md section 8.2)
@@ -52,15 +52,28 @@ class CallRoute:
         "_pauses",
         "_refused",
         "_router",
+        "cause",
         "chain",
         "deadline_s",
         "hops",
         "key",
+        "type_name",
     )
 
     def __init__(
-        self, router: AgentRouter, key: AgentKey, chain: ChainId | None, deadline_s: float | None, patience_s: float
+        self,
+        router: AgentRouter,
+        key: AgentKey,
+        chain: ChainId | None,
+        deadline_s: float | None,
+        patience_s: float,
+        *,
+        type_name: str = "",
+        cause: Cause | None = None,
     ) -> None:
+        """``type_name`` is the class of the message, by which the call is routed; empty for an operation."""
+        self.type_name = type_name
+        self.cause = cause
         self._router = router
         self.key = key
         self.chain = chain
@@ -85,8 +98,8 @@ class CallRoute:
     def next(self, now_s: float, *, enter: bool = True) -> Step:
         """The node to which to send the call now.
 
-        If that is this node, the agent has accepted the call: handle it, and call ``AgentRouter.left`` when the handler has
-        ended. Without ``enter`` the node is only looked up.
+        If that is this node, the agent has admitted the call: handle it, then call ``AgentRouter.left`` and ``ended``.
+        Without ``enter`` the node is only looked up.
         """
         router = self._router
         if isinstance(router.state.directory.policy(agent_type_of(self.key)), PolicyConflict):
@@ -95,7 +108,7 @@ class CallRoute:
             self._pauses = False
             return self._wait(now_s, now_s + RETRY_S)
         while (target := self._target(now_s)) == router.state.node_id and enter:
-            place = router.arrivals.enter(self.key, now_s, self.chain)
+            place = router.arrivals.enter(self.key, self, now_s)
             if isinstance(place, Hold):
                 return End.LATE if self.is_late(now_s) else Wait(self.deadline_s)
             if place == target:
@@ -109,7 +122,7 @@ class CallRoute:
 
     def _target(self, now_s: float) -> NodeId | None:
         locations = self._router.locations
-        target = locations.target(self.key)
+        target = locations.target(self.key, self.type_name)
         if target is None and self.chain is not None:
             target = locations.leaving_host(self.key)
         if self._refused is not None and self._refused[1] <= now_s:
@@ -131,6 +144,10 @@ class CallRoute:
         return End.NO_HOST
 
     # -- outcomes ------------------------------------------------------------------------------------------------
+
+    def ended(self, *, handed_back: bool = False) -> None:
+        """The local handler has ended; with ``handed_back`` it never started, and ``next`` follows."""
+        self._router.migrations.call_ended(self.key, self, handed_back=handed_back)
 
     def should_retry(self, node_id: NodeId, outcome: Reply | Error | Fate, now_s: float) -> bool:
         """Whether to retry with ``next``: the node has certainly not executed the call."""

@@ -74,7 +74,7 @@ class Claims:
         self,
         state: NodeState,
         activations: ActivationDirectory,
-        moves: MigrationManager,
+        migrations: MigrationManager,
         send: SendFrame,
         census_ended: Callable[[str], None],
         has_strangers: Callable[[], bool],
@@ -82,7 +82,7 @@ class Claims:
         self._state = state
         self._directory = state.directory
         self._activations = activations
-        self._moves = moves
+        self._migrations = migrations
         self._send = send
         self._census_ended = census_ended
         self._has_strangers = has_strangers
@@ -114,6 +114,11 @@ class Claims:
         known = {self._entries.pop(activation.key, peer), *self._contested.pop(activation.key, ())}
         for other in sorted(known - {peer, self._state.node_id}):
             self._resolve_duplicate(activation, other)
+
+    def handed_over(self, key: AgentKey, node_id: NodeId) -> None:
+        """This node is the agent's home, and has sent it to another host, which need not claim it."""
+        if node_id in self._state.membership and node_id != self._state.node_id:
+            self._entries.setdefault(key, node_id)
 
     def node_gone(self, node_id: NodeId) -> None:
         """A member left or seems dead: drop its claims. If it comes back, it is asked again."""
@@ -410,7 +415,7 @@ class Claims:
         """The peer has a duplicate of a local agent: ours ends if the peer's id is lower."""
         activation = self._activations.get(frame.agent)
         if activation is not None and activation.is_claimed(peer) and peer < self._state.node_id:
-            self._moves.evict(activation, peer)
+            self._migrations.evict(activation, peer)
 
     def disclaimed(self, peer: NodeId, frame: f.Disclaim) -> None:
         """The peer does not have the agent."""
@@ -442,7 +447,7 @@ class Claims:
                 self._state.wake_by(0.0)
                 return
             del self.stale[agent_type]
-            self._moves.displaced(agent_type)
+            self._migrations.displaced(agent_type)
 
 
 _DONE = object()

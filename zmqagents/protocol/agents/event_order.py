@@ -91,7 +91,7 @@ class EventOrder:
         self._send = send
         self._here = here
         self._finished = finished
-        self.ways: dict[_Flow, _Route] = {}
+        self.flows: dict[_Flow, _Route] = {}
         """The flows that have unfinished or queued events."""
         self.waiting = 0
         """The number of queued events, counted once per recipient."""
@@ -107,7 +107,7 @@ class EventOrder:
 
     def is_free(self, key: AgentKey, origin: Origin | None = None) -> bool:
         """Whether an event for a local agent may be delivered now: no earlier one is in transit to another node."""
-        return _flow(key, origin) not in self.ways
+        return _flow(key, origin) not in self.flows
 
     def follow(self, event: Event, origin: Origin | None) -> None:
         """Send an event for a local agent after the earlier ones of its flow, which were forwarded."""
@@ -121,10 +121,10 @@ class EventOrder:
         if onward is None:
             return
         flow = _flow(event.recipients[0], origin)
-        if origin is None or origin.hops < FREE_HOPS or flow in self.ways or self._flushing:
+        if origin is None or origin.hops < FREE_HOPS or flow in self.flows or self._flushing:
             self.send(onward, origin)
             return
-        route = self.ways[flow] = _Route(self._state.node_id)
+        route = self.flows[flow] = _Route(self._state.node_id)
         self._paused_until_s[flow] = self._now_s + PAUSE_S * (1 + 2 ** (origin.hops - FREE_HOPS))  # plus a tick's age
         self._enqueue(route, onward, origin)
 
@@ -132,13 +132,13 @@ class EventOrder:
         for flow in [flow for flow, until_s in self._paused_until_s.items() if until_s <= now_s]:
             del self._paused_until_s[flow]
             self._locations.forget(flow[0])
-            self._send_all(self.ways.pop(flow).waiting or deque())
+            self._send_all(self.flows.pop(flow).waiting or deque())
 
     def flush(self) -> None:
         """This node is about to leave: from now on events follow earlier ones instead of waiting for them."""
         self._flushing = True
         self._resume(math.inf)
-        for route in list(self.ways.values()):
+        for route in list(self.flows.values()):
             if route.waiting and route.node_id != NOWHERE:
                 waiting, route.waiting = route.waiting, None
                 self._send_all(waiting)
@@ -151,7 +151,7 @@ class EventOrder:
 
     def _follow_or_queue(self, event: Event, origin: Origin | None) -> None:
         """Send an event for one agent along its flow's route, or queue it until that route is free."""
-        route = self.ways[_flow(event.recipients[0], origin)]
+        route = self.flows[_flow(event.recipients[0], origin)]
         follows = (self._flushing or (origin is not None and origin.hops > 0)) and not route.waiting
         node_id = route.node_id
         if self._flushing and node_id in self._state.directory.leaving:  # it may accept no more, and can't notify us
@@ -178,9 +178,9 @@ class EventOrder:
         """
         if self._activations.get(key) is not None or self._state.directory.leaving:
             return False
-        route = self.ways.get(key)
+        route = self.flows.get(key)
         if route is None:
-            route = self.ways[key] = _Route(node_id)
+            route = self.flows[key] = _Route(node_id)
         elif route.waiting or route.node_id != node_id:
             return False
         route.unfinished += 1
@@ -191,8 +191,8 @@ class EventOrder:
         groups: dict[NodeId, list[AgentKey]] = {}
         homeless: list[AgentKey] = []
         for key in event.recipients:
-            node_id = self._target(key)
-            route = self.ways.get(_flow(key, origin))
+            node_id = self._target(key, event.type_name)
+            route = self.flows.get(_flow(key, origin))
             if route is not None and (route.waiting or route.node_id != node_id):
                 self._follow_or_queue(replace(event, recipients=[key]), origin)
             elif node_id is None:
@@ -214,9 +214,10 @@ class EventOrder:
         for key in homeless:
             self._wait_for_host(replace(event, recipients=[key]), origin)
 
-    def _target(self, key: AgentKey) -> NodeId | None:
+    def _target(self, key: AgentKey, type_name: str = "") -> NodeId | None:
         """Where an event for the agent goes. Earlier ones may be held here, whatever the cache has learned since."""
-        return self._state.node_id if self._activations.get(key) is not None else self._locations.event_target(key)
+        is_here = self._activations.get(key) is not None
+        return self._state.node_id if is_here else self._locations.event_target(key, type_name)
 
     # -- without a host ----------------------------------------------------------------------------------------
 
@@ -226,7 +227,7 @@ class EventOrder:
             self.dead_letter(event, origin, _NO_HOST, may_wait=True)
             return
         flow = _flow(event.recipients[0], origin)
-        route = self.ways[flow] = _Route(NOWHERE)
+        route = self.flows[flow] = _Route(NOWHERE)
         self._homeless_flows[flow] = None
         self._enqueue(route, event, origin)
 
@@ -253,7 +254,7 @@ class EventOrder:
             self._expire(flow, math.inf, reason)
         state = self._state
         unsent: list[Sent | _Queued] = [sent for peer in state.peers.values() for sent in peer.outbox.take_kept()]
-        unsent += (waiting for route in self.ways.values() for waiting in route.waiting or ())
+        unsent += (waiting for route in self.flows.values() for waiting in route.waiting or ())
         for one in unsent:
             if one.origin is None or one.origin.peer not in state.membership:
                 state.effects.append(EventDead(one.event, reason, may_wait=True))
@@ -261,14 +262,14 @@ class EventOrder:
     def _take_homeless(self, flow: _Flow) -> deque[_Queued]:
         """Remove and return the flow's events that wait for a host, in order."""
         del self._homeless_flows[flow]
-        waiting = self.ways.pop(flow).waiting or deque()
+        waiting = self.flows.pop(flow).waiting or deque()
         for event, _, _ in waiting:
             self.homeless.remove(weight_of_event(event))
         return waiting
 
     def _expire(self, flow: _Flow, since_s: float, reason: str) -> None:
         """Dead-letter the flow's events that have waited for a host since ``since_s`` or earlier."""
-        waiting = self.ways[flow].waiting
+        waiting = self.flows[flow].waiting
         while waiting and waiting[0].since_s <= since_s:
             event, origin, _ = waiting.popleft()
             self.waiting -= 1
@@ -283,9 +284,9 @@ class EventOrder:
         self.forwarded += origin is not None
         for key in event.recipients:
             flow = _flow(key, origin)
-            route = self.ways.get(flow)
+            route = self.flows.get(flow)
             if route is None:
-                route = self.ways[flow] = _Route(node_id)
+                route = self.flows[flow] = _Route(node_id)
             route.unfinished += 1
 
     def dead_letter(self, event: Event, origin: Origin | None, reason: str, *, may_wait: bool = False) -> None:
@@ -300,12 +301,12 @@ class EventOrder:
             origin = sent.origin
             for key in sent.event.recipients:
                 flow = key if origin is None else _flow(key, origin)
-                route = self.ways.get(flow)
+                route = self.flows.get(flow)
                 if route is None:
                     continue
                 route.unfinished -= 1
                 if not route.unfinished:
-                    del self.ways[flow]
+                    del self.flows[flow]
                     if route.waiting:
                         self._send_all(route.waiting)
             if origin is not None:
@@ -321,9 +322,9 @@ class EventOrder:
 
     def node_lost(self, node_id: NodeId, unfinished: list[Sent]) -> None:
         """A link was reset: route its unfinished events again, in order, followed by the queued ones."""
-        ended = {flow: route for flow, route in self.ways.items() if route.node_id == node_id}
+        ended = {flow: route for flow, route in self.flows.items() if route.node_id == node_id}
         for flow in ended:
-            del self.ways[flow]
+            del self.flows[flow]
         self.forwarded -= sum(sent.origin is not None for sent in unfinished)
         for sent in unfinished:
             self._send_again(sent)

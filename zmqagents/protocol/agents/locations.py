@@ -40,27 +40,30 @@ class LocationCache:
         self.version = 0
         """Incremented whenever an earlier result of ``known`` becomes invalid."""
 
-    def target(self, key: AgentKey) -> NodeId | None:
-        """The node to which to send a message for the agent, perhaps this one; None if nobody hosts its type."""
-        return self._known.get(key) or self._find(key)
+    def target(self, key: AgentKey, type_name: str = "") -> NodeId | None:
+        """The node to which to send a message for the agent, perhaps this one; None if nobody hosts its type.
 
-    def event_target(self, key: AgentKey) -> NodeId | None:
+        The message's class matters only under a keyless policy. Otherwise the agent's host migrates it if necessary.
+        """
+        return self._known.get(key) or self._find(key, type_name)
+
+    def event_target(self, key: AgentKey, type_name: str = "") -> NodeId | None:
         """As ``target``, for an event; also None if the only node that can have the agent is leaving.
 
         New events then wait for the next host, so that the leaving node can finish. If this node is leaving itself, it
         still sends them there.
         """
-        node_id = self.target(key)
+        node_id = self.target(key, type_name)
         leaving = self._directory.leaving
         if node_id in leaving and self._state.node_id not in leaving and self._directory.home(key) is None:
             return None
         return node_id
 
-    def _find(self, key: AgentKey) -> NodeId | None:
+    def _find(self, key: AgentKey, type_name: str) -> NodeId | None:
         agent_type = agent_type_of(key)
         policy = self._directory.policy(agent_type)
         if isinstance(policy, Policy) and not policy.keyed and self._directory.pinned_at(key) is None:
-            return self.balanced(agent_type, policy)
+            return self.balanced(agent_type, policy, type_name)
         own = self._state.node_id
         if self._activations.get(key) is not None:
             node: NodeId | None = own
@@ -80,11 +83,12 @@ class LocationCache:
         pinned_at = [record.node_id for record in records if record is not None and key in record.pinned]
         return min(pinned_at) if pinned_at else self._directory.last_home(key)
 
-    def balanced(self, agent_type: str, policy: Policy) -> NodeId | None:
-        """Choose a host for one message, under a keyless policy."""
+    def balanced(self, agent_type: str, policy: Policy, type_name: str) -> NodeId | None:
+        """Choose a host for one message of that class, under a keyless policy."""
         own = self._state.node_id
-        hosts = self._reachable(self._directory.hosts(agent_type))
-        found = self._balancer.choose(policy, agent_type, hosts, own, self._load_of, self._random)
+        hosts = self._reachable(self._directory.hosts_handling(agent_type, type_name))
+        group = f"{agent_type}/{type_name}" if agent_type in self._directory.mixed else agent_type
+        found = self._balancer.choose(policy, group, hosts, own, self._load_of, self._random)
         if found is None and self._state.membership.own.phase is Phase.LEAVING:
             return own if agent_type in self._state.membership.own.types else None
         return found

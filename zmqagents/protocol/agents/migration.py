@@ -1,9 +1,17 @@
-"""Migration of agents (SPEC.md section 8.6): when the node leaves, on a rebalance, or to end a duplicate activation.
+"""Migration of agents (SPEC.md sections 8.6 and 8.10).
 
-An agent drains first: running handlers finish, new messages are held. Two guarantees conflict here. A message that a
-running handler waits for must get in, or both would deadlock; but a steady stream of messages must not keep the agent
-here for ever. So calls of a chain that has a handler running on the agent are always served; and as a handler may also
-wait in ways that no chain shows, the agent is open to everything now and then, and closed for longer each time.
+An agent migrates when its node leaves, on a rebalance, to end a duplicate activation, or because this host can't handle
+one of its messages or load its state. It always goes to its home first. If that can't meet the *requirement* either,
+it passes the state on without loading it. So the home knows where the agent is at every moment. With a direct handoff,
+the old host's DISCLAIM could reach the home before the new host's CLAIM, and the home would activate a duplicate.
+
+An agent drains first: running handlers finish, and new messages are held. But a message that a running handler waits
+for must be admitted, or both would deadlock, and callers should not wait for somebody else's slow handler. Neither may
+keep the agent here for ever. So a draining agent admits
+
+- calls of a chain that has a handler running on it;
+- other calls while a slow handler runs anyway, until one of their class proves slow itself;
+- everything during a periodic window, since a handler may wait in ways that no chain shows. The intervals double.
 
 At most AT_ONCE agents are packed and sent at a time; the others keep working until their turn.
 """
@@ -11,250 +19,428 @@ At most AT_ONCE agents are packed and sent at a time; the others keep working un
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
 
-from zmqagents.protocol.agents.activations import SCAN_BATCH, ActivationDirectory, ActivationEntry, ActivationState
+from zmqagents.protocol.agents.activations import (
+    ACTIVE,
+    DRAINING,
+    SCAN_BATCH,
+    ActivationDirectory,
+    ActivationEntry,
+    ActivationState,
+)
 from zmqagents.protocol.agents.call_chains import Chains
 from zmqagents.protocol.effects import Evicted, Fate, Pack
 from zmqagents.protocol.link.calls import Adoption, window_of
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
-from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId, is_node_id
+from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId, agent_type_of, is_node_id
 
-PATIENCE_S = 1.0
+PATIENCE_S = 1.0  # a handler that runs longer is slow; also the length of the first window
 RETRY_S = 0.25  # after a refusal by the new home, which may not know yet that it is the home
-_AGAIN = frozenset({f.ErrorCode.UNDELIVERABLE, f.ErrorCode.CANCELLED})  # CANCELLED: the new home is leaving, too
-AT_ONCE = 256  # agents packed at the same time: enough to hide the round trip, and little work per turn
+_RETRIED = frozenset({f.ErrorCode.UNDELIVERABLE, f.ErrorCode.CANCELLED})  # CANCELLED: the new home is leaving, too
+AT_ONCE = 256  # agents packed at the same time: enough to hide the round trip, and little work per loop iteration
+MAX_ORDERED_S = 600.0  # then messages overtake an event that needs another host: a handler may be waiting for them
+MAX_CLASSES = 256  # remembered as slow for one agent; callers choose the names
 
 
 @dataclass(slots=True)
-class _Move:
-    """One agent's migration. While it drains, it is open to calls, then closed, then open to everything, and so on."""
+class _Migration:
+    """One agent's migration."""
 
     winner: NodeId | None
-    """The node of the duplicate that survives; None if the agent moves to its home, with its state."""
-    turn_s: float
-    """When it is next closed or opened."""
+    """The node of the duplicate that survives; None if the agent migrates with its state."""
+    started_s: float
+    toggle_at_s: float
+    """When the window next closes or opens."""
     closed_s: float = 2 * PATIENCE_S
-    """How long it is closed next time; it is then open for half as long."""
+    """How long the window is closed next time; it is then open for half as long."""
     calls: bool = True
-    """Whether it accepts all calls now."""
+    """Whether the window is open to calls."""
     events: bool = False
-    """Whether it accepts events now."""
+    """Whether the window is open to events."""
+    recent: dict[Hashable, tuple[str, float]] = field(default_factory=dict)
+    """Running calls that were admitted less than PATIENCE_S ago, with their class and start, oldest first."""
+    slow: set[str] = field(default_factory=set)
+    """Classes of calls that are admitted only during a window."""
+    handed_back: set[str] = field(default_factory=set)
+    """Classes of calls that the application has refused to start, and would refuse again."""
+    has_deferred: bool = False
+    """Whether a call is held only because no slow handler was running."""
+    requires: f.Requirement | None = None
+    newer_than: NodeId | None = None
+    """The next host's release must be newer than this node's."""
+    is_unloadable: bool = False
+    """Whether the state's version is too high for this host, so that no handler can run."""
     state: bytes | None = None
     packed: bool = False
     retry_s: float | None = None
 
 
 class MigrationManager:
-    """The migrations from one node. ``adopt`` sends an ADOPT call; False if the node is no longer a member."""
+    """The migrations from one node."""
 
     def __init__(
         self,
         state: NodeState,
         activations: ActivationDirectory,
         chains: Chains,
-        adopt: Callable[[NodeId, AgentKey, bytes, Adoption], bool],
+        adopt: Callable[[Adoption, bytes, f.Requirement | None], bool],
         release: Callable[[ActivationEntry], None],
         redirect: Callable[[ActivationEntry, NodeId | None], None],
     ) -> None:
-        """``release`` serves the held messages of an agent that is open to everything again.
+        """``adopt`` sends an ADOPT call; False if the node is no longer a member.
 
-        ``redirect`` removes an agent and redirects its held messages to the node; None if nobody hosts the type.
+        ``release`` serves those held messages of an agent that it admits now. ``redirect`` removes an agent and
+        redirects its held messages to the node; None if nobody hosts the type.
         """
         self._state = state
+        self._directory = state.directory
         self._activations = activations
         self.chains = chains
         self._adopt = adopt
         self._release = release
         self._redirect = redirect
-        self._moves: dict[AgentKey, _Move] = {}
+        self._migrations: dict[AgentKey, _Migration] = {}
         self._queue: deque[ActivationEntry] = deque()
-        """Agents to move, if another node can take them."""
+        """Agents to migrate, if another node can take them."""
         self._drained: deque[ActivationEntry] = deque()
         """Agents whose handlers have ended; they are packed first."""
         self._packed = 0
         self.state_bytes = 0
-        """Total size of the saved states that are not handed over yet."""
+        """Total size of the saved states whose handoff is pending."""
         self.gone = 0
         """Number of agents that have left this node so far."""
         self._leaving = False
         self._now_s = 0.0
         """The time of the last tick, which is accurate enough here."""
 
-    # -- what starts a move ------------------------------------------------------------------------------------
+    @property
+    def under_way(self) -> bool:
+        """Whether any agent is migrating or queued to migrate."""
+        return bool(self._migrations or self._queue)
+
+    @property
+    def keys(self) -> list[AgentKey]:
+        """The agents that are migrating or queued to migrate."""
+        return [*self._migrations, *(activation.key for activation in self._queue)]
+
+    # -- what starts a migration -------------------------------------------------------------------------------
 
     def leave(self) -> None:
-        """This node leaves: move every agent."""
+        """This node is leaving: migrate every agent."""
         self._leaving = True
         self._queue.extend(self._activations)
         self._start_next()
 
-    def _has_elsewhere(self, activation: ActivationEntry) -> bool:
-        """Whether the agent's home is another node."""
-        home = self._state.directory.home(activation.key)
-        return home is not None and home != self._state.node_id
-
-    @property
-    def under_way(self) -> bool:
-        """Whether any agent is moving or due to move."""
-        return bool(self._moves or self._queue)
-
-    @property
-    def keys(self) -> list[AgentKey]:
-        """The agents that are moving or due to move."""
-        return [*self._moves, *(activation.key for activation in self._queue)]
-
     def displaced(self, agent_type: str) -> None:
-        """The type's homes have changed: its agents follow if the policy is to rebalance, or if this node leaves."""
-        if not self._leaving and self._state.directory.policy(agent_type) is not Policy.REBALANCE:
-            return
-        self._queue.extend(self._activations.of_type(agent_type))
-        self._start_next()
+        """The type's hosts have changed: its agents follow their homes on a rebalance, or if this node is leaving."""
+        for key, migration in list(self._migrations.items()):
+            activation = self._activations.get(key)
+            if activation is None or not activation.running or migration.requires is None or self._yields(migration):
+                continue
+            if self._destination(key, migration) is None:  # its messages need not wait for a host that is gone
+                self._cancel(activation)
+        if self._leaving or self._directory.policy(agent_type) is Policy.REBALANCE:
+            self._queue.extend(self._activations.of_type(agent_type))
+            self._start_next()
 
     def evict(self, activation: ActivationEntry, winner: NodeId) -> None:
         """A duplicate on the node ``winner`` survives: the local activation drains, and its held messages go there.
 
         One whose state is still being loaded ignores this: its home repeats it.
         """
-        move = self._moves.get(activation.key)
-        if move is not None:
-            move.winner = winner
-            if activation.state is ActivationState.PACKED and move.packed:
+        migration = self._migrations.get(activation.key)
+        if migration is not None:
+            migration.winner = winner
+            if activation.state is ActivationState.PACKED and migration.packed:
                 self._gone(activation, winner)
-        elif activation.state is ActivationState.ACTIVE:
+        elif activation.state is ACTIVE:
             self._start(activation, winner)
 
     def stays(self, activation: ActivationEntry, peer: NodeId) -> None:
-        """The peer's duplicate ends after all, so the agent need not give way to it."""
-        move = self._moves.get(activation.key)
-        if move is not None and move.winner == peer:
-            move.winner = None
+        """The peer's duplicate ends after all, so the agent need not yield to it."""
+        migration = self._migrations.get(activation.key)
+        if migration is not None and migration.winner == peer:
+            migration.winner = None
 
-    def arrived(self, activation: ActivationEntry) -> None:
-        """The agent's state has been loaded: move it on if this node leaves."""
+    def arrived(self, activation: ActivationEntry, peer: NodeId, requires: f.Requirement | None) -> None:
+        """The peer has handed the agent over: pass it on if another host is required, or serve its held messages."""
+        key = activation.key
+        if requires is not None and self._directory.home(key) == self._state.node_id:
+            newer_than = None if peer in self._directory.leaving else peer
+            if self._next_hop(key, requires, newer_than) is not None:
+                self._require(activation, requires, newer_than)
+                return
+        self._release(activation)
         if self._leaving:
             self._queue.append(activation)
             self._start_next()
 
+    def require_state_version(self, key: AgentKey, version: int) -> bool:
+        """The agent's state has a version that this host can't load: migrate it to a host that can.
+
+        Returns whether there is one. The messages that were admitted must then be handed back.
+        """
+        activation, requires = self._activations.get(key), f.Requirement("", version)
+        if activation is None or (activation.state is not ACTIVE and key not in self._migrations):
+            return False
+        if self._next_hop(key, requires, None) is None:
+            return False
+        self._require(activation, requires, None).is_unloadable = True
+        return True
+
+    def _needs_other_host(self, activation: ActivationEntry, type_name: str) -> bool:
+        """Whether the message has to wait for a host that handles its class. If so, the agent migrates there."""
+        own, agent_type = self._state.membership.own, agent_type_of(activation.key)
+        hosted = own.types.get(agent_type) if agent_type in self._directory.mixed else None
+        if hosted is None or hosted.release is None or hosted.handles(type_name):
+            return False
+        is_free = activation.is_new or self._leaving  # it has not run here, or can't stay: any release will do
+        if not is_free and (activation.is_stuck or not hosted.release.movable):
+            return False
+        requires, newer_than = f.Requirement(type_name, hosted.release.state_version), None if is_free else own.node_id
+        if self._next_hop(activation.key, requires, newer_than) is None:
+            return False
+        migration = self._migrations.get(activation.key)
+        if migration is None or migration.requires is None:
+            self._require(activation, requires, newer_than)
+        return True
+
+    def _require(self, activation: ActivationEntry, requires: f.Requirement, newer_than: NodeId | None) -> _Migration:
+        migration = self._migrations.get(activation.key) or self._start(activation, None)
+        migration.requires, migration.newer_than = requires, newer_than
+        return migration
+
+    def _next_hop(self, key: AgentKey, requires: f.Requirement, newer_than: NodeId | None) -> NodeId | None:
+        """Where to send the agent for it to reach a host that meets the requirement; None if it stays."""
+        own, home = self._state.node_id, self._directory.home(key)
+        host = self._directory.host_for(key, requires, newer_than)
+        if host is None or host == own or home is None:
+            return None
+        if home == own:
+            return host
+        hosted = self._directory.hosts(agent_type_of(key)).get(home)
+        return None if hosted is None or hosted.release is None else home  # any other home would keep the agent
+
+    def _destination(self, key: AgentKey, migration: _Migration) -> NodeId | None:
+        """The node to which to send the agent now; None if it stays."""
+        if migration.requires is not None:
+            next_hop = self._next_hop(key, migration.requires, migration.newer_than)
+            if next_hop is not None or not self._leaving:
+                return next_hop
+        home = self._directory.home(key)
+        return None if home == self._state.node_id else home
+
+    def _should_go_home(self, key: AgentKey) -> bool:
+        """Whether the agent's home is another node. A rebalance never returns an agent to an older release."""
+        own, home = self._state.node_id, self._directory.home(key)
+        if home is None or home == own:
+            return False
+        return self._leaving or not self._directory.is_older(agent_type_of(key), home, than=own)
+
     def _start_next(self) -> None:
-        """Start the next moves: idle agents are packed, busy ones drain."""
+        """Start the next migrations: idle agents are packed, busy ones drain."""
         for _ in range(SCAN_BATCH):
             if self._packed >= AT_ONCE or not (self._drained or self._queue):
                 return
             activation = (self._drained or self._queue).popleft()
             if self._activations.get(activation.key) is not activation:
                 continue
-            if activation.state is ActivationState.DRAINING:
+            if activation.state is DRAINING:
                 self.handler_ended(activation)
-            elif activation.state is ActivationState.ACTIVE and self._has_elsewhere(activation):
+            elif activation.state is ACTIVE and self._should_go_home(activation.key):
                 self._start(activation, None)
         self._state.wake_by(self._now_s)
 
-    def _start(self, activation: ActivationEntry, winner: NodeId | None) -> None:
-        activation.become(ActivationState.DRAINING)
-        move = self._moves[activation.key] = _Move(winner, self._now_s + PATIENCE_S)
-        self._state.wake_by(move.turn_s)
+    def _start(self, activation: ActivationEntry, winner: NodeId | None) -> _Migration:
+        activation.become(DRAINING)
+        migration = self._migrations[activation.key] = _Migration(winner, self._now_s, self._now_s + PATIENCE_S)
+        self._state.wake_by(migration.toggle_at_s)
         self.handler_ended(activation)
+        return migration
 
-    # -- its steps ---------------------------------------------------------------------------------------------
+    # -- admission ---------------------------------------------------------------------------------------------
 
-    def is_open(self, activation: ActivationEntry, *, call: bool, chain: ChainId | None) -> bool:
-        """Whether the agent is draining but still accepts such a message; ``chain`` is the chain of a call."""
-        if activation.state is not ActivationState.DRAINING or not activation.running:
+    def admits_call(
+        self, activation: ActivationEntry, type_name: str, chain: ChainId | None, cause: f.Cause | None
+    ) -> bool:
+        """Whether a call may start now; otherwise it must be held. This may start a migration."""
+        key = activation.key
+        if activation.state is ACTIVE:
+            return self.chains.is_at(key, chain) or not self._needs_other_host(activation, type_name)
+        migration = self._draining(activation)
+        if migration is None:
             return False
-        move = self._moves[activation.key]
-        return (move.calls if call else move.events) or self.chains.is_at(activation.key, chain)
+        if self.chains.is_at(key, chain):
+            return True
+        if self._needs_other_host(activation, type_name) or type_name in migration.handed_back:
+            return False
+        if self._keeps_order(migration) and self._activations.holds_cause(key, cause):
+            return False
+        if migration.calls or type_name in migration.slow:
+            return migration.calls
+        is_busy = activation.running > len(migration.recent)
+        migration.has_deferred |= not is_busy
+        return is_busy
 
-    def _turn(self, activation: ActivationEntry, move: _Move) -> None:
-        """Close a draining agent, or open it again."""
-        if move.calls:
-            move.calls = move.events = False
-            move.turn_s = self._now_s + move.closed_s
-        else:
-            move.calls = move.events = True
-            move.turn_s = self._now_s + move.closed_s / 2
-            move.closed_s *= 2
+    def admits_event(self, activation: ActivationEntry, type_name: str, peer: NodeId, cause: f.Cause | None) -> bool:
+        """As ``admits_call``, for an event whose previous hop is ``peer``."""
+        if activation.state is ACTIVE:
+            return not self._needs_other_host(activation, type_name)
+        migration, held = self._draining(activation), self._activations
+        if migration is None or self._needs_other_host(activation, type_name) or not migration.events:
+            return False
+        is_behind = held.holds_event(activation.key, peer) or held.holds_cause(activation.key, cause)
+        return not (is_behind and self._keeps_order(migration))
+
+    def _draining(self, activation: ActivationEntry) -> _Migration | None:
+        """The migration of an agent that still runs handlers, and could start more."""
+        migration = self._migrations[activation.key] if activation.state is DRAINING and activation.running else None
+        return None if migration is None or migration.is_unloadable else migration
+
+    def _keeps_order(self, migration: _Migration) -> bool:
+        return self._now_s < migration.started_s + MAX_ORDERED_S
+
+    def call_started(self, key: AgentKey, call: Hashable, type_name: str, now_s: float) -> None:
+        """A draining agent has admitted a call. ``call`` identifies it for ``call_ended``."""
+        self._migrations[key].recent[call] = type_name, now_s
+        self._state.wake_by(now_s + PATIENCE_S)
+
+    def call_ended(self, key: AgentKey, call: Hashable, *, handed_back: bool) -> None:
+        """A call's handler has ended; or, with ``handed_back``, the application has left it to the next host."""
+        migration, activation = self._migrations.get(key), self._activations.get(key)
+        if migration is None or activation is None or call not in migration.recent:
+            return
+        type_name, _ = migration.recent.pop(call)
+        if handed_back:
+            _remember(migration.handed_back, type_name)
+        self._release_deferred(activation, migration)
+
+    def _release_deferred(self, activation: ActivationEntry, migration: _Migration) -> None:
+        if migration.has_deferred and activation.running > len(migration.recent):
+            migration.has_deferred = False
             self._release(activation)
+
+    def _mark_slow(self, activation: ActivationEntry, migration: _Migration) -> None:
+        for call, (type_name, started_s) in list(migration.recent.items()):
+            if started_s + PATIENCE_S > self._now_s:
+                self._state.wake_by(started_s + PATIENCE_S)
+                break
+            del migration.recent[call]
+            _remember(migration.slow, type_name)
+        self._release_deferred(activation, migration)
+
+    def _toggle_window(self, activation: ActivationEntry, migration: _Migration) -> None:
+        if migration.calls:
+            migration.calls = migration.events = False
+            migration.toggle_at_s = self._now_s + migration.closed_s
+        else:
+            migration.calls = migration.events = True
+            migration.toggle_at_s = self._now_s + migration.closed_s / 2
+            migration.closed_s *= 2
+            self._release(activation)
+
+    # -- the handoff -------------------------------------------------------------------------------------------
 
     def handler_ended(self, activation: ActivationEntry) -> None:
         """A handler of the agent has ended: if it was the last one, the draining agent is packed."""
-        if activation.state is not ActivationState.DRAINING or activation.running:
+        if activation.state is not DRAINING or activation.running:
             return
         if self._packed >= AT_ONCE:
             self._drained.append(activation)
             return
-        move = self._moves[activation.key]
+        migration = self._migrations[activation.key]
         activation.become(ActivationState.PACKED)
         self._packed += 1
-        if self._gives_way(move):
-            self._gone(activation, move.winner)
+        if self._yields(migration):
+            self._gone(activation, migration.winner)
         else:
             self._state.effects.append(Pack(activation.key))
 
-    def _gives_way(self, move: _Move) -> bool:
-        """Whether the agent gives way to a duplicate on a node that is still a member."""
-        if move.winner is not None and self._state.membership.get(move.winner) is None:
-            move.winner = None
-        return move.winner is not None
+    def _yields(self, migration: _Migration) -> bool:
+        """Whether the agent yields to a duplicate on a node that is still a member."""
+        if migration.winner is not None and self._state.membership.get(migration.winner) is None:
+            migration.winner = None
+        return migration.winner is not None
 
     def packed(self, key: AgentKey, state: bytes | None) -> None:
-        """The agent's state has been saved; None if there is nothing to keep."""
+        """The agent's state has been saved; None if there is nothing to hand over."""
         activation = self._activations.get(key)
-        move = self._moves.get(key)
-        if activation is None or move is None or activation.state is not ActivationState.PACKED:
+        migration = self._migrations.get(key)
+        if activation is None or migration is None or activation.state is not ActivationState.PACKED:
             return
-        move.state = state
-        move.packed = True
+        migration.state = state
+        migration.packed = True
         self.state_bytes += len(state or b"")
-        self._send_off(activation, move)
+        self._hand_over(activation, migration)
 
-    def _send_off(self, activation: ActivationEntry, move: _Move) -> None:
-        move.retry_s = None
-        home = self._state.directory.home(activation.key)
-        if self._gives_way(move):
-            self._gone(activation, move.winner)
-        elif home is None or home == self._state.node_id:
+    def abort(self, key: AgentKey) -> bool:
+        """The agent's state can't be sent: cancel a migration for a message's class, and start no other.
+
+        Returns False if the agent has to go all the same.
+        """
+        activation, migration = self._activations.get(key), self._migrations.get(key)
+        if activation is None or migration is None or migration.requires is None:
+            return False
+        if self._leaving or migration.is_unloadable or self._yields(migration):
+            return False
+        activation.is_stuck = True
+        self._cancel(activation)
+        return True
+
+    def _hand_over(self, activation: ActivationEntry, migration: _Migration) -> None:
+        migration.retry_s = None
+        key, state = activation.key, migration.state or b""
+        to = self._destination(key, migration)
+        requires = migration.requires
+        if to is not None and requires is not None and self._next_hop(key, requires, migration.newer_than) is None:
+            requires = None
+        if self._yields(migration):
+            self._gone(activation, migration.winner)
+        elif to is None:
             self._cancel(activation)
-        elif move.state is None:
-            self._gone(activation, home)
-        elif too_large := self._state.too_large_for(home, move.state):
-            self._gone(activation, home, too_large)
-        elif self._state.pending.has_room(home, window_of(len(move.state), None)) and self._adopt(
-            home, activation.key, move.state, Adoption(activation.key, home)
+        elif migration.state is None and requires is None:
+            self._gone(activation, to)
+        elif too_large := self._state.too_large_for(to, state):
+            if not self.abort(key):
+                self._gone(activation, to, too_large)
+        elif self._state.pending.has_room(to, window_of(len(state), None)) and self._adopt(
+            Adoption(key, to), state, requires
         ):
-            activation.bound_for = home
+            activation.bound_for = to
         else:
-            self._retry_later(move)
+            self._retry_later(migration)
 
-    def _retry_later(self, move: _Move) -> None:
-        move.retry_s = self._now_s + RETRY_S
-        self._state.wake_by(move.retry_s)
+    def _retry_later(self, migration: _Migration) -> None:
+        migration.retry_s = self._now_s + RETRY_S
+        self._state.wake_by(migration.retry_s)
 
     def adoption_ended(self, adoption: Adoption, outcome: f.Reply | f.Error | Fate) -> None:
         """An ADOPT call has ended."""
         activation = self._activations.get(adoption.key)
-        move = self._moves.get(adoption.key)
-        if activation is None or move is None or activation.bound_for != adoption.to:
+        migration = self._migrations.get(adoption.key)
+        if activation is None or migration is None or activation.bound_for != adoption.to:
             return
         activation.bound_for = None
         if isinstance(outcome, f.Reply):
             self._gone(activation, adoption.to)
         elif isinstance(outcome, f.Error) and outcome.code == f.ErrorCode.MOVED:
             there = outcome.payload if is_node_id(outcome.payload) else adoption.to
-            self._gone(activation, there, "it is active there already")
-        elif isinstance(outcome, f.Error) and outcome.code not in _AGAIN:
+            self._gone(activation, there, "" if migration.state is None else "it is active there already")
+        elif isinstance(outcome, f.Error) and outcome.code not in _RETRIED:
             text = f"{outcome.exception} {outcome.text}".strip()
             self._gone(activation, adoption.to, f"its state could not be loaded there: {text}")
         else:
-            self._retry_later(move)
+            self._retry_later(migration)
 
     def _cancel(self, activation: ActivationEntry) -> None:
-        """Cancel the move: this node is the agent's home again, or there is no other."""
+        """Cancel the migration: there is no node to migrate to any more."""
         self._end(activation)
-        activation.become(ActivationState.ACTIVE)
+        activation.become(ACTIVE)
+        activation.is_new = False
         self._release(activation)
         self._start_next()
 
@@ -267,9 +453,9 @@ class MigrationManager:
         self._start_next()
 
     def _end(self, activation: ActivationEntry) -> None:
-        move = self._moves.pop(activation.key)
-        self._packed -= 1
-        self.state_bytes -= len(move.state or b"")
+        migration = self._migrations.pop(activation.key)
+        self._packed -= activation.state is ActivationState.PACKED
+        self.state_bytes -= len(migration.state or b"")
 
     # -- time --------------------------------------------------------------------------------------------------
 
@@ -277,16 +463,22 @@ class MigrationManager:
         """Take the steps that are due."""
         self._now_s = now_s
         self._start_next()
-        for key, move in list(self._moves.items()):
+        for key, migration in list(self._migrations.items()):
             activation = self._activations.get(key)
             if activation is None:
                 continue
-            if move.retry_s is not None:
-                if move.retry_s <= now_s:
-                    self._send_off(activation, move)
+            if migration.retry_s is not None:
+                if migration.retry_s <= now_s:
+                    self._hand_over(activation, migration)
                 else:
-                    self._state.wake_by(move.retry_s)
+                    self._state.wake_by(migration.retry_s)
             elif activation.running:
-                if move.turn_s <= now_s:
-                    self._turn(activation, move)
-                self._state.wake_by(move.turn_s)
+                self._mark_slow(activation, migration)
+                if migration.toggle_at_s <= now_s:
+                    self._toggle_window(activation, migration)
+                self._state.wake_by(migration.toggle_at_s)
+
+
+def _remember(classes: set[str], type_name: str) -> None:
+    if len(classes) < MAX_CLASSES:
+        classes.add(type_name)

@@ -52,8 +52,10 @@ class AgentRouter:
         draws = _draws(state.node_id)
         self.activations = ActivationDirectory()
         self.chains = Chains(state.node_id)
-        self.moves = MigrationManager(state, self.activations, self.chains, self._adopt, self._release, self._redirect)
-        self.claims = Claims(state, self.activations, self.moves, send, self._census_ended, has_strangers)
+        self.migrations = MigrationManager(
+            state, self.activations, self.chains, self._adopt, self._release, self._redirect
+        )
+        self.claims = Claims(state, self.activations, self.migrations, send, self._census_ended, has_strangers)
         self.locations = LocationCache(state, self.activations, self.claims, lambda: next(draws))
         self.routes = EventOrder(state, self.activations, self.locations, send_event, self._event_here, finished)
         self.arrivals = Arrivals(
@@ -61,16 +63,17 @@ class AgentRouter:
             self.activations,
             self.locations,
             self.claims,
-            self.moves,
+            self.migrations,
             send,
             routes=self.routes,
-            repeats=DuplicateFilter(finished),
+            duplicates=DuplicateFilter(finished),
         )
         # Bound directly, to save one Python call per message.
         self.known, self.event_target = self.locations.known, self.locations.event_target
         self.enter_active, self.enter_event = self.arrivals.enter_active, self.arrivals.enter_event
         self.refuse_events, self.hand_back = self.arrivals.refuse_events, self.arrivals.hand_back
-        self.left, self.give_up, self.packed = self.arrivals.left, self.arrivals.give_up, self.moves.packed
+        self.left, self.give_up, self.packed = self.arrivals.left, self.arrivals.give_up, self.migrations.packed
+        self.abort_migration, self.require_state_version = self.migrations.abort, self.migrations.require_state_version
         self._on_frame: dict[type[Any], Callable[[NodeId, Any], None]] = {
             f.Census: self.claims.asked,
             f.Claim: self._claimed,
@@ -80,9 +83,9 @@ class AgentRouter:
             f.Moved: self._moved,
         }
 
-    def _adopt(self, node_id: NodeId, key: AgentKey, state: bytes, token: Adoption) -> bool:
-        frame = f.Agent(self.state.pending.next_id(), f.Operation.ADOPT, key, None, state)
-        return self._start_call(node_id, frame, token)
+    def _adopt(self, adoption: Adoption, state: bytes, requires: f.Requirement | None) -> bool:
+        frame = f.Agent(self.state.pending.next_id(), f.Operation.ADOPT, adoption.key, None, state, None, requires)
+        return self._start_call(adoption.to, frame, adoption)
 
     def _release(self, activation: ActivationEntry) -> None:
         self.arrivals.release(activation)
@@ -130,22 +133,22 @@ class AgentRouter:
     @property
     def migrated(self) -> int:
         """Number of agents that have migrated to other nodes so far."""
-        return self.moves.gone
+        return self.migrations.gone
 
     @property
     def migrating(self) -> list[AgentKey]:
         """The agents that are migrating or queued to migrate."""
-        return self.moves.keys
+        return self.migrations.keys
 
     @property
     def is_migrating(self) -> bool:
         """Whether any agent is migrating or queued to migrate."""
-        return self.moves.under_way
+        return self.migrations.under_way
 
     @property
     def state_bytes(self) -> int:
         """Total size of the saved states whose handoff is pending."""
-        return self.moves.state_bytes
+        return self.migrations.state_bytes
 
     # -- for the node ------------------------------------------------------------------------------------------
 
@@ -172,7 +175,7 @@ class AgentRouter:
     def phase_changed(self, old: Phase, new: Phase) -> None:
         """This node's phase has changed. Once it is leaving, its agents migrate if another host exists."""
         if new is Phase.LEAVING and old is not Phase.LEAVING:
-            self.moves.leave()
+            self.migrations.leave()
         elif new is Phase.LEFT:
             self.routes.give_up("the process that published it has stopped")
 
@@ -192,7 +195,7 @@ class AgentRouter:
         self._now_s = now_s
         self.arrivals.tick(now_s)
         self.claims.tick(now_s)
-        self.moves.tick(now_s)
+        self.migrations.tick(now_s)
         self._awake_s += min(max(now_s - self._ticked_s, 0.0), MAX_STEP_S)
         self._ticked_s = now_s
         self.state.directory.tick(self._awake_s)
@@ -202,14 +205,14 @@ class AgentRouter:
     def is_empty(self) -> bool:
         """Whether no migration, event or held message is left to finish before this node may leave."""
         routes = self.routes
-        return not (self.moves.under_way or routes.waiting or routes.forwarded or self.activations.held)
+        return not (self.migrations.under_way or routes.waiting or routes.forwarded or self.activations.held)
 
     def waiting(self) -> Counter[str]:
         """How many messages wait here because their agent is migrating or has no host, by agent type."""
         counts: Counter[str] = Counter()
         for key, held in self.activations.held.items():
             counts[agent_type_of(key)] += len(held)
-        for flow, route in self.routes.ways.items() if self.routes.waiting else ():
+        for flow, route in self.routes.flows.items() if self.routes.waiting else ():
             if route.waiting:
                 counts[agent_type_of(flow if isinstance(flow, str) else flow[0])] += len(route.waiting)
         return counts

@@ -195,8 +195,8 @@ class Traffic:
         arrivals.left(recipient)
         if receipt is None:
             return
-        if arrivals.repeats.copies:
-            arrivals.repeats.ended(receipt, recipient)
+        if arrivals.duplicates.copies:
+            arrivals.duplicates.ended(receipt, recipient)
         if receipt.finish():
             self._state.dirty[node_id] = None
         elif receipt.unfinished:
@@ -242,7 +242,7 @@ class Traffic:
         """The events that ``unfinished_events`` counts, and those held for agents here."""
         for peer in self._state.peers.values():
             yield from (sent.event for sent in peer.outbox)
-        for route in self.router.routes.ways.values():
+        for route in self.router.routes.flows.values():
             yield from (waiting.event for waiting in route.waiting or ())
         yield from (event for _, event in self.router.activations.held_events())
 
@@ -343,14 +343,14 @@ class Traffic:
 
     def _end_call(self, token: Any, node_id: NodeId, outcome: f.Reply | f.Error | Fate) -> None:
         if isinstance(token, Adoption):
-            self.router.moves.adoption_ended(token, outcome)
+            self.router.migrations.adoption_ended(token, outcome)
         else:
             self._state.effects.append(CallEnded(token, node_id, outcome))
 
     def link_lost(self, node_id: NodeId, adoptions: list[tuple[Adoption, Fate]], unfinished: list[Sent]) -> None:
         """The link with a peer was reset: see ``NodeState``."""
         for adoption, fate in adoptions:
-            self.router.moves.adoption_ended(adoption, fate)
+            self.router.migrations.adoption_ended(adoption, fate)
         own = [sent for sent in unfinished if sent.origin is None]
         if own:
             self._state.effects.append(EventsAbandoned(node_id, len(own)))

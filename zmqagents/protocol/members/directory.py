@@ -14,6 +14,8 @@ from collections.abc import Set as AbstractSet
 from typing import NamedTuple, TypeVar
 
 from zmqagents.protocol.members.placement import Policy, rendezvous_home
+from zmqagents.protocol.members.releases import rank_hosts
+from zmqagents.protocol.wire.frames import Requirement
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.record_pages import difference
 from zmqagents.protocol.wire.records import HostedType, Phase, Record, SubscriptionEntry, SubscriptionKind
@@ -68,6 +70,10 @@ class Directory:
         """For each type, the policies and stores that its hosts name, and how many hosts name each pair."""
         self._conflicting: set[str] = set()
         self._views: dict[str, int] = {}
+        self.mixed: set[str] = set()
+        """The agent types whose claimants announce different releases. Only their messages are routed by class."""
+        self._ranks: dict[str, dict[NodeId, int]] = {}
+        self._started_ms: dict[NodeId, int] = {}
         self.quiet: dict[NodeId, int] = {}
         """When each quiet member started."""
         self._pins: dict[AgentKey, set[NodeId]] = {}
@@ -94,6 +100,10 @@ class Directory:
         if record is None:
             return []
         node_id = record.node_id
+        if new is None:
+            self._started_ms.pop(node_id, None)
+        else:
+            self._started_ms[node_id] = new.started_ms
         if _quiet_since(old) != _quiet_since(new):
             self._replace_quiet(node_id, new)
         old_types, new_types = _hosted(old), _hosted(new)
@@ -263,7 +273,69 @@ class Directory:
                 del self._claimants[agent_type]
         for agent_type, hosted in new.items():
             self._claimants.setdefault(agent_type, {})[node_id] = hosted
+        for agent_type in old.keys() | new.keys():
+            if old.get(agent_type) != new.get(agent_type):
+                self._releases_changed(agent_type)
         self.version += 1
+
+    # -- releases ----------------------------------------------------------------------------------------------
+
+    def handles(self, agent_type: str, type_name: str, node_id: NodeId | None = None) -> bool:
+        """Whether any active host of the type, or else that node, handles the message class.
+
+        A node that announces nothing about the type, such as one that only pins agents of it, handles every class.
+        """
+        if node_id is not None:
+            hosted = self.claimants(agent_type).get(node_id)
+            return hosted is None or hosted.handles(type_name)
+        hosts = self.hosts(agent_type).values()
+        return agent_type in self._pinned_types or any(hosted.handles(type_name) for hosted in hosts)
+
+    def hosts_handling(self, agent_type: str, type_name: str) -> Mapping[NodeId, HostedType]:
+        """The active hosts that handle the message class; all of them if none does."""
+        hosts = self.hosts(agent_type)
+        if agent_type not in self.mixed:
+            return hosts
+        return {node_id: hosted for node_id, hosted in hosts.items() if hosted.handles(type_name)} or hosts
+
+    def host_for(self, agent: AgentKey, requires: Requirement, newer_than: NodeId | None = None) -> NodeId | None:
+        """The agent's best host among those that announce that they meet the requirement: its home, if that does.
+
+        With ``newer_than``, only hosts of a newer release than that node's count.
+        """
+        agent_type = agent_type_of(agent)
+        ranks = self._ranks_of(agent_type)
+        min_rank = 0 if newer_than is None else ranks.get(newer_than, -1) + 1
+        hosts = {
+            node_id: hosted
+            for node_id, hosted in self.hosts(agent_type).items()
+            if hosted.release is not None
+            and hosted.release.state_version >= requires.state_version
+            and hosted.handles(requires.type_name)
+            and ranks[node_id] >= min_rank
+        }
+        return self._home_among(hosts, agent)
+
+    def is_older(self, agent_type: str, node_id: NodeId, *, than: NodeId) -> bool:
+        """Whether a host is known to run an older release than another. Without one, its state version is 1."""
+        hosted = self.claimants(agent_type).get(than) if agent_type in self.mixed else None
+        if hosted is None or hosted.release is None:
+            return False
+        ranks = self._ranks_of(agent_type)
+        return ranks[node_id] < ranks[than] if node_id in ranks else hosted.release.state_version > 1
+
+    def _ranks_of(self, agent_type: str) -> Mapping[NodeId, int]:
+        ranks = self._ranks.get(agent_type)
+        if ranks is None:
+            ranks = self._ranks[agent_type] = rank_hosts(self.claimants(agent_type), self._started_ms)
+        return ranks
+
+    def _releases_changed(self, agent_type: str) -> None:
+        self._ranks.pop(agent_type, None)
+        if len({hosted.release for hosted in self.claimants(agent_type).values()}) > 1:
+            self.mixed.add(agent_type)
+        else:
+            self.mixed.discard(agent_type)
 
     # -- pins --------------------------------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ from enum import Enum
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.protocol.wire.records import HostedType
 
-MAX_ROUNDS = 1_024  # agent types with a round-robin state; beyond that, the oldest is dropped
+MAX_ROUNDS = 1_024  # groups with a round-robin state; beyond that, the oldest is dropped
 
 
 class Policy(str, Enum):
@@ -81,7 +81,7 @@ class Balancer:
     def choose(
         self,
         policy: Policy,
-        agent_type: str,
+        group: str,
         hosts: Mapping[NodeId, HostedType],
         own: NodeId,
         load_of: Callable[[NodeId], int],
@@ -89,7 +89,8 @@ class Balancer:
     ) -> NodeId | None:
         """The host of the next message; None if there are none. ValueError for a keyed policy.
 
-        ``load_of`` gives the number of messages in flight to a host, ``random`` numbers in [0, 1).
+        Each ``group`` of messages has its own round. ``load_of`` gives the number of messages in flight to a host,
+        ``random`` numbers in [0, 1).
         """
         if policy.keyed:
             raise ValueError(f"{policy.value} gives agents homes: see rendezvous_home")
@@ -97,20 +98,20 @@ class Balancer:
         if len(shares) <= 1:
             return next(iter(shares), None)
         if policy is Policy.ROUND_ROBIN:
-            return self._round(agent_type, shares, random).turn(shares)
+            return self._round(group, shares, random).turn(shares)
         if policy is Policy.RANDOM:
             return _draw(shares, random)
         if policy is Policy.LOCAL_FIRST and own in shares:
             return own
         return _less_loaded(shares, load_of, random)
 
-    def _round(self, agent_type: str, shares: Mapping[NodeId, int], random: Callable[[], float]) -> _RoundRobin:
-        round_robin = self._rounds.get(agent_type)
+    def _round(self, group: str, shares: Mapping[NodeId, int], random: Callable[[], float]) -> _RoundRobin:
+        round_robin = self._rounds.get(group)
         if round_robin is None or not round_robin.has(shares):
-            self._rounds.pop(agent_type, None)
+            self._rounds.pop(group, None)
             if len(self._rounds) >= MAX_ROUNDS:
                 del self._rounds[next(iter(self._rounds))]
-            round_robin = self._rounds[agent_type] = _RoundRobin(shares, random)
+            round_robin = self._rounds[group] = _RoundRobin(shares, random)
         return round_robin
 
 

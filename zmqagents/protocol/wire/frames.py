@@ -154,6 +154,15 @@ class Cause(Struct, frozen=True, array_like=True, gc=False):
     """The events that it must not overtake."""
 
 
+class Requirement(Struct, frozen=True, array_like=True, gc=False):
+    """What the host of an agent must be able to do (SPEC.md section 8.10)."""
+
+    type_name: str
+    """The message class that it must handle; empty for none."""
+    state_version: Uint = 0
+    """The lowest state version that it may have."""
+
+
 class Hello(ControlFrame, frozen=True, tag=1):
     lowest: Uint
     highest: Uint
@@ -320,6 +329,13 @@ class Agent(DataFrame, frozen=True, tag=22):
     payload: Payload
     chain: Uint | None = None
     """As ``Request.chain``."""
+    requires: Requirement | None = None
+    """With RUN_MESSAGE, the class of the stored message. With ADOPT, why the agent migrates."""
+
+    @property
+    def type_name(self) -> str:
+        """The message class by which the call is routed; empty for none."""
+        return "" if self.requires is None else self.requires.type_name
 
 
 class Census(DataFrame, frozen=True, tag=23):

@@ -59,6 +59,24 @@ SUSPECTS = "suspects"  # it reports before it handles an event that has seen a c
 STORES_EVENTS = "events:"  # followed by the identity of the store
 
 
+ANY_MESSAGE = "*"  # among the classes of a release: it has a catch-all handler
+
+
+class Release(Struct, frozen=True, array_like=True):
+    """What a host's code can do with the agents of one type (SPEC.md section 8.10)."""
+
+    messages: frozenset[str]
+    """The type names of the message classes that it handles."""
+    state_version: Uint = 1
+    """The highest version of a state that it can load."""
+    movable: bool = True
+    """Whether an active agent can migrate without losing its state."""
+
+    def handles(self, type_name: str) -> bool:
+        """Whether it has a handler for the class."""
+        return type_name in self.messages or ANY_MESSAGE in self.messages
+
+
 class HostedType(Struct, frozen=True, array_like=True):
     """How a node hosts an agent type: the placement policy, and the node's weight."""
 
@@ -68,6 +86,12 @@ class HostedType(Struct, frozen=True, array_like=True):
     """Names of message types whose handlers may run twice for one call."""
     store: str = ""
     """The identity of its agents' state store; IN_MEMORY if there is none, empty if they have no state."""
+    release: Release | None = None
+    """None if the host doesn't announce one; it then counts as handling every class."""
+
+    def handles(self, type_name: str) -> bool:
+        """Whether the host takes messages of the class. Every host takes those that name none."""
+        return self.release is None or not type_name or self.release.handles(type_name)
 
 
 class SubscriptionEntry(Struct, frozen=True, array_like=True, gc=False):
@@ -170,10 +194,12 @@ def encode_record(record: Record) -> bytes:
 
 
 _MIN_FIELDS = Record.__struct_fields__.index("quiet")
+_TYPES = Record.__struct_fields__.index("types")
 
 
 def _fields(record: Record) -> list[Any]:
     fields = [*astuple(record)]
+    fields[_TYPES] = {name: one if one.release else astuple(one)[:-1] for name, one in record.types.items()}
     fields[_SUBSCRIPTIONS] = paged(record.subscriptions)
     while len(fields) > _MIN_FIELDS and not fields[-1]:  # trailing defaults are omitted
         del fields[-1]

@@ -258,7 +258,7 @@ class TestEntering:
     def test_local_handler_counts_until_it_has_exited(self, wiring: Wiring) -> None:
         one = wiring.join(1, ["worker"])
         arrivals = one.node.agents.arrivals
-        assert arrivals.enter("worker/a", wiring.now_s) == one.node_id
+        assert arrivals.enter("worker/a", request(1), wiring.now_s) == one.node_id
         resident = one.node.agents.activations.get("worker/a")
         assert resident is not None
         assert resident.running == 1
@@ -269,7 +269,7 @@ class TestEntering:
         one, two = wiring.join(1, ["worker"]), wiring.join(2, ["worker"])
         [key] = keys_at(two)
         one.node.agents.locations.learn(key, one.node_id)
-        assert one.node.agents.arrivals.enter(key, wiring.now_s) == two.node_id
+        assert one.node.agents.arrivals.enter(key, request(1), wiring.now_s) == two.node_id
         assert one.node.agents.locations.target(key) == two.node_id
 
     def test_no_message_is_admitted_before_the_census_or_without_a_host(
@@ -277,9 +277,9 @@ class TestEntering:
     ) -> None:
         _, one, _ = meeting
         [key] = keys_at(one)
-        assert one.node.agents.arrivals.enter(key, wiring.now_s) is HOLD
+        assert one.node.agents.arrivals.enter(key, request(1), wiring.now_s) is HOLD
         assert not one.node.agents.enter_event(key, wiring.now_s)
-        assert one.node.agents.arrivals.enter("clerk/a", wiring.now_s) is None
+        assert one.node.agents.arrivals.enter("clerk/a", request(1), wiring.now_s) is None
 
 
 def test_late_event_for_a_leaving_node_goes_to_the_next_home(wiring: Wiring) -> None:

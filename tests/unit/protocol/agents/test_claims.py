@@ -266,7 +266,7 @@ class TestEntries:
         assert entry(two, key) == one.node_id
         resident = one.node.agents.activations.get(key)
         assert resident is not None
-        one.node.agents.moves.evict(resident, three.node_id)
+        one.node.agents.migrations.evict(resident, three.node_id)
         one.work()
         wiring.settle()
         assert entry(two, key) is None

@@ -67,7 +67,7 @@ def test_own_event_that_was_sent_back_is_handled_once(wiring: Wiring, sites: tup
     wiring.pass_time(0.5)
     assert host.seen(key) == ["first", "e"]
     host.finish(key)
-    assert not host.node.agents.arrivals.repeats.copies
+    assert not host.node.agents.arrivals.duplicates.copies
 
 
 def test_same_message_id_on_another_topic_is_another_event(wiring: Wiring, sites: tuple[Site, Site, Site, str]) -> None:
@@ -216,7 +216,7 @@ def test_event_is_forgotten_though_one_of_its_agents_never_got_it(wiring: Wiring
     publisher, host = wiring.join(0), wiring.join(1, ["worker"])
     publisher.publish("e", "worker/a")
     wiring.settle()
-    activations, repeats = host.node.agents.activations, host.node.agents.arrivals.repeats
+    activations, repeats = host.node.agents.activations, host.node.agents.arrivals.duplicates
     receipt = Receipt(2)
     repeats.started(receipt, event("both", ["worker/a", "worker/b"]), "worker/a")
     receipt.finish()

@@ -246,7 +246,7 @@ def test_event_has_no_route_when_the_last_host_is_gone(wiring: Wiring) -> None:
     wiring.die(one)
     caller.publish("b", "worker/a")
     assert caller.dead == [("a", "no process hosts its type"), ("b", "no process hosts its type")]
-    assert not caller.node.agents.routes.ways
+    assert not caller.node.agents.routes.flows
 
 
 PATIENT = with_fields(QUIET, host_wait_s=5.0, events=EventLimits(window_events=3))
@@ -296,7 +296,7 @@ def test_event_is_dead_lettered_when_no_host_appears_in_time(wiring: Wiring) -> 
     caller.node.leave()
     caller.work()
     assert caller.dead[1:] == [("b", "the process that published it has stopped")]
-    assert not caller.node.agents.routes.ways
+    assert not caller.node.agents.routes.flows
 
 
 def test_time_that_a_publisher_slept_does_not_count(wiring: Wiring) -> None:

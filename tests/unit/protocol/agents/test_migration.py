@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from tests.unit.protocol.agents.wiring import STEP_S, Site, Wiring, active_at, key_that_goes, keys_at, node_id
-from zmqagents.protocol.agents import migration as moves
+from zmqagents.protocol.agents import migration
 from zmqagents.protocol.agents.activations import ActivationState
 from zmqagents.protocol.agents.migration import AT_ONCE, PATIENCE_S, RETRY_S
 from zmqagents.protocol.members.placement import rendezvous_home
@@ -112,7 +112,7 @@ class TestLeaving:
         wiring.settle()
         assert two.seen(key) == ["first", "slow", "nested", "event"]
 
-    def test_draining_agent_stops_serving_calls_after_a_while(
+    def test_draining_agent_holds_calls_of_a_class_that_has_proved_slow(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site, str]
     ) -> None:
         caller, one, two, key = meeting
@@ -120,14 +120,66 @@ class TestLeaving:
         caller.call(key, "slow")
         wiring.settle()
         one.become(Phase.LEAVING)
+        caller.call(key, "slow, too")
         wiring.pass_time(PATIENCE_S + 0.1)
         late = caller.call(key, "late")
         wiring.settle()
-        assert one.seen(key) == ["first", "slow"]
-        one.finish(key)
+        assert one.seen(key) == ["first", "slow", "slow, too"]
+        one.finish(key, 2)
         wiring.settle()
         assert late.outcomes == ["2:late"]
-        assert two.seen(key) == ["first", "slow", "late"]
+        assert two.seen(key) == ["first", "slow", "slow, too", "late"]
+
+    @pytest.mark.parametrize("local", [False, True])
+    def test_quick_calls_are_served_for_as_long_as_a_slow_handler_runs(self, wiring: Wiring, meeting, local) -> None:
+        caller, one, _, key = meeting
+        one.slow.add(key)
+        caller.call(key, "slow")
+        wiring.settle()
+        one.become(Phase.LEAVING)
+        for _ in range(40):
+            wiring.pass_time(0.5)
+            status = (one if local else caller).call(key, "status")
+            wiring.settle()
+            one.finish_last(key)
+            wiring.settle()
+            assert status.outcomes == ["1:status"]
+        one.finish(key)
+        wiring.settle()
+        assert active_at(wiring, key) == [2]
+
+    def test_quick_calls_are_served_again_when_an_admitted_call_proves_slow(self, wiring: Wiring, meeting) -> None:
+        caller, one, _, key = meeting
+        one.slow.add(key)
+        caller.call(key, "slow")
+        wiring.settle()
+        one.become(Phase.LEAVING)
+        wiring.pass_time(1.5 * PATIENCE_S)
+        caller.call(key, "slow, too")
+        wiring.settle()
+        one.finish(key)
+        caller.call(key, "status", type_name="Status")
+        wiring.settle()
+        assert one.seen(key)[-1] == "slow, too"
+        wiring.pass_time(PATIENCE_S + 0.1)
+        assert one.seen(key)[-1] == "status"
+
+    def test_call_that_was_handed_back_is_held_until_the_agent_has_migrated(self, wiring: Wiring, meeting) -> None:
+        caller, one, _, key = meeting
+        one.slow.add(key)
+        caller.call(key, "slow")
+        wiring.settle()
+        one.become(Phase.LEAVING)
+        queued = caller.call(key, "queued")
+        wiring.settle()
+        one.node.answer(
+            caller.node_id, f.Error(one.running.pop().frame.call_id, f.ErrorCode.UNDELIVERABLE, "", "", b"")
+        )
+        wiring.pass_time(20 * PATIENCE_S)
+        assert len(one.running) == 1
+        one.finish(key)
+        wiring.settle()
+        assert queued.outcomes == ["2:queued"]
 
     def test_held_calls_are_redirected_when_the_state_is_never_saved_and_the_node_gives_up(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site, str]
@@ -157,13 +209,14 @@ class TestLeaving:
         wiring.settle()
         one.node.agents.chains.join(key, 7)
         one.become(Phase.LEAVING)
+        caller.call(key, "slow, too")
         wiring.pass_time(PATIENCE_S + 0.1)
         caller.call(key, "of a stranger")
         caller.call(key, "of another chain", chain=8)
         caller.call(key, "calls back", chain=7)
         one.call(key, "calls back from here", chain=7)
         wiring.settle()
-        assert one.seen(key) == ["first", "slow", "calls back from here", "calls back"]
+        assert one.seen(key) == ["first", "slow", "slow, too", "calls back from here", "calls back"]
 
     def test_draining_agent_periodically_admits_all_calls(
         self, wiring: Wiring, meeting: tuple[Site, Site, Site, str]
@@ -173,16 +226,17 @@ class TestLeaving:
         caller.call(key, "waits for b")
         wiring.pass_time(0.1)
         one.become(Phase.LEAVING)
+        caller.call(key, "slow")
         caller.publish("a", key)
         wiring.pass_time(1.5 * PATIENCE_S)
         caller.publish("b", key)
         caller.call(key, "c")
         wiring.settle()
-        assert one.seen(key) == ["first", "waits for b"]
+        assert one.seen(key) == ["first", "waits for b", "slow"]
         wiring.pass_time(2 * PATIENCE_S)
         caller.call(key, "d")
         wiring.settle()
-        assert one.seen(key) == ["first", "waits for b", "a", "b", "c", "d"]
+        assert one.seen(key) == ["first", "waits for b", "slow", "a", "b", "c", "d"]
         wiring.pass_time(PATIENCE_S)
         caller.call(key, "e")
         wiring.pass_time(3 * PATIENCE_S)
@@ -250,7 +304,7 @@ class TestLeaving:
         for key in keys:
             one.call(key)
         wiring.settle()
-        with mock.patch.object(moves, "SCAN_BATCH", 3):
+        with mock.patch.object(migration, "SCAN_BATCH", 3):
             one.become(Phase.LEAVING)
             assert ActivationState.ACTIVE in map(one.state, keys)
             wiring.pass_time(7 * STEP_S)

@@ -29,7 +29,7 @@ from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import decode_envelope
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId
-from zmqagents.protocol.wire.records import HostedType, Phase
+from zmqagents.protocol.wire.records import HostedType, Phase, Release
 
 STEP_S = 0.05
 QUIET = NodeLimits(heartbeat_s=1e9)
@@ -50,7 +50,13 @@ class Call:
     """A call on its way, with its outcome once it has one."""
 
     def __init__(
-        self, site: Site, key: AgentKey, text: str, deadline_s: float | None, chain: ChainId | None = None
+        self,
+        site: Site,
+        key: AgentKey,
+        text: str,
+        deadline_s: float | None,
+        chain: ChainId | None = None,
+        type_name: str = "Text",
     ) -> None:
         self.site = site
         self.key = key
@@ -63,7 +69,7 @@ class Call:
         """Those that have come, and that the test has not taken."""
         self.asked: list[NodeId] = []
         """The nodes that it was sent to, in order."""
-        self._way = CallRoute(site.node.agents, key, chain, deadline_s, math.inf)
+        self._way = CallRoute(site.node.agents, key, chain, deadline_s, math.inf, type_name=type_name)
         self.waits = False
         """Whether it looks again as soon as anything has come to its site."""
         self.pauses = False
@@ -87,7 +93,11 @@ class Call:
         node = self.site.node
         self.asked.append(target)
         left_ms = None if self.deadline_s is None else max(int((self.deadline_s - now_s) * 1_000), 0)
-        frame = structs.replace(request(node.pending.next_id(), self.key, left_ms, self.text), chain=self._way.chain)
+        frame = structs.replace(
+            request(node.pending.next_id(), self.key, left_ms, self.text),
+            chain=self._way.chain,
+            type_name=self._way.type_name,
+        )
         self.sent_as = frame.call_id
         if not node.call(target, frame, self, self.deadline_s, now_s, in_parts=self.in_parts):
             self._way.should_retry(target, e.Fate.UNDELIVERABLE, now_s)
@@ -124,12 +134,15 @@ class Site:
         policy: str,
         pinned: Iterable[str],
         limits: NodeLimits,
+        release: Release | None,
     ) -> None:
         record = make_record(name, phase=phase, types=types, pinned=pinned)
-        hosted = {agent_type: HostedType(policy, old.weight) for agent_type, old in record.types.items()}
+        hosted = {
+            agent_type: HostedType(policy, old.weight, release=release) for agent_type, old in record.types.items()
+        }
         self.wiring = wiring
         self.name = name
-        self.node = Node(replace(record, types=hosted), limits, now_s=wiring.now_s)
+        self.node = Node(replace(record, types=hosted, started_ms=len(wiring.sites)), limits, now_s=wiring.now_s)
         self.node_id = self.node.node_id
         self.agents: dict[AgentKey, Agent] = {}
         self.running: list[Running] = []
@@ -162,9 +175,10 @@ class Site:
         chain: ChainId | None = None,
         *,
         in_parts: bool = False,
+        type_name: str = "Text",
     ) -> Call:
         """Call an agent, wherever it is."""
-        call = Call(self, key, text, None if timeout_s is None else self.wiring.now_s + timeout_s, chain)
+        call = Call(self, key, text, None if timeout_s is None else self.wiring.now_s + timeout_s, chain, type_name)
         call.in_parts = in_parts
         self.calls.append(call)
         call.go()
@@ -176,20 +190,27 @@ class Site:
         self.node.cancel(call.sent_as)
         self.work()
 
-    def publish(self, text: str, *keys: AgentKey) -> None:
+    def publish(self, text: str, *keys: AgentKey, type_name: str = "Text") -> None:
         """Send an event to these agents."""
         for key in keys:
-            here = self.node.agents.locations.target(key) == self.node_id
-            if here and self.node.agents.enter_event(key, self.wiring.now_s):
-                frame = event(text, [key], text)
+            frame = replace(event(text, [key], text), type_name=type_name)
+            here = self.node.agents.locations.target(key, type_name) == self.node_id
+            if here and self.node.agents.enter_event(key, self.wiring.now_s, type_name):
                 self.begin(Running(key, self.node_id, None, frame, None), text)
             else:
-                self.node.deliver(event(text, [key], text), self.wiring.now_s)
+                self.node.deliver(frame, self.wiring.now_s)
             self.work()
 
     def publish_together(self, text: str, *keys: AgentKey) -> None:
         """Send one event to all these agents, by way of the node."""
         self.node.deliver(event(text, keys, text), self.wiring.now_s)
+        self.work()
+
+    def finish_last(self, key: AgentKey) -> None:
+        """The agent's most recent handler ends."""
+        running = [one for one in self.running if one.key == key][-1]
+        self.running.remove(running)
+        self._end(running)
         self.work()
 
     def finish(self, key: AgentKey, count: int = 1) -> None:
@@ -247,6 +268,7 @@ class Site:
     def _end(self, running: Running) -> None:
         if running.call is not None:
             self.node.agents.left(running.key)
+            running.call._way.ended()
             running.call.outcomes.append(f"{self.name}:{running.call.text}")
         elif isinstance(running.frame, f.Event):
             self.node.event_done(running.peer, running.receipt, running.key)
@@ -275,7 +297,8 @@ class Site:
         if frame.agent in self.refusing:
             self.node.answer(peer, f.Error(frame.call_id, f.ErrorCode.RAISED, "ValueError", "no such state", b""))
             return
-        self.agents[frame.agent] = Agent(json.loads(frame.payload))
+        if frame.payload:
+            self.agents[frame.agent] = Agent(json.loads(frame.payload))
         self.node.answer(peer, f.Reply(frame.call_id, "", "", b""))
 
     def work(self) -> None:
@@ -345,9 +368,10 @@ class Wiring:
         policy: str = "by_key",
         pinned: Iterable[str] = (),
         limits: NodeLimits = QUIET,
+        release: Release | None = None,
     ) -> Site:
         """A new site that knows nobody."""
-        site = Site(self, name, types, phase=phase, policy=policy, pinned=pinned, limits=limits)
+        site = Site(self, name, types, phase=phase, policy=policy, pinned=pinned, limits=limits, release=release)
         self.sites[site.node_id] = site
         return site
 
