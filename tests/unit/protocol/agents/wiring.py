@@ -33,7 +33,7 @@ from zmqagents.protocol.wire.records import HostedType, Phase, Release
 
 STEP_S = 0.05
 QUIET = NodeLimits(heartbeat_s=1e9)
-"""No heartbeats: what the tests are about comes of messages and records."""
+"""No heartbeats: what the tests check follows from messages and records."""
 
 
 class Running(NamedTuple):
@@ -47,7 +47,7 @@ class Running(NamedTuple):
 
 
 class Call:
-    """A call on its way, with its outcome once it has one."""
+    """A call in flight, with its outcome once it has one."""
 
     def __init__(
         self,
@@ -64,16 +64,16 @@ class Call:
         self.deadline_s = deadline_s
         self.outcomes: list[str] = []
         self.in_parts = False
-        """Whether it asks for an answer in parts."""
+        """Whether it asks for a streamed response."""
         self.parts: list[f.AnswerPart] = []
-        """Those that have come, and that the test has not taken."""
+        """The parts that have arrived, and that the test has not taken."""
         self.asked: list[NodeId] = []
         """The nodes that it was sent to, in order."""
         self._way = CallRoute(site.node.agents, key, chain, deadline_s, math.inf, type_name=type_name)
         self.waits = False
-        """Whether it looks again as soon as anything has come to its site."""
+        """Whether it retries as soon as its site receives anything."""
         self.pauses = False
-        """Whether it looks again in a moment."""
+        """Whether it retries after a short pause."""
         self.sent_as = 0
 
     def go(self) -> None:
@@ -116,7 +116,7 @@ class Call:
 
 @dataclass
 class Agent:
-    """An agent: what it has handled, here and where it was before."""
+    """An agent: the messages that it has handled, across migrations."""
 
     seen: list[str]
 
@@ -231,12 +231,12 @@ class Site:
         self.work()
 
     def state(self, key: AgentKey) -> ActivationState | None:
-        """Where the agent stands here."""
+        """The agent's activation state here."""
         resident = self.node.agents.activations.get(key)
         return None if resident is None else resident.state
 
     def seen(self, key: AgentKey) -> list[str]:
-        """What the agent here has handled in all its stays."""
+        """What the agent has handled here in all its activations."""
         return self.agents[key].seen
 
     def pack(self, key: AgentKey) -> None:
@@ -333,7 +333,7 @@ class Site:
             self.wiring.gossip(self.node_id, effect.parts)
 
     def look_again(self, *, paused: bool = False) -> None:
-        """Let the calls go on that wait for a change; with ``paused``, also those that wait for a moment to pass."""
+        """Resume the calls that wait for a change; with ``paused``, also those that wait for a pause to end."""
         for call in self.calls:
             if (call.waits or (paused and call.pauses)) and not call.outcomes:
                 call.go()
@@ -344,14 +344,14 @@ Wire = tuple[NodeId, NodeId]
 
 
 class Wiring:
-    """All sites, and what is on the way between each two of them, in order."""
+    """All sites, and the messages in flight between each pair, in order."""
 
     def __init__(self) -> None:
         self.now_s = 100.0
         self.sites: dict[NodeId, Site] = {}
         self.wires: dict[Wire, deque[list[f.Part]]] = {}
         self.news: dict[Wire, deque[list[f.Part]]] = {}
-        """Gossip, which goes its own way."""
+        """Gossip, which travels separately."""
         self.held: set[frozenset[NodeId]] = set()
         """Pairs between which nothing arrives now."""
         self.sent: Counter[str] = Counter()
@@ -428,7 +428,7 @@ class Wiring:
         site.look_again()
 
     def settle(self, until: Callable[[], bool] = lambda: False) -> None:
-        """Deliver everything, news first, until nothing is on the way."""
+        """Deliver everything, gossip first, until nothing is in flight."""
         for _ in range(100_000):
             for site in self.sites.values():
                 site.work()
@@ -470,7 +470,7 @@ class Wiring:
         one.work()
 
     def bury(self, one: Site, other: Site) -> None:
-        """``one`` holds ``other`` for dead."""
+        """``one`` declares ``other`` dead."""
         self._forget_wires(one.node_id, other.node_id)
         peer = one.node._state.peers.get(other.node_id)
         if peer is not None:
@@ -479,7 +479,7 @@ class Wiring:
         one.work()
 
     def kill(self, site: Site) -> None:
-        """The site's process dies; whoever is to know it is told with ``bury``."""
+        """The site's process dies; use ``bury`` to notify the others."""
         del self.sites[site.node_id]
         for lanes in (self.wires, self.news):
             for wire in [wire for wire in lanes if site.node_id in wire]:
@@ -493,7 +493,7 @@ class Wiring:
         self.settle()
 
     def split(self, one: Site, other: Site) -> None:
-        """The two hold each other for dead."""
+        """The two declare each other dead."""
         self.hold(one, other)
         self.bury(one, other)
         self.bury(other, one)
