@@ -70,7 +70,7 @@ def confirmed(journal: Path) -> dict[str, int]:
 
 async def test_every_confirmed_commit_survives_a_killed_process(url: str, launch: Launch, tmp_path: Path) -> None:
     keys = [f"counter/{number}" for number in range(20)]
-    program = await launch("keeper", url=url, keys=keys, journal=f"{tmp_path}/journal", until=10_000, report_at=5)
+    program = await launch("committer", url=url, keys=keys, journal=f"{tmp_path}/journal", until=10_000, report_at=5)
     await program.all_reports("counted", len(keys))
     program.kill()
     await program.exit_code()
@@ -234,7 +234,7 @@ async def test_processes_write_to_one_file_concurrently(launch: Launch, tmp_path
     url, journal = f"sqlite://{tmp_path}/shop.db", tmp_path / "journal"
     keys = [f"counter/{number}" for number in range(4)]
     programs = [
-        await launch("keeper", url=url, keys=[key], journal=str(journal), until=50, report_at=50) for key in keys
+        await launch("committer", url=url, keys=[key], journal=str(journal), until=50, report_at=50) for key in keys
     ]
     assert [await program.exit_code() for program in programs] == [0] * 4
     assert confirmed(journal) == dict.fromkeys(keys, 50)
