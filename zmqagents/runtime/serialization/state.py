@@ -9,6 +9,9 @@ JSON parsers keep the last of two members with one name. So release 0.1.0, which
 it would have written, and never writes a stale tree back. With an envelope or an additional member, its ``load_state``
 would get a state that ``save_state`` never returned. For the same reason, this is not the tagged JSON of messages,
 which writes ``{7: 100}`` as a list of pairs.
+
+A state version above 1 is the member ``version`` of the tree's root, which release 0.2.0 ignores. An empty state has no
+member to carry a tree, so its version is the whitespace between its braces: binary digits, with a tab for 1.
 """
 
 from __future__ import annotations
@@ -38,17 +41,20 @@ from zmqagents.runtime.serialization.numpy_scalars import python_scalar
 from zmqagents.runtime.serialization.shape import UnfitError, bounded, kind_of
 
 _TREE_START = re.compile(r'\{("(?:[^"\\]|\\.)*"): \{"\$types": ')
+_EMPTY_VERSIONED = re.compile(r"\{(\t[ \t]{0,63})\}")
+_TO_BLANKS, _TO_DIGITS = str.maketrans("01", " \t"), str.maketrans(" \t", "01")
 _PLAIN = frozenset({str, int, float, bool, NoneType})
 _ARRAYS: dict[str, Any] = {cls.__name__: cls for cls in (list, tuple, set, frozenset, deque)}
 _MAPPINGS: dict[str, Any] = {cls.__name__: cls for cls in (OrderedDict, Counter)}
 _FACTORIES: dict[str, Any] = {**_ARRAYS, **_MAPPINGS, "dict": dict, "int": int, "float": float, "str": str}
 
 
-def encode_state(state: Mapping[str, Any]) -> bytes:
+def encode_state(state: Mapping[str, Any], version: int = 1) -> bytes:
     """The state as JSON. Raises SerializationError, naming the field, for a value that could not be restored."""
     try:
         data = dict(state)
-        return json.dumps(data).encode() if _is_json(data) else join_state(*_dump(data))
+        plain, tree = (data, None) if _is_json(data) else _dump(data)
+        return join_state(plain, tree if version == 1 else {**(tree or {}), "version": version})
     except (ValueError, RecursionError) as error:
         raise SerializationError(f"an agent's state has to be JSON, or standard Python values: {error}") from None
 
@@ -65,9 +71,28 @@ def decode_state(payload: bytes, *, lenient: bool = False) -> dict[str, Any]:
     return state
 
 
+def version_of(payload: bytes) -> int:
+    """The version of an encoded state; 1 if it names none, or can't be read."""
+    if b'{"$types": {"version": ' not in payload and not payload.startswith(b"{\t"):
+        return 1
+    try:
+        return _version_in(split_state(payload)[1])
+    except (ValueError, TypeError):
+        return 1
+
+
+def _version_in(tree: Any) -> int:
+    version = tree.get("version", 1) if isinstance(tree, dict) else 1
+    if type(version) is not int or not 1 <= version < 1 << 63:
+        raise TypeError("the version of a state is a positive integer")
+    return version
+
+
 def split_state(payload: bytes) -> tuple[Any, Any]:
     """The plain JSON value of an encoded state, and its type tree or None. Raises ValueError."""
     text = payload.decode()
+    if empty := _EMPTY_VERSIONED.fullmatch(text):
+        return {}, {"version": int(empty[1].translate(_TO_DIGITS), 2)}
     if start := _TREE_START.match(text):
         tree, end = json.JSONDecoder().raw_decode(text, start.end())
         if text.startswith(f"}}, {start[1]}: ", end):
@@ -76,9 +101,13 @@ def split_state(payload: bytes) -> tuple[Any, Any]:
 
 
 def join_state(data: dict[str, Any], tree: Any) -> bytes:
-    """The inverse of ``split_state``. Raises TypeError if ``tree`` is neither an object nor None."""
+    """The inverse of ``split_state``. Raises TypeError unless ``tree`` is None, or an object with a valid version."""
     if tree is not None and not isinstance(tree, dict):
         raise TypeError("the types of a state are an object")
+    if (version := _version_in(tree)) > 1:
+        if not data:
+            return f"{{{version:b}}}".translate(_TO_BLANKS).encode()
+        tree = {"version": version, **tree}  # first, where ``version_of`` looks for it
     text = json.dumps(data)
     if tree and data:
         first = json.dumps({next(iter(data)): {"$types": tree}})
