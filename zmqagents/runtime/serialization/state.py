@@ -107,7 +107,7 @@ def join_state(data: dict[str, Any], tree: Any) -> bytes:
     if (version := _version_in(tree)) > 1:
         if not data:
             return f"{{{version:b}}}".translate(_TO_BLANKS).encode()
-        tree = {"version": version, **tree}  # first, where ``version_of`` looks for it
+        tree = {"version": version, **(tree or {})}  # first, where ``version_of`` looks for it
     text = json.dumps(data)
     if tree and data:
         first = json.dumps({next(iter(data)): {"$types": tree}})
