@@ -66,7 +66,7 @@ class Dialled:
             self.socket,  # type: ignore[arg-type]
             parse_numeric(ENDPOINT),
             callbacks,
-            hang_up=lambda _: None,
+            disconnect=lambda endpoint: self.socket.disconnect(str(endpoint)),
             redial_ms=10,
             pairs=pairs,
         )

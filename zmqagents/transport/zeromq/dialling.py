@@ -29,7 +29,6 @@ is leaving causes one such failure; then more and more slowly, since a wrong key
 from __future__ import annotations
 
 import asyncio
-import errno
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -88,7 +87,7 @@ class Connection:
         endpoint: Endpoint,
         callbacks: ConnectionCallbacks,
         *,
-        hang_up: Callable[[Endpoint], None],
+        disconnect: Callable[[Endpoint], None],
         redial_ms: int,
         pairs: tuple[KeyPair, ...] = (),
     ) -> None:
@@ -97,7 +96,7 @@ class Connection:
         self._pairs = pairs
         self._loop = loop
         self._socket = socket
-        self._hang_up = hang_up
+        self._disconnect = disconnect
         self.endpoint = endpoint
         self._callbacks = callbacks
         self._redial_s = redial_ms / 1_000
@@ -121,15 +120,6 @@ class Connection:
         self._probe.cancel()
         self._cancel_redial()
         self._cancel_rejection()
-
-    def disconnect(self) -> None:
-        """Disconnect the socket from the endpoint, if it is connected."""
-        self._hang_up(self.endpoint)
-        try:
-            self._socket.disconnect(str(self.endpoint))
-        except zmq.ZMQError as error:
-            if error.errno != errno.ENOENT:
-                raise
 
     def handle(self, event: int, value: int) -> None:
         """Process an event of the socket's monitor for this endpoint."""
@@ -190,7 +180,7 @@ class Connection:
         """The peer has ended the handshake: try the next key, or pause."""
         self._rejection_handle = None
         self._cancel_redial()
-        self.disconnect()
+        self._disconnect(self.endpoint)
         self._fd = _NO_FD
         self._pairs = self._pairs[1:] + self._pairs[:1]
         quick = self._failures < len(_QUICK_S)
@@ -221,7 +211,7 @@ class Connection:
     def _redial(self) -> None:
         """Reconnect if libzmq has given up. It announces its own retries within a millisecond."""
         self._timer = None
-        self.disconnect()
+        self._disconnect(self.endpoint)
         self._connect()
         self._report_once(Event.DISCONNECTED, "broke ZMTP or sent a part over the limit; dialling it again")
 

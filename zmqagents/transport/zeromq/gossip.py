@@ -61,7 +61,7 @@ class Subscriber:
             self._socket,
             target,
             callbacks,
-            hang_up=self._monitor.hang_up,
+            disconnect=self._disconnect,
             redial_ms=self._options.reconnect_max_ms,
             pairs=self._pairs,
         )
@@ -76,8 +76,7 @@ class Subscriber:
         connection = self._connections.pop(str(target), None)
         if connection is not None:
             connection.close()
-            connection.disconnect()
-            self._reader.touch()
+            self._disconnect(target)
 
     def detach(self) -> None:
         """Stop reading and reporting. Another thread may then call ``close``."""
@@ -89,9 +88,13 @@ class Subscriber:
     def close(self) -> None:
         """Close all connections and the socket, after ``detach``."""
         for connection in self._connections.values():
-            connection.disconnect()
+            self._monitor.disconnect(connection.endpoint)
         self._monitor.close()
         self._socket.close()
+
+    def _disconnect(self, endpoint: Endpoint) -> None:
+        self._monitor.disconnect(endpoint)
+        self._reader.touch()
 
     def _on_event(self, event: int, value: int, endpoint: str) -> None:
         connection = self._connections.get(endpoint) or self._connections.get(_canonical(endpoint))

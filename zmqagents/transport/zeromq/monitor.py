@@ -11,6 +11,9 @@ happen to one connection, in this order:
 No receive queue has a limit (``options.py``), so none is ever full. That leaves closing, which takes a round trip
 between libzmq's threads: long enough on a starved CPU, and as long as the linger time if messages are queued. So
 ``hang_up`` ends the TCP connection first, while its queue still accepts everything.
+
+**What is left.** libzmq's reconnecting can't be turned off. If closing stalls, a new connection may come up meanwhile.
+Its first PING is due a full heartbeat interval later, so only a stall that long can still abort the process.
 """
 
 from __future__ import annotations
@@ -38,6 +41,8 @@ MONITOR_EVENT = struct.Struct("=hi")  # event, value: zmq_socket_monitor(3)
 
 _HANG_UP_TIMEOUT_S = 2.0  # the I/O thread responds as soon as it is scheduled, usually in well under a millisecond
 _HANG_UP_RETRY_MS = 20
+_DISCONNECT_TIMEOUT_MS = 100  # short, because an endpoint that libzmq has given up gets no response
+_QUIET_MS = 1  # the first command may concern another connection, so wait this long for more
 
 _Peer = tuple[object, int]
 """Address without zone, and port. libzmq, Python and the kernel spell some IPv6 addresses differently."""
@@ -110,6 +115,25 @@ class Monitor:
             if self._is_attached():  # reading has consumed the descriptor's signal
                 self._loop.call_soon(self._deliver)
 
+    def disconnect(self, endpoint: Endpoint) -> None:
+        """Disconnect the socket from ``endpoint``, if it is connected. This consumes its descriptor's signal.
+
+        libzmq keeps reconnecting until this thread has processed the I/O thread's response. That happens here, before
+        a handler can block the event loop. libzmq doesn't report completion, so it is best effort.
+        """
+        self.hang_up(endpoint)
+        if not self._disconnect(endpoint) or not self._is_attached():  # else the socket is about to be closed
+            return
+        commands = zmq.Poller()
+        commands.register(get_int(self._socket, zmq.FD), zmq.POLLIN)
+        wait_ms = _DISCONNECT_TIMEOUT_MS
+        deadline_s = monotonic() + wait_ms / 1_000
+        while commands.poll(wait_ms):
+            self._disconnect(endpoint)  # only processes commands; EVENTS would also start to read a message
+            if monotonic() > deadline_s:
+                break
+            wait_ms = _QUIET_MS
+
     def connection_to(self, endpoint: Endpoint) -> sockets.socket | None:
         """A duplicate of libzmq's connection to ``endpoint``, for the caller to close; None if there is none."""
         peer = _peer_of(str(endpoint))
@@ -122,6 +146,15 @@ class Monitor:
             if connection is not None:
                 connection.close()
         return None
+
+    def _disconnect(self, endpoint: Endpoint) -> bool:
+        try:
+            self._socket.disconnect(str(endpoint))
+        except zmq.ZMQError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            return False
+        return True
 
     def _fetch(self) -> set[_Peer]:
         """Queue the events that have arrived. Returns the peers that were connected or disconnected."""

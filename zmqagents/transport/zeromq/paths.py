@@ -52,7 +52,7 @@ class DialledPath:
         self.put = sender(socket)
         try:
             self.connection = Connection(
-                loop, socket, endpoint, callbacks, hang_up=self.monitor.hang_up, redial_ms=redial_ms, pairs=pairs
+                loop, socket, endpoint, callbacks, disconnect=self._disconnect, redial_ms=redial_ms, pairs=pairs
             )
         except BaseException:
             self.monitor.close()
@@ -72,6 +72,10 @@ class DialledPath:
             self.monitor.hang_up(self.connection.endpoint)
         self.monitor.close()
         self._socket.close(None if linger else 0)
+
+    def _disconnect(self, endpoint: Endpoint) -> None:
+        self.monitor.disconnect(endpoint)
+        self.reader.touch()
 
     def _on_event(self, event: int, value: int, _endpoint: str) -> None:
         self.connection.handle(event, value)

@@ -300,13 +300,13 @@ namespace ZmqAgents.Transport
         }
 
         /// <summary>
-        /// Sets the options of SPEC.md section 1. A ROUTER sends no ZMTP PINGs, and a DEALER has no receive high-water
+        /// Sets the options of SPEC.md section 1. A ROUTER sends no ZMTP PINGs, and no socket has a receive high-water
         /// mark, because libzmq may otherwise abort the process.
         /// </summary>
         private void Prepare(Socket socket, bool isBound, ClusterKey key)
         {
             socket.Set(Zmq.SendHwm, QueueMessages);
-            socket.Set(Zmq.ReceiveHwm, isBound ? QueueMessages : 0);
+            socket.Set(Zmq.ReceiveHwm, 0);
             socket.Set(Zmq.Linger, LingerMs);
             socket.Set(Zmq.MaxMessageSize, BitConverter.GetBytes((long)Socket.MaxPartBytes + CurveOverhead));
             socket.Set(Zmq.HeartbeatIvl, isBound ? 0 : HeartbeatMs);
