@@ -83,7 +83,8 @@ def of_module(module):
 
 
 def of_command(name, command):
-    yield f"{name} requires {sum(parameter.required for parameter in command.params)} arguments"
+    required = sum(parameter.required for parameter in command.params)
+    yield from (f"{name} requires at most {count} arguments" for count in range(required, len(command.params) + 1))
     for parameter in command.params:
         yield from (f"{name} {flag}" for flag in (*parameter.opts, *parameter.secondary_opts) if flag.startswith("-"))
     for verb, subcommand in getattr(command, "commands", {}).items():
@@ -107,7 +108,8 @@ def facts():
     yield from (f"zmqagents-forwarder {flag}" for flag in _parser()._option_string_actions)
     yield from (f"variable {variable} sets {setting}" for setting, variable in VARIABLES.items())
     yield from (f"variable {name}" for name in (*VARIABLES.values(), *literals(PACKAGE, "ZMQAGENTS_[A-Z_]+")))
-    for server in ("dashboard", "forwarder"):
+    yield from (f"telemetry {name}" for name in literals(PACKAGE / "runtime", r"zmqagents\.(?!runtime)[a-z_.]+"))
+    for server in ("dashboard", "forwarder", "runner"):
         yield from (f"{server} route {route}" for route in literals(PACKAGE / server, "/[a-z]*"))
 
 

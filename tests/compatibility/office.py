@@ -16,7 +16,15 @@ from importlib.util import find_spec
 from zoneinfo import ZoneInfo
 
 from autogen_agentchat.agents import AssistantAgent
-from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, message_handler, type_subscription
+from autogen_core import (
+    AgentId,
+    MessageContext,
+    RoutedAgent,
+    TopicId,
+    UnknownPayload,
+    message_handler,
+    type_subscription,
+)
 from autogen_core.models import CreateResult, RequestUsage, UserMessage
 from autogen_ext.models.replay import ReplayChatCompletionClient
 from pydantic import BaseModel
@@ -152,14 +160,17 @@ async def _fill_events(runtime):
     await runtime.stop_when_idle()
 
 
-async def _fill_jobs(runtime, starts):
+async def _fill_jobs(runtime, starts, dead_letters):
     async def submit(name, fault="", key=None, **options):
         return await runtime.submit(Task(name, fault), clerk(key or name), job_id=name, **options)
 
     async def is_under_way():
+        have_started = starts["retrying"] > 1 and starts["child"] and starts["reminder"]
         states = [(await job.status()).state for job in running]
-        return states == ["running"] * 2 and starts["retrying"] > 1 and starts["child"]
+        return states == ["running"] * 2 and have_started and len(dead_letters) == 2
 
+    await runtime.remind(clerk("reminded"), Task("reminder", "raise"), name="retrying")
+    await runtime.remind(clerk("reminded"), UnknownPayload("Task", "application/json", b'{"name": 5}'), name="dead")
     ended = [await submit("succeeded"), await submit("failed", "raise"), await submit("dead", "unserializable")]
     await asyncio.gather(*(job.result() for job in ended), return_exceptions=True)
     await (await submit("cancelled", in_s=WEEK_S)).cancel()
@@ -189,7 +200,8 @@ async def fill(url):
     async with first:
         await _fill_events(first)
 
-    runtime = ZmqAgentRuntime(**settings)
+    dead_letters = []
+    runtime = ZmqAgentRuntime(**settings, on_dead_letter=dead_letters.append)
     starts = await host_clerks(runtime, repaired=False, auditors=False)
     await host_assistant(runtime)
     poet = (await host_poet(runtime))[1] if HAS_AGENT_FRAMEWORK else None
@@ -200,7 +212,7 @@ async def fill(url):
         await runtime.publish_message(Task(f"waiting-{number}"), TopicId("audit", "waiting"), durable=True)
     await runtime.send_message(Task("announce"), clerk("announcer"))
     await _fill_conversations(runtime, poet)
-    await _fill_jobs(runtime, starts)
+    await _fill_jobs(runtime, starts, dead_letters)
     return runtime
 
 

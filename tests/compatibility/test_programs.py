@@ -17,6 +17,7 @@ ONE_OF_EACH_KIND = {
     "zmqagents state export --state",
     "zmqagents-forwarder --bind",
     "variable ZMQAGENTS_GATEWAY_TOKEN",
+    "telemetry zmqagents.messages",
     "dashboard route /looks",
     "forwarder route /healthz",
 }

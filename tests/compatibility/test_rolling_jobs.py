@@ -1,17 +1,22 @@
-"""An upgrade from release 0.2.0 and a rollback, while clients of both versions send jobs, events and turns."""
+"""An upgrade from release 0.2.0 and a rollback, while clients of both versions send all kinds of durable work."""
 
 import asyncio
 
 import pytest
 from autogen_core import AgentId
 
-from tests.compatibility.office import tasks_done
+from tests.compatibility.office import clerk, tasks_done
 from tests.integration.clusters import within
 from tests.integration.processes import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 ENGINES = ["sqlite", *(pytest.param(engine, marks=pytest.mark.soak) for engine in ("redis", "postgresql"))]
+
+
+async def all_reminders_run(runtime, agent, names):
+    while not set(names) <= set(await tasks_done(runtime, agent, len(names))):  # noqa: ASYNC110
+        await asyncio.sleep(0.02)
 
 
 @pytest.mark.parametrize("engine_url", ENGINES, indirect=True)
@@ -40,6 +45,7 @@ async def test_accepted_work_has_one_effect_through_upgrade_and_rollback(cluster
         assert sent["turns"] > 0
         assert sent["tasks"]
         for key, names in sent["tasks"].items():
-            for agent_type in ("clerk", "auditor"):
-                done = await within(tasks_done(observer, AgentId(agent_type, key), len(names)))
-                assert sorted(done) == sorted(names), f"{agent_type}/{key}"
+            for agent in (clerk(key), AgentId("auditor", key)):
+                assert sorted(await within(tasks_done(observer, agent, len(names)))) == sorted(names), agent
+            # Setting a reminder again, after its host was killed, may deliver it twice.
+            await within(all_reminders_run(observer, clerk(f"{key}-reminded"), names))

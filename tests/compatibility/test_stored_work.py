@@ -72,6 +72,7 @@ async def check_unfinished_jobs(runtime, starts):
         assert await runtime.job(clerk(key), name).result() == receipt(name)
     assert await tasks_done(runtime, clerk("queue"), 3) == ["running", f"second for {BOSS}", "third"]
     assert await tasks_done(runtime, clerk("retrying"), 1) == ["retrying"]
+    assert await tasks_done(runtime, clerk("reminded"), 1) == ["reminder"]
     assert (starts["retrying"], starts["parent"], starts["child"]) == (2, 1, 0)
 
 
@@ -112,9 +113,13 @@ async def check_listings_and_retry_event(url):
         "parent": "running",
         "parent/child": "succeeded",
     }
-    event, job = sorted(letters["dead_letters"], key=lambda letter: letter["agent"])
-    assert [(one["agent"], one["kind"]) for one in (event, job)] == [("auditor/dead", "event"), ("clerk/dead", "job")]
-    await command(url, "dead-letters", "retry", event["agent"], event["id"])
+    dead = sorted((letter["kind"], letter["agent"], letter["id"]) for letter in letters["dead_letters"])
+    assert [one[:2] for one in dead] == [
+        ("event", "auditor/dead"),
+        ("job", "clerk/dead"),
+        ("reminder", "clerk/reminded"),
+    ]
+    await command(url, "dead-letters", "retry", *dead[0][1:])
 
 
 async def test_stored_work_is_listed_and_finished(cluster, url):

@@ -24,12 +24,13 @@ async def retried(request, *arguments, **options):
 
 
 async def send_work(runtime, name, stop):
-    """Submit jobs and publish events, slightly slower than they are handled. Returns the tasks by key."""
+    """Send jobs, durable events and reminders, slightly slower than they are handled. Returns the tasks by key."""
     tasks, jobs = {}, []
     for number in itertools.takewhile(lambda _: not stop.done(), itertools.count()):
         task, key = office.Task(f"{name}-{number}", duration_s=DURATION_S), f"{name}-{number % KEYS}"
         jobs.append(await retried(runtime.submit, task, office.clerk(key), job_id=task.name))
         await retried(runtime.publish_message, task, TopicId("audit", key), message_id=task.name, durable=True)
+        await retried(runtime.remind, office.clerk(f"{key}-reminded"), task, in_s=DURATION_S, name=task.name)
         tasks.setdefault(key, []).append(task.name)
         await asyncio.sleep(1.2 * DURATION_S / KEYS)
     for job in jobs:
