@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Sequence
 
-from autogen_core import MessageContext, RoutedAgent, message_handler
+from autogen_core import AgentId, MessageContext, RoutedAgent, message_handler
 
 from zmqagents import ZmqAgentRuntime
 from zmqagents.driver import Driver
@@ -21,6 +21,7 @@ from .serving import Command, serve
 
 ANSWERS = 1  # standard output: nothing else here writes to it
 MEET_TIMEOUT_S = 120.0
+CALL_TIMEOUT_S = 45.0  # below the conductor's timeout for a command
 
 
 class Idle(RoutedAgent):
@@ -31,7 +32,7 @@ class Idle(RoutedAgent):
 
     @message_handler
     async def on_text(self, message: str, ctx: MessageContext) -> None:
-        """Handle a text; none is ever sent."""
+        """Do nothing."""
 
 
 class Heard:
@@ -77,6 +78,7 @@ class Node:
             "change": self.change,
             "hear_of_change": self.hear_of_change,
             "heard": self.heard,
+            "call": self.call,
         }
 
     async def start(self) -> None:
@@ -107,6 +109,11 @@ class Node:
             "link_bytes": self._heard.link_bytes,
             "at_s": time.monotonic(),
         }
+
+    async def call(self, keys: list[str]) -> list[str]:
+        """Call these agents concurrently; return the errors."""
+        calls = [self._runtime.send_message("", AgentId("idle", key), timeout_s=CALL_TIMEOUT_S) for key in keys]
+        return [repr(error) for error in await asyncio.gather(*calls, return_exceptions=True) if error is not None]
 
     async def stop(self) -> None:
         """Leave."""

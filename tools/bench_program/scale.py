@@ -33,10 +33,12 @@ from .table import number
 DEFAULT_SIZES = (2, 5, 10, 20, 40)
 MOST_PROCESSES = 500
 CLOSING_S = 3 * UNUSED_AFTER_S  # two proposals to close an idle connection, and a margin
+AGENTS_PER_PROCESS = 10
 
 # The goals for a hundred processes.
 MOST_TIMES_TEN = 20  # their time to join, relative to that of ten
 MOST_OPEN_FILES = 200
+MAX_CALLS_PER_JOIN = 0.5  # the time of their first calls, relative to their time to join
 
 
 @dataclass(frozen=True)
@@ -58,6 +60,11 @@ class Scale:
     """Of one core, for one idle process, mean over all."""
     open_files: int
     """The maximum over all processes, when idle."""
+    first_calls_s: float
+    """For one call to each of AGENTS_PER_PROCESS new agents per process, all started at once."""
+    failed_calls: int
+    open_files_after_calls: int
+    """The maximum over all processes, right after those calls."""
 
 
 def sizes_in(text: str) -> list[int]:
@@ -80,6 +87,9 @@ def make_parser() -> argparse.ArgumentParser:
         "--sizes", type=sizes_in, default=list(DEFAULT_SIZES), metavar="LIST", help="default: 2,5,10,20,40"
     )
     parser.add_argument("--seconds", type=positive(float), default=5.0, metavar="S", help="at rest (default: 5)")
+    parser.add_argument(
+        "--callers", type=positive(int), metavar="N", help="processes that make the first calls (default: all)"
+    )
     add_outputs(parser)
     return parser
 
@@ -94,7 +104,7 @@ def expected_bytes_per_s(processes: int, heartbeat_s: float) -> float:
     return listened_to * size_bytes / heartbeat_s
 
 
-async def measure(workers: Workers, size: int, seconds: float, shown: Callable[[str], None]) -> Scale:
+async def measure(workers: Workers, size: int, seconds: float, callers: int, shown: Callable[[str], None]) -> Scale:
     """One cluster, from its start to its end."""
     async with cluster(workers, size, shown) as nodes:
         shown(f"{size} processes meet")
@@ -107,7 +117,12 @@ async def measure(workers: Workers, size: int, seconds: float, shown: Callable[[
         before = await _heard(nodes)
         used = await cpu_percent(nodes, seconds)
         after = await _heard(nodes)
-        open_files = max(psutil.Process(node.pid).num_fds() for node in nodes)
+        open_files = _max_open_files(nodes)
+        shown("the first calls")
+        first_calls_s, errors = await _first_calls(nodes[:callers], size * AGENTS_PER_PROCESS)
+        open_files_after_calls = _max_open_files(nodes)
+    if errors:
+        shown(f"{len(errors)} calls failed, the first with {errors[0]}")
     return Scale(
         size,
         start_s,
@@ -117,7 +132,24 @@ async def measure(workers: Workers, size: int, seconds: float, shown: Callable[[
         _rate("link_bytes", before, after),
         mean(used),
         open_files,
+        first_calls_s,
+        len(errors),
+        open_files_after_calls,
     )
+
+
+def _max_open_files(nodes: Sequence[Worker]) -> int:
+    return max(psutil.Process(node.pid).num_fds() for node in nodes)
+
+
+async def _first_calls(callers: Sequence[Worker], agents: int) -> tuple[float, list[str]]:
+    """Call that many new agents, an equal share from each caller. Returns the duration and the errors."""
+    keys = [str(number) for number in range(agents)]
+    begun_s = time.monotonic()
+    errors = await asyncio.gather(
+        *(caller.ask("call", keys=keys[index :: len(callers)]) for index, caller in enumerate(callers))
+    )
+    return time.monotonic() - begun_s, [error for some in errors for error in some]
 
 
 async def _change(nodes: Sequence[Worker]) -> float:
@@ -171,14 +203,35 @@ def make_table(scales: Sequence[Scale]) -> Table:
     return table
 
 
+def make_calls_table(scales: Sequence[Scale]) -> Table:
+    """The first calls, a row for each size."""
+    table = Table(title=f"The first calls, to {AGENTS_PER_PROCESS} new agents per process", title_justify="left")
+    for heading in ("processes", "calls", "time", "time / time to converge", "failed", "most open files afterwards"):
+        table.add_column(heading, justify="right")
+    for scale in scales:
+        table.add_row(
+            str(scale.processes),
+            f"{scale.processes * AGENTS_PER_PROCESS:,}",
+            f"{scale.first_calls_s:.2f} s",
+            f"{scale.first_calls_s / scale.start_s:.2f}",
+            str(scale.failed_calls),
+            str(scale.open_files_after_calls),
+        )
+    return table
+
+
 def verdicts(scales: Sequence[Scale]) -> list[str]:
     """How a hundred processes compare with their goals; needs the sizes 10 and 100."""
     by_size = {scale.processes: scale for scale in scales}
     if not {10, 100} <= by_size.keys():
         return []
+    hundred = by_size[100]
     goals = (
-        ("time to join, relative to 10 processes", by_size[100].start_s / by_size[10].start_s, MOST_TIMES_TEN),
-        ("most open files while idle", by_size[100].open_files, MOST_OPEN_FILES),
+        ("time to join, relative to 10 processes", hundred.start_s / by_size[10].start_s, MOST_TIMES_TEN),
+        ("most open files while idle", hundred.open_files, MOST_OPEN_FILES),
+        ("time of the first calls, relative to joining", hundred.first_calls_s / hundred.start_s, MAX_CALLS_PER_JOIN),
+        ("failed calls", hundred.failed_calls, 0),
+        ("most open files after the first calls", hundred.open_files_after_calls, MOST_OPEN_FILES),
     )
     return [
         f"100 processes, {what}: {value:.3g} (at most {most}: {'met' if value <= most else 'MISSED'})"
@@ -193,10 +246,11 @@ async def run(options: argparse.Namespace, console: Console, command: str, worke
     scales = []
     for size in options.sizes:
         progress.step(f"{size} processes", "starting")
-        scales.append(await measure(workers, size, options.seconds, progress.detail))
+        scales.append(await measure(workers, size, options.seconds, options.callers or size, progress.detail))
     progress.end()
     console.print(machine.one_line(about), soft_wrap=True, highlight=False)
     console.print(make_table(scales))
+    console.print(make_calls_table(scales))
     for verdict in verdicts(scales):
         console.print(verdict, highlight=False)
     if options.json is not None:
