@@ -329,7 +329,15 @@ class Driver:
 
     def _log_silence(self, effect: e.HostsSilent) -> None:
         who = ", ".join(map(self.node.label, effect.nodes)) or "a process that has not reported its agent types"
-        if effect.given_up:
+        if effect.is_fenced:
+            logger.warning(
+                "No response for %.0f s from %s, which is connected: a handler there blocks its event loop. Agents of"
+                " type %r whose home is this process are loaded from the state store without waiting for it",
+                effect.waited_s,
+                who,
+                effect.agent_type,
+            )
+        elif effect.given_up:
             logger.error(
                 "No response for %.0f s from %s, which is connected: its agents of type %r are recreated elsewhere,"
                 " without their state. Restart it",

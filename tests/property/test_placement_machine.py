@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from tests.effort import examples
 from tests.unit.protocol.agents.wiring import STEP_S, Call, Site, Wiring, active_at
-from zmqagents.protocol.agents.claims import BUSY_S
+from zmqagents.protocol.agents.census import BUSY_S
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Phase
 

@@ -12,6 +12,7 @@ from tests.property import strategies as some
 from zmqagents.errors import RemoteProtocolError
 from zmqagents.protocol.wire.record_pages import changed, paged
 from zmqagents.protocol.wire.records import (
+    CensusReport,
     Record,
     SubscriptionEntry,
     SubscriptionKind,
@@ -65,7 +66,7 @@ def test_different_records_have_different_bytes(one: Record, other: Record) -> N
 @given(some.records, st.lists(some.msgpack_values, max_size=5))
 @quick
 def test_record_is_read_when_a_later_version_added_fields(record: Record, added: list[object]) -> None:
-    full = replace(record, features=frozenset({"any"}))  # or its last fields may be missing
+    full = replace(record, censuses={"any": CensusReport(bytes(8), b"")})  # or its last fields may be missing
 
     wire = [*msgpack.unpackb(encode_record(full)), *added]
 

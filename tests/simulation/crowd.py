@@ -204,7 +204,7 @@ class Cell:
     def _settle(self) -> None:
         node = self.node
         now_s = self.world.now_s
-        while node.effects or node._state.dirty or node._state.direct:
+        while node.has_output:
             for effect in node.take_effects():
                 if type(effect) is not e.MemberChanged:
                     self._perform(effect)

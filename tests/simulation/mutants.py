@@ -18,6 +18,7 @@ from tests.twins.store import MemoryStore
 from zmqagents.protocol.agents.activations import ActivationDirectory
 from zmqagents.protocol.agents.arrivals import Arrivals
 from zmqagents.protocol.agents.call_chains import Chains
+from zmqagents.protocol.agents.census import CensusTaker
 from zmqagents.protocol.agents.claims import Claims
 from zmqagents.protocol.agents.duplicates import DuplicateFilter
 from zmqagents.protocol.agents.event_order import EventOrder
@@ -251,7 +252,7 @@ def stay_closed(original: Function) -> Function:
 
 
 AGENTS = [
-    Mutant("agents are activated without a census", Claims, "is_known", nothing(True), "moves"),
+    Mutant("agents are activated without a census", CensusTaker, "is_complete", nothing(True), "moves"),
     Mutant("claims are forgotten", Claims, "_claimed", nothing()),
     Mutant("a second activation does not give way", MigrationManager, "evict", nothing()),
     Mutant("held messages are forgotten", ActivationDirectory, "take_held", forget_held),

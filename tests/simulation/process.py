@@ -21,7 +21,7 @@ from zmqagents.protocol.connections.idle import CLOSES_IDLE
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId, short
-from zmqagents.protocol.wire.records import HostedType, Phase, SubscriptionKind
+from zmqagents.protocol.wire.records import CENSUS_REPORTS, HostedType, Phase, SubscriptionKind
 from zmqagents.runtime.identities import is_generated_id
 
 JOIN_TIMEOUT_S = 3.0
@@ -104,7 +104,7 @@ class Process(Application):
         record = replace(
             record,
             protocol=protocol,
-            features=frozenset({CLOSES_IDLE}),
+            features=frozenset({CLOSES_IDLE, CENSUS_REPORTS}),
             node_id=identity,
             started_ms=clock.wall_ms(network.now_s),
             types=record.types if hosted is None else hosted,

@@ -136,13 +136,15 @@ class HostsSilent(Effect, frozen=True):
     """To report: activations of the type are delayed because these hosts are connected but don't respond.
 
     With ``given_up``, the wait is over, and agents that are active on these hosts will be activated again. ``nodes`` is
-    empty if the wait is for peers that have yet to send their records.
+    empty if the wait is for peers that have yet to send their records. With ``is_fenced``, the type is persisted, so no
+    state is lost.
     """
 
     agent_type: str
     nodes: tuple[NodeId, ...]
     waited_s: float
     given_up: bool
+    is_fenced: bool = False
 
 
 class MemberChanged(Effect, frozen=True):

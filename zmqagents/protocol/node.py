@@ -149,6 +149,9 @@ class Node:
         state = self._state
         state.wake_s = math.inf
         self._traffic.tick(now_s)
+        reports = self.agents.claims.reporter.take(now_s)
+        if reports is not None:
+            self._sync.publish(replace(self.record, censuses=reports))
         self._lost.tick(now_s)
         self._sync.tick(now_s)
         self._departures.tick(now_s)

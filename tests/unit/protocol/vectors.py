@@ -25,6 +25,7 @@ from zmqagents.protocol.wire import codec
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.protocol.wire.records import (
+    CensusReport,
     HostedType,
     Phase,
     Record,
@@ -38,9 +39,11 @@ from zmqagents.protocol.wire.records import (
 from zmqagents.transport.zeromq.curve import KeyPair
 
 FOLDER = Path(__file__).parents[2] / "vectors"
-VALID_FILES = ("control", "data", "gossip", "records", "causality", "stored_events", "releases")
+VALID_FILES = ("control", "data", "gossip", "records", "causality", "stored_events", "releases", "censuses")
 FEATURE_FIELDS = ("cause", "stamp", "token", "crashes", "requires", "release")
 """Fields at the end of a frame that vectors leave out where they are nil, as nodes without the feature do."""
+RECORD_FEATURE_FIELDS = ("write_behind", "censuses")
+"""Fields of a record that vectors leave out where they are false or empty."""
 
 
 @dataclass(frozen=True)
@@ -197,6 +200,7 @@ def _record(value: dict[str, Any]) -> Record:
             "gossip_endpoints": tuple(named["gossip_endpoints"]),
             "protocol": tuple(named["protocol"]),
             "types": {name: _hosted(item) for name, item in named["types"].items()},
+            "censuses": {name: CensusReport(**item) for name, item in named.get("censuses", {}).items()},
             "pinned": frozenset(named["pinned"]),
             "features": frozenset(named.get("features", ())),
             "subscriptions": {name: _subscription(item) for name, item in named["subscriptions"].items()},
@@ -222,8 +226,10 @@ def _plain(value: Any) -> Any:
         return {"hex": value.hex()}
     if isinstance(value, (Phase, SubscriptionKind)):
         return value.name
-    if isinstance(value, (Record, HostedType, Release, SubscriptionEntry, f.Cause, f.Stamp, f.Requirement)):
-        fields = asdict(value).items()
+    if isinstance(
+        value, (Record, HostedType, Release, CensusReport, SubscriptionEntry, f.Cause, f.Stamp, f.Requirement)
+    ):
+        fields = [(name, item) for name, item in asdict(value).items() if item or name not in RECORD_FEATURE_FIELDS]
         return {name: _plain(item) for name, item in fields if item is not None or name not in FEATURE_FIELDS}
     if isinstance(value, f.Wired):
         return _from_frame(value)

@@ -22,7 +22,8 @@ from zmqagents.protocol.agents.activations import (
     ActivationState,
     HeldMessage,
 )
-from zmqagents.protocol.agents.claims import Claims, SendFrame
+from zmqagents.protocol.agents.census import SendFrame
+from zmqagents.protocol.agents.claims import Claims
 from zmqagents.protocol.agents.duplicates import DuplicateFilter
 from zmqagents.protocol.agents.event_order import EventOrder
 from zmqagents.protocol.agents.locations import LocationCache
@@ -135,7 +136,7 @@ class Arrivals:
         entry = self._claims.entry(key)
         if entry is not None:
             return entry
-        is_known = self._claims.is_known(agent_type_of(key), now_s)
+        is_known = self._claims.census.is_complete(agent_type_of(key), now_s)
         return self._activations.add(key, ACTIVE if is_known else ActivationState.AWAITED)
 
     def _place_without_hosts(self, key: AgentKey, now_s: float) -> ActivationEntry | NodeId | None:

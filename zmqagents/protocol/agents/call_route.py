@@ -12,7 +12,7 @@ from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
 from zmqagents.protocol.agents.arrivals import Hold
-from zmqagents.protocol.agents.claims import BUSY_S
+from zmqagents.protocol.agents.census import BUSY_S
 from zmqagents.protocol.agents.router import AgentRouter
 from zmqagents.protocol.effects import Fate
 from zmqagents.protocol.members.directory import PolicyConflict

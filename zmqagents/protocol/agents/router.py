@@ -11,7 +11,8 @@ from typing import Any
 from zmqagents.protocol.agents.activations import ACTIVE, ActivationDirectory, ActivationEntry
 from zmqagents.protocol.agents.arrivals import Arrivals
 from zmqagents.protocol.agents.call_chains import Chains
-from zmqagents.protocol.agents.claims import Claims, SendFrame
+from zmqagents.protocol.agents.census import SendFrame
+from zmqagents.protocol.agents.claims import Claims
 from zmqagents.protocol.agents.duplicates import DuplicateFilter
 from zmqagents.protocol.agents.event_order import EventOrder
 from zmqagents.protocol.agents.locations import LocationCache
@@ -166,6 +167,7 @@ class AgentRouter:
                 self.locations.type_changed(change.agent_type)
             self.claims.hosts_changed(change)
             self.arrivals.hosts_changed(change.agent_type)
+        self.claims.census.record_changed(old, new)
         pins = (old.pinned if old is not None else frozenset()) ^ (new.pinned if new is not None else frozenset())
         for key in pins:
             self.locations.forget(key)

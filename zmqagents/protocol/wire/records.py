@@ -19,7 +19,7 @@ from zmqagents._text import has_control
 from zmqagents.errors import LocalProtocolError, RemoteProtocolError, WireCode
 from zmqagents.protocol.wire.bounds import MAX_UINT
 from zmqagents.protocol.wire.codec import MAX_RECORD_BYTES, read
-from zmqagents.protocol.wire.frames import Node, Uint
+from zmqagents.protocol.wire.frames import Digest, Node, Uint
 from zmqagents.protocol.wire.ids import MAX_AGENT_ID_CHARS, NODE_ID_BYTES, AgentKey, NodeId
 from zmqagents.protocol.wire.record_pages import MAX_PAGES, Page, Pages, paged
 
@@ -54,6 +54,7 @@ ANSWERS_IN_PARTS = "parts"
 CHUNKED_STATES = "chunked-states"
 RUNS_JOBS = "jobs"
 CAUSALITY = "causality"
+CENSUS_REPORTS = "census-reports"
 SMALL_EVENTS = "small-events"
 SUSPECTS = "suspects"  # it reports before it handles an event that has seen a crash (SPEC.md section 8.5)
 STORES_EVENTS = "events:"  # followed by the identity of the store
@@ -88,10 +89,21 @@ class HostedType(Struct, frozen=True, array_like=True):
     """The identity of its agents' state store; IN_MEMORY if there is none, empty if they have no state."""
     release: Release | None = None
     """None if the host doesn't announce one; it then counts as handling every class."""
+    write_behind: bool = False
+    """Whether changes reach the store only periodically, after their responses."""
 
     def handles(self, type_name: str) -> bool:
         """Whether the host takes messages of the class. Every host takes those that name none."""
         return self.release is None or not type_name or self.release.handles(type_name)
+
+
+class CensusReport(Struct, frozen=True, array_like=True, gc=False):
+    """A host's response to the censuses of all homes that know the same hosts of a type (SPEC.md section 8.6)."""
+
+    view: Digest
+    """The host's ``Directory.view`` of the type."""
+    homes: Annotated[bytes, Meta(max_length=256)]
+    """The last byte of the id of each other node that is the home of an agent active there."""
 
 
 class SubscriptionEntry(Struct, frozen=True, array_like=True, gc=False):
@@ -146,6 +158,7 @@ class Record(Struct, frozen=True, array_like=True):
     """Not 0 for a process that only inspects the cluster, such as the command line."""
     features: frozenset[str] = frozenset()
     """What the node can do beyond the first version of the protocol, such as ANSWERS_IN_PARTS."""
+    censuses: Mapping[AgentType, CensusReport] = {}
 
     def __post_init__(self) -> None:
         if self.node_id[0] == 0:
@@ -194,14 +207,21 @@ def encode_record(record: Record) -> bytes:
 
 
 _MIN_FIELDS = Record.__struct_fields__.index("quiet")
+_MIN_HOSTED_FIELDS = HostedType.__struct_fields__.index("release")
 _TYPES = Record.__struct_fields__.index("types")
 
 
 def _fields(record: Record) -> list[Any]:
-    fields = [*astuple(record)]
-    fields[_TYPES] = {name: one if one.release else astuple(one)[:-1] for name, one in record.types.items()}
+    fields = _trimmed(record, _MIN_FIELDS)
+    fields[_TYPES] = {name: _trimmed(hosted, _MIN_HOSTED_FIELDS) for name, hosted in record.types.items()}
     fields[_SUBSCRIPTIONS] = paged(record.subscriptions)
-    while len(fields) > _MIN_FIELDS and not fields[-1]:  # trailing defaults are omitted
+    return fields
+
+
+def _trimmed(value: Struct, min_fields: int) -> list[Any]:
+    """The fields, without the empty ones at the end that may be omitted."""
+    fields = [*astuple(value)]
+    while len(fields) > min_fields and not fields[-1]:
         del fields[-1]
     return fields
 

@@ -10,7 +10,8 @@ import pytest
 from tests.unit.protocol.agents.wiring import STEP_S, Agent, Site, Wiring, active_at, key_that_goes, keys_at, node_id
 from zmqagents.protocol.agents import claims
 from zmqagents.protocol.agents.activations import ActivationState
-from zmqagents.protocol.agents.claims import BUSY_S, CENSUS_RETRY_S, CUT_OFF_S, RIVAL_RETRY_S, _chunks
+from zmqagents.protocol.agents.census import BUSY_S, CENSUS_RETRY_S, CUT_OFF_S
+from zmqagents.protocol.agents.claims import RIVAL_RETRY_S, _chunks
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.bounds import MAX_AGENTS
 from zmqagents.protocol.wire.records import Phase

@@ -195,11 +195,10 @@ def test_author_of_a_record_is_found_without_decoding_it() -> None:
 # -- hostile bytes -----------------------------------------------------------------------------------------------------
 
 
-def with_field_19(value: bytes) -> bytes:
+def with_field_20(value: bytes) -> bytes:
     """A legal record with one field more, whose value has these bytes."""
-    return (
-        b"\xdc\x00\x13" + encode_record(RECORD)[1:] + b"\x00\x00\x90" + value
-    )  # fields 16 and 17 are 0, and 18 is empty
+    omitted = b"\x00\x00\x90\x80"  # quiet, guest, features and censuses
+    return b"\xdc\x00\x14" + encode_record(RECORD)[1:] + omitted + value
 
 
 def array_of(item: bytes, size_bytes: int) -> bytes:
@@ -230,21 +229,21 @@ SMALL_VALUES = {"empty arrays": b"\x90", "empty maps": b"\x80", "numbers": b"\x0
 
 @pytest.mark.parametrize("item", SMALL_VALUES.values(), ids=SMALL_VALUES)
 def test_memory_stays_in_proportion_when_a_record_is_made_of_small_values(item: bytes) -> None:
-    data = with_field_19(array_of(item, MIB // 2))
+    data = with_field_20(array_of(item, MIB // 2))
 
     assert peak_bytes(lambda: decode_record(data)) < 2 * len(data)
 
 
 @pytest.mark.parametrize("claim", ["ddffffffff", "dfffffffff", "c6ffffffff", "dbffffffff"])
 def test_memory_stays_small_when_a_record_claims_missing_elements(claim: str) -> None:
-    data = with_field_19(bytes.fromhex(claim) + b"\x00" * 100)
+    data = with_field_20(bytes.fromhex(claim) + b"\x00" * 100)
 
     assert peak_bytes(lambda: refusal_of(data)) < MIB
 
 
 @pytest.mark.parametrize("item", SMALL_VALUES.values(), ids=SMALL_VALUES)
 def test_largest_record_is_decoded_quickly(item: bytes) -> None:
-    data = with_field_19(array_of(item, MAX_RECORD_BYTES - 300))
+    data = with_field_20(array_of(item, MAX_RECORD_BYTES - 300))
     started_s = time.process_time()
 
     decode_record(data)

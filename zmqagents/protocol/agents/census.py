@@ -1,0 +1,385 @@
+"""The census: before a home activates an agent, it learns which of its agents are active elsewhere (SPEC.md 8.6).
+
+The first message for an unknown agent triggers the census, not a change of hosts, so idle types cost nothing. The
+result holds until this node may have become the home of more agents. A new host only takes agents away, so only that
+host is asked; when a host goes, all are asked again.
+
+If every home of a large cluster sent CENSUS to every host, they would build a full mesh of connections, mostly to hear
+"none". So a home that would have to dial many hosts uses gossip: it publishes a *report* in its record, and each host
+with the same view of the type follows with its own. A report names the homes of the host's agents. For any other home
+it is an empty response, so only those named still send CENSUS.
+
+A host that is connected but silent is probably busy, and its agents would lose their state if they were activated
+again, so the census waits for minutes. Persisted agents are the exception: the store has their state, and fences the
+older activation.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+
+from zmqagents.protocol.effects import HostsSilent
+from zmqagents.protocol.members.directory import HostsChanged
+from zmqagents.protocol.state import NodeState
+from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.protocol.wire.records import CENSUS_REPORTS, IN_MEMORY, CensusReport, HostedType, Phase, Record
+
+BUSY_S = 120.0  # a census waits this long for a connected node; after that, its program has most likely hung
+FENCED_BUSY_S = 5.0  # the same for a persisted type; not less, because a takeover fails the handlers running there
+CUT_OFF_S = 5.0  # the same for a member without a path; if it were dead, the failure detector would have reported it
+WARN_AFTER_S = 5.0  # when to log which nodes a census is waiting for; handlers seldom block for longer
+CENSUS_RETRY_S = 0.25  # after a link reset has lost the query or its response
+MAX_STEP_S = 1.0  # of the time between two polls; this process was blocked for the rest, with responses unread
+MAX_GONE = 4_096  # departed nodes to remember: as many as there are tombstones
+
+MAX_DIALLED = 16  # connections, of four file descriptors each, beyond which a census uses gossip instead of dialling
+REPORT_EVERY_S = 0.5  # rate limit: every member decodes every report
+REPORT_WAIT_S = 2.0  # without any new report; the missing hosts are busy then, or have another view
+OVERDUE_PER_POLL = 4  # hosts to ask after that: if gossip is slow because of overload, more dials would add to it
+
+SendFrame = Callable[[NodeId, f.DataFrame], bool]
+"""Sends a data frame to a node; False if the node is not a member."""
+
+
+class CensusReporter:
+    """Decides when this node publishes a report. Each costs a new version of its record, so none is sent unasked.
+
+    ``homes`` returns the other homes of a type's local agents; None while they are being computed.
+    """
+
+    def __init__(self, state: NodeState, homes: Callable[[str], Iterable[NodeId] | None]) -> None:
+        self._state = state
+        self._homes = homes
+        self._pending: dict[str, bool] = {}
+        """Types whose report may be due. True if this node's own census needs it."""
+        self._published_s = -math.inf
+
+    def current(self, node_id: NodeId, agent_type: str) -> CensusReport | None:
+        """The node's report, if that is for the hosts that this node knows."""
+        record = self._state.membership.get(node_id)
+        report = record.censuses.get(agent_type) if record is not None else None
+        return report if report is not None and report.view == self._state.directory.view(agent_type) else None
+
+    def request(self, agent_type: str) -> None:
+        """Make all hosts report, by reporting first."""
+        if self.current(self._state.node_id, agent_type) is None:
+            self._pending[agent_type] = True
+            self._state.wake_by(self._published_s + REPORT_EVERY_S)
+
+    def review(self, agent_type: str) -> None:
+        """The type's hosts, or the report of one, have changed."""
+        self._pending.setdefault(agent_type, False)
+
+    def take(self, now_s: float) -> Mapping[str, CensusReport] | None:
+        """The reports to publish in this node's record now; None if it needs no change."""
+        if not self._pending:
+            return None
+        if now_s < self._published_s + REPORT_EVERY_S:
+            self._state.wake_by(self._published_s + REPORT_EVERY_S)
+            return None
+        own = self._state.membership.own
+        reports = dict(own.censuses)
+        for agent_type, is_requested in list(self._pending.items()):
+            homes = self._homes(agent_type)
+            if homes is None:
+                continue
+            del self._pending[agent_type]
+            hosts = self._state.directory.hosts(agent_type)
+            if own.node_id not in hosts or CENSUS_REPORTS not in own.features:
+                continue
+            if is_requested or any(self.current(node_id, agent_type) for node_id in hosts):
+                view = self._state.directory.view(agent_type)
+                reports[agent_type] = CensusReport(view, bytes(sorted({home[-1] for home in homes})))
+        if reports == own.censuses:
+            return None
+        self._published_s = now_s
+        return {agent_type: report for agent_type, report in reports.items() if agent_type in own.types}
+
+
+@dataclass(slots=True)
+class _Wait:
+    """A census in progress. Its times are values of ``waited_s``."""
+
+    polled_s: float
+    """By the node's clock."""
+    waited_s: float = 0.0
+    """Excludes the time for which this process was blocked."""
+    asked_s: dict[NodeId, float] = field(default_factory=dict)
+    """When each node that has yet to respond was first sent CENSUS."""
+    cut_off_s: dict[NodeId, float] = field(default_factory=dict)
+    """Since when each of those has had no path."""
+    report_s: float | None = None
+    """When the last report arrived, or was requested; None unless this census uses gossip."""
+    overdue_s: float = 0.0
+    """When more hosts whose reports are overdue may be asked."""
+    has_warned: bool = False
+
+
+@dataclass(slots=True)
+class _Census:
+    """Which nodes have listed their agents of one type."""
+
+    answered: set[NodeId] = field(default_factory=set)
+    tokens: dict[NodeId, int] = field(default_factory=dict)
+    """The token of the CENSUS that each node has yet to respond to."""
+    ignores_unidentified: bool = False
+    wait: _Wait | None = None
+    poll_at_s: float = 0.0
+
+    def add_response(self, node_id: NodeId) -> None:
+        """The node has responded. If it has to be asked again, its timeouts restart."""
+        self.answered.add(node_id)
+        if self.wait is not None:
+            self.wait.asked_s.pop(node_id, None)
+            self.wait.cut_off_s.pop(node_id, None)
+
+
+class CensusTaker:
+    """The censuses that this node takes as a home. ``ended`` is called with a type whose census is complete."""
+
+    def __init__(
+        self,
+        state: NodeState,
+        reporter: CensusReporter,
+        send: SendFrame,
+        ended: Callable[[str], None],
+        has_unidentified_peers: Callable[[], bool],
+    ) -> None:
+        self._state = state
+        self._directory = state.directory
+        self._reporter = reporter
+        self._send = send
+        self._ended = ended
+        self._has_unidentified_peers = has_unidentified_peers
+        self._censuses: dict[str, _Census] = {}
+        self._open: dict[str, None] = {}
+        self._gone: dict[NodeId, None] = {}
+        """Nodes whose claims were dropped or ignored."""
+        self._last_token = 0
+        self._all_identified = False
+        """Whether every peer that was connected when this node joined has announced what it hosts."""
+
+    # -- inputs ------------------------------------------------------------------------------------------------
+
+    def is_complete(self, agent_type: str, now_s: float) -> bool:
+        """Whether the census of the type is complete. If not, it starts now, and ``ended`` follows."""
+        census = self._censuses.get(agent_type)
+        if census is None:
+            census = self._censuses[agent_type] = _Census()
+        if self._is_waiting(agent_type, census):
+            wait = census.wait = census.wait or _Wait(now_s)
+            wait.waited_s += min(max(now_s - wait.polled_s, 0.0), MAX_STEP_S)
+            wait.polled_s = now_s
+            self._accept_reports(agent_type, census, wait)
+            self._time_out(agent_type, census, wait)
+            if self._is_waiting(agent_type, census):
+                self._ask(agent_type, census, wait)
+                self._open[agent_type] = None
+                census.poll_at_s = now_s + CENSUS_RETRY_S
+                self._state.wake_by(census.poll_at_s)
+                return False
+        census.wait = None
+        return True
+
+    def responded(self, peer: NodeId, token: int, now_s: float) -> None:
+        """The last CLAIM of a response has arrived."""
+        for agent_type, census in self._censuses.items():
+            if census.tokens.get(peer) == token:
+                del census.tokens[peer]
+                census.add_response(peer)
+                if agent_type in self._open:
+                    self._poll(agent_type, now_s)
+                return
+
+    def record_changed(self, old: Record | None, new: Record | None) -> None:
+        """A member's record was replaced: a new report counts as a response, and asks for ours."""
+        if new is None or (old is not None and old.censuses == new.censuses):
+            return
+        for agent_type in new.censuses:
+            if self._reporter.current(new.node_id, agent_type) is None:
+                continue
+            self._poll_soon(agent_type)
+            is_host = self._state.node_id in self._directory.hosts(agent_type)
+            if is_host and self._reporter.current(self._state.node_id, agent_type) is None:
+                self._reporter.review(agent_type)
+                self._state.wake_by(0.0)
+
+    def hosts_changed(self, change: HostsChanged) -> None:
+        """A type's hosts have changed, and perhaps its agents' homes."""
+        agent_type = change.agent_type
+        self._reporter.review(agent_type)
+        if agent_type not in self._open and not self._directory.claimants(agent_type):
+            self._censuses.pop(agent_type, None)
+        census = self._censuses.get(agent_type)
+        if census is not None:
+            if change.lost or self._state.node_id in change.gained:
+                census.answered.clear()
+                census.tokens.clear()
+            else:
+                census.answered.difference_update(change.gained)
+                for node_id in change.gained:
+                    census.tokens.pop(node_id, None)
+        if not self._gone.keys().isdisjoint(change.gained):
+            self._censuses.setdefault(agent_type, _Census())
+            self._open[agent_type] = None  # a partition has healed: check for duplicate activations now
+        self._poll_soon(agent_type)
+
+    def claims_lost(self, node_id: NodeId) -> None:
+        """The node is no member, so its claims were dropped: ask it as soon as it is a host again."""
+        self._gone[node_id] = None
+        if len(self._gone) > MAX_GONE:
+            del self._gone[next(iter(self._gone))]
+        for census in self._censuses.values():
+            census.answered.discard(node_id)
+        self.link_lost(node_id)
+
+    def link_lost(self, node_id: NodeId) -> None:
+        """A CENSUS to the node, or its response, may be lost: repeat it."""
+        for agent_type, census in self._censuses.items():
+            if census.tokens.pop(node_id, None) is not None:
+                self._poll_soon(agent_type)
+
+    def tick(self, now_s: float) -> None:
+        """Repeat lost queries and time out old ones."""
+        for agent_type in list(self._open):
+            poll_at_s = self._censuses[agent_type].poll_at_s
+            if poll_at_s > now_s:
+                self._state.wake_by(poll_at_s)
+            else:
+                self._poll(agent_type, now_s)
+
+    def _poll(self, agent_type: str, now_s: float) -> None:
+        if self.is_complete(agent_type, now_s):
+            self._open.pop(agent_type, None)
+            self._ended(agent_type)
+
+    def _poll_soon(self, agent_type: str) -> None:
+        if agent_type in self._open:
+            self._censuses[agent_type].poll_at_s = 0.0
+            self._state.wake_by(0.0)
+
+    # -- whom it waits for -------------------------------------------------------------------------------------
+
+    def _is_waiting(self, agent_type: str, census: _Census) -> bool:
+        return bool(self._missing(agent_type, census)) or self._awaits_unidentified(census)
+
+    def _missing(self, agent_type: str, census: _Census) -> list[NodeId]:
+        own, answered = self._state.node_id, census.answered
+        return [node for node in self._directory.claimants(agent_type) if node != own and node not in answered]
+
+    def _awaits_unidentified(self, census: _Census) -> bool:
+        """Whether a peer that was connected when this node joined has yet to announce what it hosts."""
+        if not self._all_identified and not self._has_unidentified_peers():
+            self._all_identified = self._state.membership.own.phase is not Phase.JOINING
+            return False
+        return not (self._all_identified or census.ignores_unidentified)
+
+    def _has_path(self, node_id: NodeId) -> bool:
+        peer = self._state.peers.get(node_id)
+        return peer is not None and peer.path is not None
+
+    # -- asking ------------------------------------------------------------------------------------------------
+
+    def _takes_part(self, node_id: NodeId, agent_type: str) -> bool:
+        """Whether the node's report can replace its response. Leaving hosts are in no view, and publish none."""
+        record = self._state.membership.get(node_id)
+        is_host = node_id in self._directory.hosts(agent_type)
+        return is_host and record is not None and CENSUS_REPORTS in record.features and node_id not in self._gone
+
+    def _accept_reports(self, agent_type: str, census: _Census, wait: _Wait) -> None:
+        own = self._state.node_id
+        if not self._takes_part(own, agent_type):
+            return
+        for node_id in self._missing(agent_type, census):
+            report = self._reporter.current(node_id, agent_type)
+            if report is not None and own[-1] not in report.homes and self._takes_part(node_id, agent_type):
+                census.add_response(node_id)
+                if wait.report_s is not None:
+                    wait.report_s = wait.waited_s
+
+    def _ask(self, agent_type: str, census: _Census, wait: _Wait) -> None:
+        unasked = [node_id for node_id in self._missing(agent_type, census) if node_id not in census.tokens]
+        reporting = self._await_reports(agent_type, unasked, wait)
+        for node_id in unasked:
+            if node_id in reporting:
+                continue
+            self._last_token += 1
+            wait.asked_s.setdefault(node_id, wait.waited_s)
+            if not self._has_path(node_id):
+                wait.cut_off_s.setdefault(node_id, wait.waited_s)
+            if self._send(node_id, f.Census(self._last_token, agent_type, self._directory.view(agent_type))):
+                census.tokens[node_id] = self._last_token
+
+    def _await_reports(self, agent_type: str, unasked: list[NodeId], wait: _Wait) -> set[NodeId]:
+        """Request reports if that saves dials. Returns the nodes to wait for, instead of sending them CENSUS."""
+        if not self._takes_part(self._state.node_id, agent_type):
+            return set()
+        reporting = [
+            node_id
+            for node_id in unasked
+            if node_id not in wait.asked_s
+            and self._takes_part(node_id, agent_type)
+            and self._reporter.current(node_id, agent_type) is None
+        ]
+        if wait.report_s is None:
+            if not self._needs_many_dials(reporting):
+                return set()
+            wait.report_s = wait.waited_s
+        if reporting:
+            self._reporter.request(agent_type)
+        if wait.waited_s - wait.report_s >= REPORT_WAIT_S and wait.waited_s >= wait.overdue_s:
+            wait.overdue_s = wait.waited_s + CENSUS_RETRY_S
+            del reporting[:OVERDUE_PER_POLL]
+        return set(reporting)
+
+    def _needs_many_dials(self, nodes: list[NodeId]) -> bool:
+        dials = sum(not self._has_path(node_id) for node_id in nodes)
+        dialled = sum(peer.dialled is not None for peer in self._state.peers.values())
+        return dials > 0 and dialled + dials > MAX_DIALLED
+
+    # -- timeouts ----------------------------------------------------------------------------------------------
+
+    def _time_out(self, agent_type: str, census: _Census, wait: _Wait) -> None:
+        """Stop waiting for nodes that are cut off or busy for too long. They claim their agents when they are back."""
+        for node_id in self._missing(agent_type, census):
+            if node_id not in wait.asked_s or self._has_path(node_id):
+                wait.cut_off_s.pop(node_id, None)
+            elif wait.waited_s - wait.cut_off_s.setdefault(node_id, wait.waited_s) >= CUT_OFF_S:
+                census.answered.add(node_id)
+        if wait.waited_s >= FENCED_BUSY_S:
+            self._time_out_fenced(agent_type, census, wait)
+        if wait.waited_s < WARN_AFTER_S or not self._is_waiting(agent_type, census):
+            return
+        missing = self._missing(agent_type, census)
+        silent = tuple(node_id for node_id in missing if node_id in wait.asked_s)
+        if wait.waited_s >= BUSY_S:
+            census.answered.update(missing)
+            self._all_identified = True
+            self._state.effects.append(HostsSilent(agent_type, tuple(missing), wait.waited_s, given_up=True))
+        elif not wait.has_warned and (silent or not missing):
+            wait.has_warned = True
+            self._state.effects.append(HostsSilent(agent_type, silent, wait.waited_s, given_up=False))
+
+    def _time_out_fenced(self, agent_type: str, census: _Census, wait: _Wait) -> None:
+        store = _fencing_store(self._state.membership.own.types.get(agent_type))
+        if not store:
+            return
+        claimants = self._directory.claimants(agent_type)
+        busy = tuple(
+            node_id
+            for node_id in self._missing(agent_type, census)
+            if wait.waited_s - wait.asked_s.get(node_id, math.inf) >= FENCED_BUSY_S
+            and _fencing_store(claimants[node_id]) == store
+        )
+        if busy or self._awaits_unidentified(census):
+            census.answered.update(busy)
+            census.ignores_unidentified = True
+            self._state.effects.append(HostsSilent(agent_type, busy, wait.waited_s, given_up=True, is_fenced=True))
+
+
+def _fencing_store(hosted: HostedType | None) -> str:
+    """The store that has every acknowledged change of the type's agents on that host; empty if there is none."""
+    return "" if hosted is None or hosted.store == IN_MEMORY or hosted.write_behind else hosted.store
