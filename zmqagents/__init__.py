@@ -32,6 +32,7 @@ if TYPE_CHECKING:
         RemoteCallError,
         SerializationError,
         StateError,
+        StateVersionError,
         ZmqAgentsError,
     )
     from zmqagents.runtime.activations.persistence import persistent
@@ -100,6 +101,7 @@ __all__ = [
     "RuntimeConfig",
     "SerializationError",
     "StateError",
+    "StateVersionError",
     "Stats",
     "Stream",
     "ZmqAgentRuntime",

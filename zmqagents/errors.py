@@ -165,6 +165,17 @@ class StateError(DeliveryError):
         self.committed = False if executed is False else committed
 
 
+class StateVersionError(StateError):
+    """An agent's state can't be brought to its host's version. The state is untouched.
+
+    Either ``stored_version`` is above ``host_version`` and no other host can load the state, or ``migrate`` has failed.
+    """
+
+    agent: str = ""
+    stored_version: int = 1
+    host_version: int = 1
+
+
 class PolicyConflictError(DeliveryError):
     """Processes that host the target's agent type name different placement policies: nothing was sent.
 
