@@ -49,6 +49,8 @@ class GroupCommit(Store, RecordStore):
         self.has_records = isinstance(store, RecordStore)
         """Whether the methods of ``RecordStore`` work."""
         self._now_us = host_now_us if self.engine is None else self.engine.clock.now_us
+        self.responses = self.failures = 0
+        """How many calls to the store have returned or were rejected, and how many have failed or timed out."""
         self._name = name
         self._timeout_s = timeout_s
         self._is_open = False
@@ -61,6 +63,11 @@ class GroupCommit(Store, RecordStore):
         self._timer: asyncio.TimerHandle
         """Times out the current call."""
         self._abandoned: set[asyncio.Task[None]] = set()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a call to the store is in progress."""
+        return self._worker is not None and not self._worker.done()
 
     def now_us(self) -> int:
         """The store's time, in microseconds since 1970. Needs no request, and so works during an outage.
@@ -266,6 +273,7 @@ class GroupCommit(Store, RecordStore):
         if not self._is_open:
             await self._open_store()
         results = await batch[0].method([item for request in batch for item in request.items])
+        self.responses += 1
         start = 0
         for request in batch:
             end = start + len(request.items)
@@ -277,6 +285,7 @@ class GroupCommit(Store, RecordStore):
 
     async def _recover(self, batch: list[StoreRequest], error: BaseException) -> None:
         if isinstance(error, RejectedError) and self._is_open:
+            self.responses += 1
             if len(batch) > 1:
                 self._batches.halve(batch)
             elif batch[0].is_divisible and not batch[0].future.done():
@@ -284,6 +293,7 @@ class GroupCommit(Store, RecordStore):
             elif not (isinstance(error, LockedError) and self._retry_later(batch[0])):
                 self._fail(batch, str(error), committed=False)
             return
+        self.failures += 1
         if isinstance(error, ConfigError) and not self._identity:
             for request in batch + self._awaiting_open:
                 if not request.future.done():
@@ -322,6 +332,7 @@ class GroupCommit(Store, RecordStore):
             await self._close_store(_CLOSE_S)
             await self._work()
 
+        self.failures += 1
         reason = f"no response within {self._timeout_s:g} s"
         self._fail(batch + self._awaiting_open, reason, committed=None if self._is_open else False)
         if self._worker is not None:
