@@ -25,7 +25,7 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, PathId, short
 from zmqagents.transport.base import Transport
-from zmqagents.transport.stray_log import StrayLog
+from zmqagents.transport.drop_log import DropLog
 
 logger = logging.getLogger("zmqagents")
 
@@ -82,7 +82,7 @@ class Driver:
         self._transport = transport
         self._handlers: dict[type[Any], Callable[..., None]] = {}
         self._loop = asyncio.get_running_loop()
-        self.strays = StrayLog(logger)
+        self.drop_log = DropLog(logger)
         self.flush_scheduled = False
         self._queued = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -124,11 +124,11 @@ class Driver:
 
     async def leave(self, *, timeout_s: float) -> None:
         """Say goodbye once everything sent is acknowledged, or after ``timeout_s``."""
-        await self.quiet(timeout_s)
+        await self.wait_acknowledged(timeout_s)
         self.node.leave()
         self._flush()
 
-    async def quiet(self, timeout_s: float) -> bool:
+    async def wait_acknowledged(self, timeout_s: float) -> bool:
         """Wait until everything sent is acknowledged; False after ``timeout_s``."""
         deadline_s = self._loop.time() + timeout_s
         while not self.node.is_quiet():
@@ -177,7 +177,7 @@ class Driver:
             self.flush_scheduled = True
             self._loop.call_soon(self._flush)
 
-    def message_made(self, *, urgent: bool) -> None:
+    def message_queued(self, *, urgent: bool) -> None:
         """As ``schedule_flush``, after a call, response or event was queued. An urgent one may leave at once.
 
         It does if no other call is under way: a caller who awaits one call after the other would notice the
@@ -190,7 +190,7 @@ class Driver:
         elif not self.flush_scheduled:
             self.schedule_flush()
 
-    def no_room(self, node_id: NodeId, timeout_s: float) -> BackpressureError:
+    def backpressure_error(self, node_id: NodeId, timeout_s: float) -> BackpressureError:
         """The error for a message that has waited for capacity for ``timeout_s``."""
         if node_id == NOWHERE:
             return BackpressureError(f"too many events have waited {timeout_s:g} s for a process that hosts their type")
@@ -306,7 +306,7 @@ class Driver:
             )
         elif isinstance(effect, e.Strayed):
             label = "an unknown sender" if effect.peer is None else self.node.label(effect.peer)
-            self.strays.report(label, effect.text, self._loop.time())
+            self.drop_log.report(label, effect.text, self._loop.time())
         else:
             self._log(effect)
 
@@ -314,16 +314,16 @@ class Driver:
         if isinstance(effect, e.PeerRefused):
             label = self.node.label(effect.peer)
             logger.error("%s and this process can't talk: %s", label, effect.text)
-            self.strays.note(label, f"{label} and this process can't talk: {effect.text}", self._loop.time())
+            self.drop_log.note(label, f"{label} and this process can't talk: {effect.text}", self._loop.time())
         elif isinstance(effect, e.HostsSilent):
             self._log_silence(effect)
         elif isinstance(effect, e.ForwarderGained):
             logger.info("attached to the forwarder at %s", effect.endpoint)
-            self.strays.forget(effect.endpoint)
+            self.drop_log.forget(effect.endpoint)
         elif isinstance(effect, e.ForwarderLost):
             logger.warning("the forwarder at %s is not used: %s", effect.endpoint, effect.text)
             text = f"the forwarder at {effect.endpoint} is not used: {effect.text}"
-            self.strays.note(effect.endpoint, text, self._loop.time())
+            self.drop_log.note(effect.endpoint, text, self._loop.time())
         else:
             logger.error("%s could not be handled: there is no application yet", type(effect).__name__)
 
@@ -402,10 +402,10 @@ class Driver:
 
     # -- called by the transport and discovery -----------------------------------------------------------------
 
-    def sighted(self, endpoints: tuple[str, ...], node_id: NodeId | None) -> None:
+    def peer_discovered(self, endpoints: tuple[str, ...], node_id: NodeId | None) -> None:
         """Discovery has found a peer; ``node_id`` is None for a seed."""
         if not self.closed:
-            self.node.sighted(endpoints, node_id, self._loop.time())
+            self.node.peer_discovered(endpoints, node_id, self._loop.time())
             self.perform()
 
     def is_late(self) -> bool:
@@ -457,15 +457,15 @@ class Driver:
         self.node.gossip_refused(endpoint, self._loop.time())
         self.perform()
 
-    def on_stray(self, reason: str) -> None:
+    def on_invalid(self, reason: str) -> None:
         """See TransportEvents."""
         self.node.counters.strays += 1
-        self.strays.report("an unknown sender", reason, self._loop.time())
+        self.drop_log.report("an unknown sender", reason, self._loop.time())
 
-    def on_turned_away(self, host: str, reason: str) -> None:
+    def on_rejected(self, host: str, reason: str) -> None:
         """See TransportEvents."""
         self.node.counters.strays += 1
-        self.strays.report_turned_away(host, reason, self._loop.time())
+        self.drop_log.report_rejected(host, reason, self._loop.time())
 
 
 def _expire(waiter: asyncio.Future[None]) -> None:

@@ -109,7 +109,7 @@ def readers_of(path: str) -> str:
     return ""
 
 
-def warn_of_readers(path: str) -> None:
+def warn_if_key_file_exposed(path: str) -> None:
     """Log a warning if others can read or write the key file."""
     readers = ""
     with suppress(OSError):  # deleted since it was read

@@ -63,14 +63,14 @@ class Recorder(TransportEvents):
     def on_gossip_refused(self, endpoint: str) -> None:
         self._add("gossip refused", endpoint)
 
-    def on_stray(self, reason: str) -> None:
+    def on_invalid(self, reason: str) -> None:
         self._add("stray", reason)
 
     def named(self, name: str) -> list[Event]:
         """The events of one name."""
         return [event for event in self.events if event[0] == name]
 
-    def on_turned_away(self, host: str, reason: str) -> None:
+    def on_rejected(self, host: str, reason: str) -> None:
         self._add("turned away", host, reason)
 
     @property

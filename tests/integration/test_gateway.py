@@ -323,7 +323,7 @@ async def test_events_of_a_worker_that_has_gone_reach_a_subscriber_that_paused(
         return await quiet(self, timeout_s)
 
     monkeypatch.setattr(gateway_worker, "DRAIN_S", 0.0)
-    monkeypatch.setattr(Driver, "quiet", told)
+    monkeypatch.setattr(Driver, "wait_acknowledged", told)
     patient = gateway.member = {"zmtp_heartbeat_s": DEADLINE_S}  # else who stands still for long is dead
     process = await cluster.host(Echo, **patient)
     others = {"cluster": cluster.name, "discovery": "none", "seeds": cluster.endpoints()}

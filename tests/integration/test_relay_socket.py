@@ -45,10 +45,10 @@ class Recorder:
     def on_disconnected(self) -> None:
         self.disconnects += 1
 
-    def on_stray(self, reason: str) -> None:
+    def on_invalid(self, reason: str) -> None:
         self.strays.append(reason)
 
-    def on_turned_away(self, host: str, reason: str) -> None:
+    def on_rejected(self, host: str, reason: str) -> None:
         pass
 
 

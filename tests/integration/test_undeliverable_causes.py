@@ -110,7 +110,7 @@ async def test_peer_supplied_text_cannot_control_the_terminal(cluster: Cluster) 
     caller = await cluster.host(discovery_timeout_s=0.0)
     running = caller._lifecycle.running
     assert running is not None
-    running.driver.strays.note("peer", "it said: \x1b[2J", running.driver.now_s)
+    running.driver.drop_log.note("peer", "it said: \x1b[2J", running.driver.now_s)
     assert r"it said: \x1b[2J" in await cause(caller, "it said")
 
 

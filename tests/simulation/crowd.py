@@ -159,14 +159,14 @@ class Cell:
     def join(self, seeds: list[str]) -> None:
         """Start, with these seeds."""
         for seed in seeds:
-            self.node.sighted((f"data://{seed}",), None, self.world.now_s)
+            self.node.peer_discovered((f"data://{seed}",), None, self.world.now_s)
         self._settle()
 
     def sight(self, *others: Cell) -> None:
         """Discovery shows the others."""
         if self.alive:
             for other in others:
-                self.node.sighted(other.node.record.endpoints, other.node_id, self.world.now_s)
+                self.node.peer_discovered(other.node.record.endpoints, other.node_id, self.world.now_s)
             self._settle()
 
     def kill(self) -> None:

@@ -197,13 +197,13 @@ class Process(Application):
     def sight(self, *others: Process) -> None:
         """Discover the other processes."""
         for other in others:
-            self.node.sighted((other.endpoint,), other.node_id, self.now_s)
+            self.node.peer_discovered((other.endpoint,), other.node_id, self.now_s)
         self._settle()
 
     def seed(self, *ports: str) -> None:
         """The endpoints are given as seeds: whoever is there."""
         for port in ports:
-            self.node.sighted((f"data://{port}",), None, self.now_s)
+            self.node.peer_discovered((f"data://{port}",), None, self.now_s)
         self._settle()
 
     def attach(self, *forwarders: Program | str) -> None:

@@ -213,7 +213,7 @@ class TestBrokenRules:
     def test_data_from_an_unidentified_peer_is_dropped_and_counted(self) -> None:
         network = Network()
         a, stranger = Process(network, "a"), Process(network, "s")
-        stranger.do(lambda: stranger.node.sighted((a.endpoint,), a.node_id, network.now_s))
+        stranger.do(lambda: stranger.node.peer_discovered((a.endpoint,), a.node_id, network.now_s))
         network.run_until(lambda: converged([a, stranger]))
         data = envelope(node_id("unknown"), a, f.Cancel(1), first=1)
         a.do(lambda: a.receive(node_id("unknown"), data))

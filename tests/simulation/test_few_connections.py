@@ -49,7 +49,7 @@ def test_newcomer_dials_few_and_is_known_to_all(network, members, by_seeds):
 def test_newcomer_waits_for_the_only_real_node_among_many_discovered_peers(network):
     real, new = Process(network, "real"), Process(network, "new", joining=True)
     for number in range(40):
-        new.node.sighted((f"data://{number}",), node_id(number), new.now_s)
+        new.node.peer_discovered((f"data://{number}",), node_id(number), new.now_s)
     new.sight(real)
     network.run_until(lambda: new.is_active, within_s=1.5)
     assert new.knows(real)
@@ -58,7 +58,7 @@ def test_newcomer_waits_for_the_only_real_node_among_many_discovered_peers(netwo
 def test_node_that_never_joins_is_dialled_with_backoff(network):
     own, dials = Process(network, "own"), 0
     for _ in range(30):
-        own.node.sighted(("data://nobody",), node_id("nobody"), own.now_s)
+        own.node.peer_discovered(("data://nobody",), node_id("nobody"), own.now_s)
         dials += len(own.node._dialling.data)
         network.run(12.0)
     assert dials == 7

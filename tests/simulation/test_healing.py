@@ -48,7 +48,7 @@ def test_slow_call_survives_an_address_change_at_both_ends():
 def test_stale_discovery_of_a_member_is_harmless():
     network = Network()
     a, b = start(network, "a", "b")
-    a.do(lambda: a.node.sighted(("data://elsewhere",), b.node_id, a.now_s))
+    a.do(lambda: a.node.peer_discovered(("data://elsewhere",), b.node_id, a.now_s))
     network.run(10.0)
     assert not a.lost(b)
     assert a.node.counters.resets == 0

@@ -98,7 +98,7 @@ def test_newcomer_waits_for_no_quiet_member() -> None:
     quiet.freeze(60.0)
     newcomer = Process(network, "n", joining=True)
     newcomer.sight(*processes)
-    newcomer.do(lambda: newcomer.node.sighted((quiet.endpoint,), quiet.node_id, newcomer.now_s))
+    newcomer.do(lambda: newcomer.node.peer_discovered((quiet.endpoint,), quiet.node_id, newcomer.now_s))
     network.run_until(lambda: newcomer.is_active, within_s=1.0)
 
 

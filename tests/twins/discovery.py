@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from zmqagents.discovery.advert import clusters_seen, write_txt
-from zmqagents.discovery.base import Advertisement, Found, Sighting
+from zmqagents.discovery.base import Advertisement, DiscoveredPeer, Found
 
 
 class MemoryNetwork:
@@ -35,7 +35,7 @@ class MemoryDiscovery:
         self._network = network
         self._own: Advertisement | None = None
         self._found: Found | None = None
-        self._known: dict[bytes, Sighting] = {}
+        self._known: dict[bytes, DiscoveredPeer] = {}
         self._others: dict[bytes, str] = {}
         self._stopped = False
 
@@ -74,11 +74,11 @@ class MemoryDiscovery:
             return
         if not advertisement.endpoints:
             return
-        sighting = Sighting(advertisement.endpoints, advertisement.node_id, "memory")
+        sighting = DiscoveredPeer(advertisement.endpoints, advertisement.node_id, "memory")
         if self._known.get(advertisement.node_id) != sighting:
             self._known[advertisement.node_id] = sighting
             asyncio.get_running_loop().call_soon(self._show, sighting)
 
-    def _show(self, sighting: Sighting) -> None:
+    def _show(self, sighting: DiscoveredPeer) -> None:
         if self._found is not None and not self._stopped:
             self._found(sighting)

@@ -398,7 +398,7 @@ class MemoryTransport:
         if any(len(part) > self.options.max_part_bytes for part in parts):
             wire.lose()
         elif len(parts) > MAX_PARTS:
-            self._events.on_stray(f"a message of {len(parts):,} parts; the limit is {MAX_PARTS:,}")
+            self._events.on_invalid(f"a message of {len(parts):,} parts; the limit is {MAX_PARTS:,}")
         else:
             deliver(parts)
 
@@ -411,7 +411,7 @@ class MemoryTransport:
 
     def _stray(self, reason: str) -> None:
         if self._events is not None:
-            self._events.on_stray(reason)
+            self._events.on_invalid(reason)
 
     def _end(self) -> None:
         self._events = None

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from zmqagents.discovery.base import Advertisement, CombinedDiscovery, Discovery, Found, Sighting
+from zmqagents.discovery.base import Advertisement, CombinedDiscovery, DiscoveredPeer, Discovery, Found
 from zmqagents.discovery.static import StaticDiscovery
 
-__all__ = ["Advertisement", "CombinedDiscovery", "Discovery", "Found", "Sighting", "StaticDiscovery"]
+__all__ = ["Advertisement", "CombinedDiscovery", "DiscoveredPeer", "Discovery", "Found", "StaticDiscovery"]

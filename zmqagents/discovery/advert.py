@@ -19,7 +19,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from zmqagents._logging import get_logger
-from zmqagents.discovery.base import Sighting
+from zmqagents.discovery.base import DiscoveredPeer
 from zmqagents.endpoints import Endpoint, IPAddress, ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
 from zmqagents.protocol.wire.ids import NODE_ID_BYTES, is_node_id
@@ -110,7 +110,7 @@ def read_txt(text: bytes) -> TxtRecord | None:
     return TxtRecord(name, node_id, tuple(_read_endpoint(one) for one in texts))
 
 
-class SightingFilter:
+class PeerFilter:
     """Filters discovered peers: only new and plausible ones pass. It remembers at most MAX_PEERS.
 
     ``host_addresses`` are all addresses of this host, and ``networks`` the networks it is on. With
@@ -133,13 +133,13 @@ class SightingFilter:
         self._networks = [ipaddress.ip_network(network, strict=False) for network in networks]
         self._warned_of_remote = False
         self._loopback_only = loopback_only
-        self._known: dict[str, Sighting] = {}
+        self._known: dict[str, DiscoveredPeer] = {}
         self.others: dict[str, str] = {}
         """Other clusters, by the name of the instance."""
 
-    def sighting_of(
+    def peer_of(
         self, name: str, text: bytes, *, addresses: Sequence[str] = (), port: int | None = None
-    ) -> Sighting | None:
+    ) -> DiscoveredPeer | None:
         """The peer in the record of the instance ``name``; None if it says nothing new. Never raises.
 
         ``addresses`` and ``port`` come from its A, AAAA and SRV records.
@@ -163,7 +163,7 @@ class SightingFilter:
                 if (host := self._dialled_as(address)) is not None
             )
         )
-        peer = Sighting(endpoints, record.node_id, "mdns")
+        peer = DiscoveredPeer(endpoints, record.node_id, "mdns")
         key = name.lower()
         if not endpoints or self._known.get(key) == peer:
             return None

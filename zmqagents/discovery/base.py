@@ -1,6 +1,6 @@
 """The interface of discovery: how a node learns which peers may exist.
 
-A discovery advertises this node (:class:`Advertisement`) and reports others (:class:`Sighting`). A report is only a
+A discovery advertises this node (:class:`Advertisement`) and reports others (:class:`DiscoveredPeer`). A report is only a
 hint: it is not authenticated, the peer may be gone, and may be reported twice. The node connects to it to find out.
 Whether peers are alive is the failure detector's business, so nothing here reports a loss.
 
@@ -29,7 +29,7 @@ class Advertisement:
 
 
 @dataclass(frozen=True, slots=True)
-class Sighting:
+class DiscoveredPeer:
     """A peer that may exist."""
 
     endpoints: tuple[str, ...]
@@ -40,7 +40,7 @@ class Sighting:
     """The discovery that found it, such as "mdns" or "seed"."""
 
 
-Found = Callable[[Sighting], None]
+Found = Callable[[DiscoveredPeer], None]
 
 
 class Finder(Protocol):

@@ -43,7 +43,7 @@ from zeroconf import (  # type: ignore[attr-defined]  # the DNS classes are expo
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from zmqagents._logging import get_logger
-from zmqagents.discovery.advert import MAX_PEERS, SightingFilter, clusters_seen, dialable, write_txt
+from zmqagents.discovery.advert import MAX_PEERS, PeerFilter, clusters_seen, dialable, write_txt
 from zmqagents.discovery.interfaces import MAX_INTERFACES, Adapter, LocalAddress, choose, list_adapters, multicast_error
 from zmqagents.discovery.oneshot import ask
 from zmqagents.discovery.threaded import ThreadedDiscovery
@@ -52,7 +52,7 @@ from zmqagents.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from zmqagents.discovery.base import Advertisement, Found, Sighting
+    from zmqagents.discovery.base import Advertisement, DiscoveredPeer, Found
 
 _log = get_logger(__name__)
 
@@ -107,7 +107,7 @@ class MdnsFinder:
             raise ConfigError(f"settle_s is {settle_s}: write a number of seconds, 0 for not to wait")
         self._settle_s = settle_s
         self._found: Found | None = None
-        self._filter: SightingFilter | None = None
+        self._filter: PeerFilter | None = None
         self._zeroconf: AsyncZeroconf | None = None
         self._querying: asyncio.Task[None] | None = None
         self._heard: set[str] = set()
@@ -166,7 +166,7 @@ class MdnsFinder:
         beyond = {local.index for local in locals_ if not local.is_loopback}
         zone = str(*beyond) if len(beyond) == 1 else None
         networks = [network for adapter in adapters for network in adapter.networks]
-        self._filter = SightingFilter(own, host_addresses=host, networks=networks, loopback_only=not beyond, zone=zone)
+        self._filter = PeerFilter(own, host_addresses=host, networks=networks, loopback_only=not beyond, zone=zone)
         try:
             self._zeroconf = AsyncZeroconf(interfaces=[one.index if one.is_ipv6 else one.address for one in locals_])
             await self._zeroconf.zeroconf.async_wait_for_start()
@@ -187,7 +187,7 @@ class MdnsFinder:
         querying = self._query(zeroconf, self._filter, repeatedly=bool(beyond))
         self._querying = asyncio.create_task(querying, name="mdns query")
 
-    async def _query(self, zeroconf: Zeroconf, peer_filter: SightingFilter, *, repeatedly: bool) -> None:
+    async def _query(self, zeroconf: Zeroconf, peer_filter: PeerFilter, *, repeatedly: bool) -> None:
         """Ask for multicast answers: once if the one-shot query has found nobody, then periodically."""
         query = DNSOutgoing(_FLAGS_QUERY)
         query.add_question(DNSQuestion(SERVICE_TYPE, _TYPE_PTR, _CLASS_IN))
@@ -247,7 +247,7 @@ class MdnsFinder:
             return
         for record in answer.answers():
             if isinstance(record, DNSText) and _is_instance(record.name) and self._filter is not None:
-                self._report(self._filter.sighting_of(record.name, record.text))
+                self._report(self._filter.peer_of(record.name, record.text))
 
     def _on_change(self, updates: list[RecordUpdate], now_ms: float) -> None:
         """Records were multicast, withdrawn, or have expired."""
@@ -271,7 +271,7 @@ class MdnsFinder:
             elif name not in self._heard:
                 self._look_up(self._zeroconf.zeroconf, self._filter, name)
 
-    def _look_up(self, zeroconf: Zeroconf, peer_filter: SightingFilter, name: str) -> None:
+    def _look_up(self, zeroconf: Zeroconf, peer_filter: PeerFilter, name: str) -> None:
         """Report an instance from zeroconf's cache, or ask for its records."""
         try:
             info = AsyncServiceInfo(SERVICE_TYPE, name)
@@ -299,11 +299,9 @@ class MdnsFinder:
 
     def _read(self, info: AsyncServiceInfo) -> None:
         if self._filter is not None:
-            self._report(
-                self._filter.sighting_of(info.name, info.text, addresses=info.parsed_addresses(), port=info.port)
-            )
+            self._report(self._filter.peer_of(info.name, info.text, addresses=info.parsed_addresses(), port=info.port))
 
-    def _report(self, peer: Sighting | None) -> None:
+    def _report(self, peer: DiscoveredPeer | None) -> None:
         if peer is not None and self._found is not None and self._closing is None:
             self._last_found_s = asyncio.get_running_loop().time()
             self._found(peer)

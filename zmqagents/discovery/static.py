@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from zmqagents._logging import get_logger
 from zmqagents._platform.threads import resolve_tcp
 from zmqagents._tasks import create_task
-from zmqagents.discovery.base import Advertisement, Found, Sighting
+from zmqagents.discovery.base import Advertisement, DiscoveredPeer, Found
 from zmqagents.endpoints import Endpoint, ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
 
@@ -163,7 +163,7 @@ class StaticDiscovery:
         for address in now:
             if address not in before and not self._is_own(address, seed[1]):
                 endpoint = str(Endpoint(address, seed[1]))
-                asyncio.get_running_loop().call_soon(self._report, Sighting((endpoint,), None, "seed"))
+                asyncio.get_running_loop().call_soon(self._report, DiscoveredPeer((endpoint,), None, "seed"))
 
     def _is_own(self, address: str, port: int) -> bool:
         own = () if self._own is None else self._own.endpoints
@@ -171,7 +171,7 @@ class StaticDiscovery:
             (ip_or_none(host), own_port) == (ip_or_none(address), port) for host, own_port in map(parse_endpoint, own)
         )
 
-    def _report(self, peer: Sighting) -> None:
+    def _report(self, peer: DiscoveredPeer) -> None:
         if self._found is not None and not self._stopped:
             self._found(peer)
 

@@ -23,7 +23,7 @@ from typing import Any
 
 from zmqagents._logging import get_logger
 from zmqagents._platform.forking import close_in_children
-from zmqagents.discovery.base import Advertisement, Finder, Found, Sighting
+from zmqagents.discovery.base import Advertisement, DiscoveredPeer, Finder, Found
 
 _log = get_logger(__name__)
 
@@ -42,7 +42,7 @@ class ThreadedDiscovery:
         self._started = asyncio.Event()
         self._ended = asyncio.Event()
         self._error: Exception | None = None
-        self._pending: deque[Sighting] = deque(maxlen=MAX_PENDING)
+        self._pending: deque[DiscoveredPeer] = deque(maxlen=MAX_PENDING)
         self._report_scheduled = False
         self._stopped = False
 
@@ -102,7 +102,7 @@ class ThreadedDiscovery:
 
     # -- in the thread -----------------------------------------------------------------------------------------
 
-    def sighted(self, peer: Sighting) -> None:
+    def peer_discovered(self, peer: DiscoveredPeer) -> None:
         """Report it to the program. All that arrive before its event loop is free share one call."""
         self._pending.append(peer)
         if not self._report_scheduled:
@@ -169,7 +169,7 @@ class _Thread(threading.Thread):
 
     async def _run_finder(self, own: Advertisement) -> None:
         try:
-            await self._finder.start(own, lambda peer: self._notify(ThreadedDiscovery.sighted, peer))
+            await self._finder.start(own, lambda peer: self._notify(ThreadedDiscovery.peer_discovered, peer))
             self._notify(ThreadedDiscovery.has_started, None)
             if not self._cancelled:  # before Python 3.12, ``wait_for`` may swallow a cancellation
                 await asyncio.Event().wait()

@@ -27,7 +27,7 @@ from zmqagents.forwarder.settings import (
     LOG_LEVELS,
     ForwarderSettings,
 )
-from zmqagents.keys import warn_of_readers
+from zmqagents.keys import warn_if_key_file_exposed
 from zmqagents.transport.descriptors import allow_descriptors
 
 _DESCRIPTION = """\
@@ -147,7 +147,7 @@ def _settings(options: dict[str, Any], environment: Mapping[str, str]) -> Forwar
     keys = keys_from_file(key_file, "--key-file") if key_file else keys_from_environment(environment)
     key_file = key_file or environment.get("ZMQAGENTS_CLUSTER_KEY_FILE")
     if key_file:
-        warn_of_readers(key_file)
+        warn_if_key_file_exposed(key_file)
     if "bind" in options:
         options["bind"] = tuple(options["bind"])
     return ForwarderSettings(**{**options, **keys})

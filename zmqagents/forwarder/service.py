@@ -16,7 +16,7 @@ from zmqagents.protocol.relay.relay import Relay
 from zmqagents.protocol.relay.state import Attached, Detached, Refused, RelayLimits, Stray
 from zmqagents.protocol.wire.ids import NodeId, make_node_id, short
 from zmqagents.transport.base import TransportOptions
-from zmqagents.transport.stray_log import StrayLog
+from zmqagents.transport.drop_log import DropLog
 from zmqagents.transport.zeromq.relay_socket import RelaySocket
 
 logger = get_logger("zmqagents.forwarder")
@@ -34,7 +34,7 @@ class Forwarder:
         self._loop = asyncio.get_running_loop()
         self.started_s = self._loop.time()
         self._health: HealthServer | None = None
-        self._drop_log = StrayLog(logger)
+        self._drop_log = DropLog(logger)
         self._timer: asyncio.TimerHandle | None = None
         self._emptied = asyncio.Event()
         limits = RelayLimits(max_nodes=settings.max_peers)
@@ -136,15 +136,15 @@ class Forwarder:
         self.relay.disconnected(self._loop.time())
         self.on_handled()
 
-    def on_stray(self, reason: str) -> None:
+    def on_invalid(self, reason: str) -> None:
         """Count and log dropped input."""
         self.relay.counters.strays += 1
         self._drop_log.report("somebody", reason, self._loop.time())
 
-    def on_turned_away(self, host: str, reason: str) -> None:
+    def on_rejected(self, host: str, reason: str) -> None:
         """Count and log a refused connection."""
         self.relay.counters.refused["turned away"] += 1
-        self._drop_log.report_turned_away(host, reason, self._loop.time())
+        self._drop_log.report_rejected(host, reason, self._loop.time())
 
     # -- timer and log -----------------------------------------------------------------------------------------
 

@@ -122,7 +122,11 @@ class Node:
         self.publish, self.deliver = traffic.publish, traffic.deliver
         self.event_done, self.event_cut_off = traffic.event_done, traffic.event_cut_off
         self.event_starting = traffic.event_starting
-        self.sighted, self.path_up, self.gossip_up = dialling.sighted, dialling.path_up, dialling.gossip_up
+        self.peer_discovered, self.path_up, self.gossip_up = (
+            dialling.peer_discovered,
+            dialling.path_up,
+            dialling.gossip_up,
+        )
         self.path_down, self.path_refused, self.send_failed = lost.path_down, lost.path_refused, lost.send_failed
         self.gossip_down, self.gossip_refused = lost.gossip_down, lost.gossip_refused
         self.add_forwarder, self.missing_forwarders = dialling.attachments.add, dialling.attachments.missing

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from zmqagents._text import printable
 from zmqagents.config import RuntimeConfig
-from zmqagents.discovery import CombinedDiscovery, Discovery, Sighting, StaticDiscovery
+from zmqagents.discovery import CombinedDiscovery, DiscoveredPeer, Discovery, StaticDiscovery
 from zmqagents.driver import Application, Driver
-from zmqagents.keys import warn_of_readers
+from zmqagents.keys import warn_if_key_file_exposed
 from zmqagents.protocol.connections.greeting import VERSIONS
 from zmqagents.protocol.connections.idle import CLOSES_IDLE
 from zmqagents.protocol.link.pieces import Gather
@@ -172,7 +172,7 @@ class Cluster:
         if self._config.cluster_key is None:
             _warn_of_local_users()
         elif key_file:
-            warn_of_readers(key_file)
+            warn_if_key_file_exposed(key_file)
         exposed = self._config.exposed()
         if exposed:
             logger.warning(
@@ -181,12 +181,12 @@ class Cluster:
                 ", ".join(exposed),
             )
 
-    def _sighted(self, sighting: Sighting) -> None:
+    def _sighted(self, sighting: DiscoveredPeer) -> None:
         if sighting.node_id is not None and len(self._sources) < 8_192:
             self._sources[sighting.node_id] = sighting.source
-        self.driver.sighted(sighting.endpoints, sighting.node_id)
+        self.driver.peer_discovered(sighting.endpoints, sighting.node_id)
 
-    def _forwarder_named(self, sighting: Sighting) -> None:
+    def _forwarder_named(self, sighting: DiscoveredPeer) -> None:
         self._forwarders_named = self._forwarders_named or bool(sighting.endpoints)
         for endpoint in sighting.endpoints:
             self.driver.node.add_forwarder(endpoint, self.driver.now_s)
@@ -195,7 +195,7 @@ class Cluster:
     def explain(self) -> str:
         """What may explain why an agent or a process is not found, or else what to check."""
         node = self.driver.node
-        clues = self.driver.strays.refusals(self.driver.now_s)
+        clues = self.driver.drop_log.refusals(self.driver.now_s)
         told = " ".join(clues)
         silent = {"no forwarder responds at": node.missing_forwarders()}
         silent["no response from the seed"] = node.unanswered_seeds()
@@ -237,7 +237,9 @@ class Cluster:
             await self._seeds.stop()
             await self._forwarders.stop()
             node = self.driver.node
-            await self.driver.quiet(timeout_s)  # the states of agents have to arrive before the calls that follow them
+            await self.driver.wait_acknowledged(
+                timeout_s
+            )  # the states of agents have to arrive before the calls that follow them
             silent = ", ".join(map(node.label, node.unconfirmed()))
             if silent:
                 logger.warning("%s did not confirm within %g s what was sent: it may be lost", silent, timeout_s)

@@ -143,7 +143,7 @@ class SendQueues:
                 if max(since_s, queue.taken_s) + self._timeout_s > now_s:
                     break
                 if not sender.done():
-                    sender.set_exception(self._driver.no_room(queue.node_id, self._timeout_s))
+                    sender.set_exception(self._driver.backpressure_error(queue.node_id, self._timeout_s))
         self._go_on()
         since = [max(queue.taken_s, queue.waiting[0].since_s) for queue in self._queues.values()]
         if since:

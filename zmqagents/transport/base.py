@@ -93,10 +93,10 @@ class TransportEvents(Protocol):
     def on_gossip_refused(self, endpoint: str) -> None:
         """Nobody listens at a gossip endpoint; the transport tries again."""
 
-    def on_stray(self, reason: str) -> None:
+    def on_invalid(self, reason: str) -> None:
         """Input that is not a message at all was dropped."""
 
-    def on_turned_away(self, host: str, reason: str) -> None:
+    def on_rejected(self, host: str, reason: str) -> None:
         """A connection with a host failed because the keys differ, or because it doesn't speak ZMTP."""
 
 

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 
 from tests.timeouts import DEADLINE_S
-from zmqagents.discovery import Advertisement, Sighting
+from zmqagents.discovery import Advertisement, DiscoveredPeer
 from zmqagents.protocol.wire.ids import make_node_id
 
 
@@ -15,10 +15,10 @@ class Seen:
     """A ``found`` callback that remembers, and that can be waited for."""
 
     def __init__(self) -> None:
-        self.sightings: list[Sighting] = []
+        self.sightings: list[DiscoveredPeer] = []
         self._changed = asyncio.Event()
 
-    def __call__(self, sighting: Sighting) -> None:
+    def __call__(self, sighting: DiscoveredPeer) -> None:
         self.sightings.append(sighting)
         self._changed.set()
 
@@ -36,7 +36,7 @@ class Seen:
             self._changed.clear()
             await asyncio.wait_for(self._changed.wait(), DEADLINE_S)
 
-    async def node(self, own: Advertisement) -> Sighting:
+    async def node(self, own: Advertisement) -> DiscoveredPeer:
         """Wait until that node is found; return its latest discovery."""
         await self.until(lambda: own.node_id in self.node_ids)
         return next(one for one in reversed(self.sightings) if one.node_id == own.node_id)

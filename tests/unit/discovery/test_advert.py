@@ -14,7 +14,7 @@ from zmqagents.discovery.advert import (
     MAX_ENDPOINTS,
     MAX_TXT_BYTES,
     MalformedRecordError,
-    SightingFilter,
+    PeerFilter,
     read_txt,
     write_txt,
 )
@@ -30,13 +30,13 @@ def packed(keys: Mapping[str, bytes]) -> bytes:
     return b"".join(bytes([len(one)]) + one for one in strings)
 
 
-def sieve(*host: str, loopback_only: bool = False, zone: str | None = None) -> SightingFilter:
+def sieve(*host: str, loopback_only: bool = False, zone: str | None = None) -> PeerFilter:
     networks = ("10.0.0.5/24", "fd00::5/64")
-    return SightingFilter(OWN, host_addresses=host, networks=networks, loopback_only=loopback_only, zone=zone)
+    return PeerFilter(OWN, host_addresses=host, networks=networks, loopback_only=loopback_only, zone=zone)
 
 
-def shown(by: SightingFilter, *endpoints: str) -> tuple[str, ...]:
-    sighting = by.sighting_of("x", packed(write_txt(advertisement("c", *endpoints))))
+def shown(by: PeerFilter, *endpoints: str) -> tuple[str, ...]:
+    sighting = by.peer_of("x", packed(write_txt(advertisement("c", *endpoints))))
     return () if sighting is None else sighting.endpoints
 
 
@@ -61,7 +61,7 @@ def test_any_bytes_parse_or_are_malformed(text: bytes) -> None:
     try:
         read_txt(text)
     except MalformedRecordError:
-        assert by.sighting_of("x", text) is None
+        assert by.peer_of("x", text) is None
         assert by.malformed == 1
 
 
@@ -104,14 +104,14 @@ def test_record_with_unknown_keys_and_repeated_ones_is_read() -> None:
 
 def test_record_of_a_later_layout_is_ignored_and_not_malformed() -> None:
     by = sieve()
-    assert by.sighting_of("x", packed({"txtvers": b"2", "anything": b"else"})) is None
+    assert by.peer_of("x", packed({"txtvers": b"2", "anything": b"else"})) is None
     assert by.malformed == 0
 
 
 def test_malformed_records_are_counted_and_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     by = sieve()
     for number in range(3):
-        by.sighting_of(f"name\n{number}" * 100, b"\x05ab")
+        by.peer_of(f"name\n{number}" * 100, b"\x05ab")
     assert by.malformed == 3
     (record,) = caplog.records
     assert record.levelno == logging.WARNING
@@ -122,17 +122,17 @@ def test_malformed_records_are_counted_and_logged_once(caplog: pytest.LogCapture
 def test_filter_reports_a_peer_once_until_it_changes_or_leaves() -> None:
     by = sieve()
     text = packed(write_txt(PEER))
-    assert by.sighting_of("Peer", text) is not None
-    assert by.sighting_of("peer", text) is None
-    assert by.sighting_of("peer", packed({**write_txt(PEER), "e0": b"127.0.0.1:3"})) is not None
+    assert by.peer_of("Peer", text) is not None
+    assert by.peer_of("peer", text) is None
+    assert by.peer_of("peer", packed({**write_txt(PEER), "e0": b"127.0.0.1:3"})) is not None
     by.forget("PEER")
-    assert by.sighting_of("peer", text) is not None
+    assert by.peer_of("peer", text) is not None
 
 
 def test_filter_drops_own_node_and_other_clusters() -> None:
     by = sieve()
-    assert by.sighting_of("own", packed(write_txt(OWN))) is None
-    assert by.sighting_of("other", packed(write_txt(advertisement("d")))) is None
+    assert by.peer_of("own", packed(write_txt(OWN))) is None
+    assert by.peer_of("other", packed(write_txt(advertisement("d")))) is None
     assert by.malformed == 0
 
 
@@ -140,9 +140,9 @@ def test_filter_remembers_a_bounded_number_of_peers(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(advert_module, "MAX_PEERS", 3)
     by = sieve()
     text = packed(write_txt(PEER))
-    assert all(by.sighting_of(f"peer{n}", text) for n in range(5))
-    assert by.sighting_of("peer4", text) is None
-    assert by.sighting_of("peer0", text) is not None
+    assert all(by.peer_of(f"peer{n}", text) for n in range(5))
+    assert by.peer_of("peer4", text) is None
+    assert by.peer_of("peer0", text) is not None
 
 
 def test_peer_on_another_host_is_shown_without_its_loopback() -> None:
@@ -181,8 +181,8 @@ def test_link_local_endpoint_gets_the_zone_of_the_one_interface_used() -> None:
 def test_record_without_endpoints_uses_its_addresses_with_the_srv_port() -> None:
     text = packed(write_txt(Advertisement("c", PEER.node_id, "plain", ())))
     by = sieve()
-    assert by.sighting_of("x", text) is None
-    sighting = by.sighting_of("x", text, addresses=["10.0.0.9", "0.0.0.0", "nonsense", "fd00::9"], port=5)
+    assert by.peer_of("x", text) is None
+    sighting = by.peer_of("x", text, addresses=["10.0.0.9", "0.0.0.0", "nonsense", "fd00::9"], port=5)
     assert sighting is not None
     assert sighting.endpoints == ("tcp://10.0.0.9:5", "tcp://[fd00::9]:5")
 

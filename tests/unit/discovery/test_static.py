@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Sequence
 import pytest
 
 from tests.unit.discovery.seen import DEADLINE_S, Seen, advertisement
-from zmqagents.discovery import Sighting, StaticDiscovery
+from zmqagents.discovery import DiscoveredPeer, StaticDiscovery
 from zmqagents.discovery.static import MAX_ADDRESSES_PER_NAME, resolve
 from zmqagents.errors import ConfigError
 
@@ -64,8 +64,8 @@ async def test_seed_address_is_reported_without_dns(running: list[StaticDiscover
     names = Names()
     await begin(running, seen, names, "tcp://127.0.0.1:7000", "tcp://[::1]:7000", "tcp://127.0.0.1:7000")
     assert seen.sightings == [
-        Sighting(("tcp://127.0.0.1:7000",), None, "seed"),
-        Sighting(("tcp://[::1]:7000",), None, "seed"),
+        DiscoveredPeer(("tcp://127.0.0.1:7000",), None, "seed"),
+        DiscoveredPeer(("tcp://[::1]:7000",), None, "seed"),
     ]
     assert names.asked == 0
 

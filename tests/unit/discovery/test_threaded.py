@@ -14,13 +14,13 @@ from functools import partial
 import pytest
 
 from tests.unit.discovery.seen import DEADLINE_S, Seen, advertisement
-from zmqagents.discovery import Advertisement, Found, Sighting
+from zmqagents.discovery import Advertisement, DiscoveredPeer, Found
 from zmqagents.discovery import threaded as threaded_module
 from zmqagents.discovery.threaded import ThreadedDiscovery
 
 
-def sighting(number: int) -> Sighting:
-    return Sighting((f"tcp://127.0.0.1:{number}",), None, "test")
+def sighting(number: int) -> DiscoveredPeer:
+    return DiscoveredPeer((f"tcp://127.0.0.1:{number}",), None, "test")
 
 
 class Finder:
@@ -32,7 +32,7 @@ class Finder:
         self.found: Found | None = None
         self.calls: list[str] = []
 
-    def show(self, *sightings: Sighting) -> None:
+    def show(self, *sightings: DiscoveredPeer) -> None:
         """From another thread; returns once all are on their way."""
         shown = threading.Event()
 

@@ -149,7 +149,7 @@ class TestMeeting:
 
     def test_answered_greeting_is_not_repeated(self) -> None:
         wire = Wire()
-        wire.node.sighted(("data://peer",), PEER, wire.now_s)
+        wire.node.peer_discovered(("data://peer",), PEER, wire.now_s)
         wire.node.path_up(1, wire.now_s)
         assert isinstance(wire.frames()[0], f.Hello)
         wire.say(f.Welcome(1, "default", wire.node_session, encode_record(wire.record)), path=1)
@@ -159,7 +159,7 @@ class TestMeeting:
 
     def test_greeting_backoff_resets_on_a_new_path(self) -> None:
         wire = Wire()
-        wire.node.sighted(("data://peer",), PEER, wire.now_s)
+        wire.node.peer_discovered(("data://peer",), PEER, wire.now_s)
         wire.node.path_up(1, wire.now_s)
         for _ in range(40):
             wire.pass_time(0.5)
@@ -194,7 +194,7 @@ class TestMeeting:
 
     def test_seed_that_answers_is_greeted_even_when_the_response_comes_on_another_path(self) -> None:
         wire = Wire()
-        wire.node.sighted(("data://seed",), None, wire.now_s)
+        wire.node.peer_discovered(("data://seed",), None, wire.now_s)
         [opened] = wire.effects(e.OpenPath)
         assert isinstance(opened, e.OpenPath)
         wire.node.path_up(opened.path, wire.now_s)
@@ -210,7 +210,7 @@ class TestMeeting:
         """Each connection would end the one before, which would come back, before anybody could answer."""
         wire = Wire()
         node = wire.node
-        node._dialling.sighted(("data://x",), None, wire.now_s)
+        node._dialling.peer_discovered(("data://x",), None, wire.now_s)
         for name in ("one", "two"):
             node.membership.merge(encode_record(make_record(name, endpoints=("data://x",))), wire.now_s)
             node._bury(node_id(name), wire.now_s)
@@ -251,7 +251,7 @@ class TestPaths:
     def test_dialled_path_is_preferred_to_the_peers_connection(self, wire: Wire) -> None:
         node = wire.node
         node._lost.send_failed(PEER, wire.now_s)
-        node._dialling.sighted(("data://peer",), PEER, wire.now_s)
+        node._dialling.peer_discovered(("data://peer",), PEER, wire.now_s)
         paths = [path_to_peer(wire)]
         node._dialling.path_up(1, wire.now_s)
         paths.append(path_to_peer(wire))
@@ -492,7 +492,7 @@ class TestNews:
 
     def test_record_changed_during_the_greeting_is_sent_once_the_link_is_up(self) -> None:
         wire = Wire()
-        wire.node.sighted(("data://peer",), PEER, wire.now_s)
+        wire.node.peer_discovered(("data://peer",), PEER, wire.now_s)
         wire.node.path_up(1, wire.now_s)
         wire.hear()
         wire.node.publish_record(make_record("own", types=["painter"]))

@@ -59,7 +59,7 @@ def listen(hub: MemoryHub, name: str, *types: str) -> tuple[Node, MemoryTranspor
 async def test_two_nodes_under_the_shell_of_the_docstring_call_each_other() -> None:
     turn, hub, loop = shell_of_the_docstring(), MemoryHub(), asyncio.get_running_loop()
     caller, host = shells = [listen(hub, "caller"), listen(hub, "host", "worker")]
-    caller[0].sighted(host[0].record.endpoints, None, loop.time())
+    caller[0].peer_discovered(host[0].record.endpoints, None, loop.time())
     outcomes: list[Any] = []
     deadline_s = loop.time() + 60
     while not outcomes and loop.time() < deadline_s:

@@ -28,7 +28,7 @@ class Link:
         self.closed = False
         self.on_change: Callable[[], None] | None = None
 
-    def no_room(self, peer: NodeId, timeout_s: float) -> BackpressureError:
+    def backpressure_error(self, peer: NodeId, timeout_s: float) -> BackpressureError:
         return BackpressureError(f"{peer!r} for {timeout_s:g} s", peer=repr(peer))
 
     def give(self, peer: NodeId, count: int) -> None:

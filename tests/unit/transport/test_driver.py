@@ -123,7 +123,7 @@ async def pair(hub: MemoryHub) -> AsyncIterator[tuple[Station, Station]]:
     one, two = Station(hub, "one"), Station(hub, "two")
     for station in (one, two):
         station.driver.attach(station.application)
-    one.driver.sighted(two.node.record.endpoints, two.node.node_id)
+    one.driver.peer_discovered(two.node.record.endpoints, two.node.node_id)
     await one.until(lambda: one.node.is_synchronised() and two.node.node_id in one.node._state.peers)
     await two.until(lambda: two.node.is_synchronised() and one.node.node_id in two.node._state.peers)
     yield one, two
@@ -146,7 +146,7 @@ async def test_many_messages_of_one_turn_do_not_wait_for_its_end(pair: tuple[Sta
     for _ in range(MAX_BATCH):
         assert not one.sent
         one.call(two)
-        one.driver.message_made(urgent=False)
+        one.driver.message_queued(urgent=False)
     assert len(one.sent) == 1
 
 
@@ -201,7 +201,7 @@ async def test_input_before_there_is_an_application_is_logged_as_our_own_fault(
 async def test_invalid_transport_input_is_counted_and_logged(
     pair: tuple[Station, Station], caplog: pytest.LogCaptureFixture
 ) -> None:
-    pair[0].driver.on_stray("a message of 5,001 parts")
+    pair[0].driver.on_invalid("a message of 5,001 parts")
     assert pair[0].node.counters.strays == 1
     assert "dropped a message of an unknown sender: a message of 5,001 parts" in caplog.text
 
@@ -266,7 +266,7 @@ class Line:
 @pytest.fixture
 async def line(pair: tuple[Station, Station]) -> Line:
     for station in pair:
-        assert await station.driver.quiet(DEADLINE_S)
+        assert await station.driver.wait_acknowledged(DEADLINE_S)
         await asyncio.sleep(0)
     return Line(*pair)
 
@@ -321,7 +321,7 @@ async def test_waiting_that_is_cancelled_leaves_nothing(pair: tuple[Station, Sta
 
 async def test_node_that_stops_accepting_messages_is_named(pair: tuple[Station, Station]) -> None:
     one, two = pair
-    error = one.driver.no_room(two.node.node_id, 0.01)
+    error = one.driver.backpressure_error(two.node.node_id, 0.01)
     assert re.match(r"two \(\w{8}\) has accepted no messages for 0.01 s", str(error))
     assert (error.peer or "").startswith("two")
 
@@ -369,10 +369,10 @@ async def test_quiet_means_that_all_is_acknowledged(pair: tuple[Station, Station
     one, two = pair
     one.call(two)
     assert not one.node.is_quiet()
-    assert await one.driver.quiet(DEADLINE_S)
+    assert await one.driver.wait_acknowledged(DEADLINE_S)
     hub.freeze(two.node.node_id)
     one.call(two)
-    assert not await one.driver.quiet(0.02)
+    assert not await one.driver.wait_acknowledged(0.02)
     hub.thaw(two.node.node_id)
 
 
@@ -393,6 +393,6 @@ async def test_close_is_idempotent_and_leaves_no_timer(pair: tuple[Station, Stat
     assert driver.closed
     assert driver._timer is None
     driver.schedule_flush()
-    driver.sighted((ENDPOINT,), None)
+    driver.peer_discovered((ENDPOINT,), None)
     assert driver._timer is None
     assert not driver.flush_scheduled

@@ -35,7 +35,7 @@ class Dialling:
         self.candidates = Candidates(state, greeter, self.data, self.seeds)
         self.attachments = Attachments(state, greeter, self.data, self.gossip)
 
-    def sighted(self, endpoints: tuple[str, ...], node_id: NodeId | None, now_s: float) -> None:
+    def peer_discovered(self, endpoints: tuple[str, ...], node_id: NodeId | None, now_s: float) -> None:
         """Handle a discovered peer; ``node_id`` is None for a seed, where any node may be listening."""
         if not endpoints or node_id == self._state.node_id:
             return
@@ -50,7 +50,7 @@ class Dialling:
         elif record is not None and not set(endpoints) <= set(record.endpoints):
             if self.discovered.take_token(now_s):
                 self.candidates.moved(node_id, endpoints, now_s)
-        elif self.discovered.sighted(node_id, endpoints, now_s):
+        elif self.discovered.peer_discovered(node_id, endpoints, now_s):
             self.reach(self._state.peer(node_id), endpoints, now_s)
 
     def remove_seed(self, endpoint: str) -> None:

@@ -72,7 +72,7 @@ class DiscoveredNodes:
         """Whether a peer is queued, and the rate limit permits dialling it."""
         return bool(self._waiting) and self._credit >= 1
 
-    def sighted(self, node_id: NodeId, endpoints: tuple[str, ...], now_s: float) -> bool:
+    def peer_discovered(self, node_id: NodeId, endpoints: tuple[str, ...], now_s: float) -> bool:
         """Handle a discovered peer. True if the caller should dial the node now."""
         membership = self._state.membership
         if node_id in membership:

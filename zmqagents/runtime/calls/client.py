@@ -388,7 +388,7 @@ class RpcClient:
                     return
             in_parts = call.inbox is not None
             if self._node.call(node_id, frame, answer, call.deadline_s, self._driver.now_s, in_parts=in_parts):
-                self._driver.message_made(urgent=True)
+                self._driver.message_queued(urgent=True)
                 return
         answer.set_result(Fate.UNDELIVERABLE)
 

@@ -282,7 +282,7 @@ class RpcServer:
 
     def _answer(self, peer: NodeId, frame: f.Reply | f.Error) -> None:
         self._node.answer(peer, frame)
-        self._driver.message_made(urgent=True)
+        self._driver.message_queued(urgent=True)
 
     def _cancel(self, peer: NodeId, frame: f.Cancel) -> None:
         """The caller has given up. Cancel the handler's token at once, and its task after ``cancel_grace_s``.

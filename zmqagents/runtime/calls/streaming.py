@@ -228,7 +228,7 @@ class PartTransmitter:
     def put(self, peer: NodeId, frame: f.AnswerPart) -> None:
         """Send a part now."""
         self.node.parts.send(peer, frame)
-        self.driver.message_made(urgent=False)
+        self.driver.message_queued(urgent=False)
 
     def _take_turn(self, peer: NodeId, frame: f.AnswerPart, sender: Sender) -> None:
         self.put(peer, frame)

@@ -32,7 +32,7 @@ class Subscriber:
         self._events = events
         self._connections: dict[str, Connection] = {}  # by canonical endpoint
         self._monitor = Monitor(self._loop, socket, self._on_event)
-        self._reader = Reader(self._loop, socket, events.on_gossip, events.on_stray)
+        self._reader = Reader(self._loop, socket, events.on_gossip, events.on_invalid)
 
     @property
     def endpoints(self) -> list[Endpoint]:
@@ -40,11 +40,11 @@ class Subscriber:
         return [connection.endpoint for connection in self._connections.values()]
 
     def subscribe(self, endpoint: str) -> None:
-        """Connect. An invalid endpoint is reported to ``on_stray``, since it comes from a peer."""
+        """Connect. An invalid endpoint is reported to ``on_invalid``, since it comes from a peer."""
         try:
             target = parse_numeric(endpoint)
         except ValueError as error:
-            self._loop.call_soon(self._events.on_stray, f"no gossip is read: {error}")
+            self._loop.call_soon(self._events.on_invalid, f"no gossip is read: {error}")
             return
         key = str(target)
         if key in self._connections:
@@ -53,8 +53,8 @@ class Subscriber:
             up=partial(self._events.on_gossip_up, endpoint),
             down=partial(self._events.on_gossip_down, endpoint),
             refused=partial(self._events.on_gossip_refused, endpoint),
-            invalid=self._events.on_stray,
-            rejected=partial(self._events.on_turned_away, target.host),
+            invalid=self._events.on_invalid,
+            rejected=partial(self._events.on_rejected, target.host),
         )
         self._connections[key] = Connection(
             self._loop,

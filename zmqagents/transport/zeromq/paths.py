@@ -46,8 +46,8 @@ class DialledPath:
             up=partial(events.on_path_up, path),
             down=partial(events.on_path_down, path),
             refused=partial(events.on_path_refused, path),
-            invalid=events.on_stray,
-            rejected=partial(events.on_turned_away, endpoint.host),
+            invalid=events.on_invalid,
+            rejected=partial(events.on_rejected, endpoint.host),
         )
         self.put = sender(socket)
         try:
@@ -58,7 +58,7 @@ class DialledPath:
             self.monitor.close()
             raise
         deliver = partial(events.on_message, path)
-        self.reader = Reader(loop, socket, deliver, events.on_stray, events.is_late, low_latency=True)
+        self.reader = Reader(loop, socket, deliver, events.on_invalid, events.is_late, low_latency=True)
 
     def detach(self) -> None:
         """Stop reading and reporting. Another thread may then call ``close``."""
@@ -101,13 +101,13 @@ class Dialler:
         self._deferred: dict[int, asyncio.Handle] = {}  # paths that wait for a free descriptor
 
     def open(self, path: int, endpoint: str) -> None:
-        """Connect. An invalid endpoint is reported to ``on_stray``, since it comes from a peer."""
+        """Connect. An invalid endpoint is reported to ``on_invalid``, since it comes from a peer."""
         if path in self.paths or path in self._deferred:
             raise ValueError(f"path {path} is open already; take a new number")
         try:
             target = parse_numeric(endpoint)
         except ValueError as error:
-            self._loop.call_soon(self._events.on_stray, f"path {path} is not dialled: {error}")
+            self._loop.call_soon(self._events.on_invalid, f"path {path} is not dialled: {error}")
             return
         self._dial(path, target)
 
@@ -155,7 +155,7 @@ class Dialler:
             )
 
     def _retry(self, path: int, endpoint: Endpoint) -> None:
-        self._events.on_stray(
+        self._events.on_invalid(
             f"no file descriptors are left for path {path} to {endpoint}: raise the limit (ulimit -n)"
         )
         if path in self._deferred:  # unless the call above has closed it

@@ -36,7 +36,7 @@ class Reader:
         loop: asyncio.AbstractEventLoop,
         socket: zmq.Socket[bytes],
         deliver: Callable[..., None],
-        on_stray: Callable[[str], None],
+        on_invalid: Callable[[str], None],
         is_late: Callable[[], bool] = bool,
         *,
         low_latency: bool = False,
@@ -53,7 +53,7 @@ class Reader:
         self._events = cast("Callable[[], int]", partial(zmq.backend.Socket.get, socket, int(zmq.EVENTS)))
         """Asks the socket for its events, which costs half as much as an unsuccessful read."""
         self._deliver = deliver
-        self._on_stray = on_stray
+        self._on_invalid = on_invalid
         self._is_late = is_late
         self._low_latency = low_latency
         self._expects_single = low_latency
@@ -165,7 +165,7 @@ class Reader:
             else:
                 excess += 1
         if excess:
-            self._on_stray(f"a message of {MAX_PARTS + excess:,} parts; the limit is {MAX_PARTS:,}")
+            self._on_invalid(f"a message of {MAX_PARTS + excess:,} parts; the limit is {MAX_PARTS:,}")
             return None
         return parts
 
@@ -180,7 +180,7 @@ class RouterReader(Reader):
             return False
         parts = self._read_remaining([])
         if len(sender) != NODE_ID_BYTES or sender[0] == 0:
-            self._on_stray(f"a message from a peer whose routing id is not a node id: {sender[:NODE_ID_BYTES].hex()}")
+            self._on_invalid(f"a message from a peer whose routing id is not a node id: {sender[:NODE_ID_BYTES].hex()}")
         elif parts is not None:
             deliver(sender, parts)
         return True

@@ -72,10 +72,10 @@ class RelayEvents(Protocol):
     def on_disconnected(self) -> None:
         """One or more connections have ended."""
 
-    def on_stray(self, reason: str) -> None:
+    def on_invalid(self, reason: str) -> None:
         """Input that is not a message was dropped."""
 
-    def on_turned_away(self, host: str, reason: str) -> None:
+    def on_rejected(self, host: str, reason: str) -> None:
         """A connection with a host failed because of keys, or because it doesn't speak ZMTP."""
 
 
@@ -96,11 +96,11 @@ class RelayReader(Reader):
         loop: asyncio.AbstractEventLoop,
         socket: zmq.Socket[bytes],
         deliver: Callable[..., None],
-        on_stray: Callable[[str], None],
+        on_invalid: Callable[[str], None],
         on_handled: Callable[[], None],
     ) -> None:
         self._on_handled = on_handled
-        super().__init__(loop, socket, deliver, on_stray)
+        super().__init__(loop, socket, deliver, on_invalid)
 
     def _drain(self) -> int:
         messages = super()._drain()
@@ -128,9 +128,9 @@ class RelayReader(Reader):
             else:
                 excess += 1
         if excess:
-            self._on_stray(f"a message of {MAX_PARTS + excess:,} parts; the limit is {MAX_PARTS:,}")
+            self._on_invalid(f"a message of {MAX_PARTS + excess:,} parts; the limit is {MAX_PARTS:,}")
         elif not is_node_id(node_id):
-            self._on_stray(f"a message from a peer whose routing id is not a node id: {node_id[:16].hex()}")
+            self._on_invalid(f"a message from a peer whose routing id is not a node id: {node_id[:16].hex()}")
         else:
             if parts[0] == GOSSIP_PREFIX and len(parts) > 1 and isinstance(parts[1], zmq.Frame):
                 parts[1] = parts[1].bytes if len(parts[1]) <= MAX_HEADER_BYTES else b""
@@ -165,7 +165,7 @@ class RelaySocket:
         self._context = create_context()
         max_connections = max(allow_descriptors(0) - _OWN_DESCRIPTORS, 1)
         self._admission = Admission(
-            self._context, pairs, events.on_turned_away, events.on_disconnected, max_connections=max_connections
+            self._context, pairs, events.on_rejected, events.on_disconnected, max_connections=max_connections
         )
         self._socket = self._context.socket(zmq.ROUTER)
         try:
@@ -178,7 +178,7 @@ class RelaySocket:
             self._context.destroy()
             raise
         self._put = sender(self._socket)
-        self._reader = RelayReader(self._loop, self._socket, events.on_message, events.on_stray, self._handled)
+        self._reader = RelayReader(self._loop, self._socket, events.on_message, events.on_invalid, self._handled)
 
     def send(self, node_id: NodeId, parts: list[Any]) -> bool:
         """Send, queue or drop a message; a drop is reported as an event. False if there is no connection for it."""

@@ -42,7 +42,7 @@ class _Sockets:
         max_connections = (
             allow_descriptors(ENOUGH_DESCRIPTORS) // 2
         )  # the rest: outgoing connections, the program itself
-        self.admission = Admission(self.context, self._pairs, events.on_turned_away, max_connections=max_connections)
+        self.admission = Admission(self.context, self._pairs, events.on_rejected, max_connections=max_connections)
         try:
             self.router = self._new(zmq.ROUTER)
             self.publisher = self._new(zmq.PUB)
@@ -60,7 +60,7 @@ class _Sockets:
             self.loop,
             self.router,
             events.on_message,
-            events.on_stray,
+            events.on_invalid,
             events.is_late,
             low_latency=True,
         )
@@ -133,7 +133,7 @@ class ZeroMqTransport:
         return Bound((), ()) if sockets is None else sockets.rebind(addresses)
 
     def open_path(self, path: int, endpoint: str) -> None:
-        """Connect. Raises ValueError if ``path`` is in use; an invalid endpoint is reported to ``on_stray``."""
+        """Connect. Raises ValueError if ``path`` is in use; an invalid endpoint is reported to ``on_invalid``."""
         sockets = self._usable()
         if sockets is not None:
             sockets.dialler.open(path, endpoint)

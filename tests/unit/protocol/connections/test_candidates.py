@@ -92,13 +92,13 @@ def bench() -> Bench:
 class TestSeeds:
     def test_seed_is_dialled_at_once_and_only_once(self, bench: Bench) -> None:
         for _ in range(2):
-            bench.dialling.sighted(("x", "own"), None, bench.now_s)
+            bench.dialling.peer_discovered(("x", "own"), None, bench.now_s)
         assert bench.dialled() == ["x"]
         assert bench.dialling.seeds.unanswered() == ["x"]
 
     def test_seed_is_dialled_again_when_its_node_is_gone(self, bench: Bench) -> None:
         bench.member("a", "x")
-        bench.dialling.sighted(("x",), None, bench.now_s)
+        bench.dialling.peer_discovered(("x",), None, bench.now_s)
         bench.candidates.answered(bench.path(), node_id("a"), bench.now_s)
         bench.dialling.data.close(bench.path())
         assert bench.wait(10) == [], "the member is reached otherwise"
@@ -106,7 +106,7 @@ class TestSeeds:
         assert bench.wait(2.25) == ["x"]
 
     def test_withdrawn_seed_is_not_dialled_even_for_the_member_that_died_there(self, bench: Bench) -> None:
-        bench.dialling.sighted(("x", "y"), None, bench.now_s)
+        bench.dialling.peer_discovered(("x", "y"), None, bench.now_s)
         bench.die("a", "x")
         bench.dialling.remove_seed("x")
         assert bench.wait(60) == ["y"]
@@ -119,7 +119,7 @@ class TestSeeds:
         assert bench.dialled() == []
 
     def test_number_of_seeds_is_bounded(self, bench: Bench) -> None:
-        bench.dialling.sighted(tuple(map(str, range(2_000))), None, bench.now_s)
+        bench.dialling.peer_discovered(tuple(map(str, range(2_000))), None, bench.now_s)
         assert len(bench.dialled()) == CLIQUE_MAX
         assert len(bench.wait(3)) == MAX_SEEDS
 
@@ -153,8 +153,8 @@ class TestTheDead:
     def test_rediscovered_dead_members_are_dialled_at_once_at_the_new_address(self, bench: Bench) -> None:
         bench.die("a", "x")
         bench.die("b", "y")
-        bench.dialling.sighted(("x",), node_id("a"), bench.now_s)
-        bench.dialling.sighted(("new",), node_id("b"), bench.now_s)
+        bench.dialling.peer_discovered(("x",), node_id("a"), bench.now_s)
+        bench.dialling.peer_discovered(("new",), node_id("b"), bench.now_s)
         assert bench.dialled() == ["x", "new"]
 
     def test_silent_dead_members_are_dialled_periodically_after_their_tombstone_until_refused(

@@ -104,7 +104,7 @@ class TestData:
         assert bench.buried == [PEER]
 
     def test_unidentified_peer_whose_endpoints_all_reach_other_nodes_is_forgotten(self, bench: Bench) -> None:
-        bench.dialling.sighted(("data://9",), OTHER, bench.now_s)
+        bench.dialling.peer_discovered(("data://9",), OTHER, bench.now_s)
         path = bench.state.peers[OTHER].dialled
         assert path is not None
         bench.dialling.path_up(path, bench.now_s)

@@ -194,7 +194,7 @@ def test_redundant_connection_is_closed_again_after_recovery(bench: Bench) -> No
 def test_idle_member_is_not_redialled_when_rediscovered(bench: Bench) -> None:
     bench.spare()
 
-    bench.dialling.sighted((DATA,), bench.node_id, bench.now_s)
+    bench.dialling.peer_discovered((DATA,), bench.node_id, bench.now_s)
     bench.wait(60.0)
 
     assert bench.done() == []

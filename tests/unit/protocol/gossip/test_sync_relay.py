@@ -231,15 +231,15 @@ class TestJoining:
 
     def test_member_of_a_large_cluster_does_not_dial_discovered_members(self) -> None:
         listener = Listener(LARGE)
-        listener.node.sighted(("data://new",), node_id("new"), listener.now_s)
-        listener.node.sighted(("data://3",), node_id(3), listener.now_s)
+        listener.node.peer_discovered(("data://new",), node_id("new"), listener.now_s)
+        listener.node.peer_discovered(("data://3",), node_id(3), listener.now_s)
         listener.pass_time(0.5)
         listener.hear(member("new"))
         assert not any(isinstance(effect, e.OpenPath) for effect in listener.pass_time(60.0))
 
     def test_member_of_a_large_cluster_dials_discovered_nodes_unknown_to_gossip(self) -> None:
         listener = Listener(LARGE)
-        listener.node.sighted(("data://new",), node_id("new"), listener.now_s)
+        listener.node.peer_discovered(("data://new",), node_id("new"), listener.now_s)
         assert not any(isinstance(effect, e.OpenPath) for effect in listener.pass_time(4.5))
         dials = [effect.endpoint for effect in listener.pass_time(10.0) if isinstance(effect, e.OpenPath)]
         assert dials == ["data://new"]
@@ -247,7 +247,7 @@ class TestJoining:
     def test_newcomer_does_not_dial_all_discovered_nodes_at_once(self) -> None:
         newcomer = Listener(1)
         for number in range(500):
-            newcomer.node.sighted((f"data://{number}",), node_id(number), newcomer.now_s)
+            newcomer.node.peer_discovered((f"data://{number}",), node_id(number), newcomer.now_s)
         dials = [effect for effect in newcomer.pass_time(1.0) if isinstance(effect, e.OpenPath)]
         assert len(dials) == FULL_MESH_MAX
 
@@ -255,7 +255,7 @@ class TestJoining:
         node = Listener(1)
         dials = 0
         for number in range(5_000):
-            node.node.sighted((f"data://{number}",), node_id(number), node.now_s)
+            node.node.peer_discovered((f"data://{number}",), node_id(number), node.now_s)
             for effect in node.pass_time(0.02):
                 if isinstance(effect, e.OpenPath):
                     dials += 1

@@ -16,7 +16,6 @@ from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import StateError, ZmqAgentRuntime
 from zmqagents.runtime.durable.reminders import rows as reminders
-from zmqagents.runtime.durable.reminders.rows import Row
 
 DIARY = agent("diary")
 HOUR_S = 3_600.0
@@ -109,7 +108,9 @@ async def test_reminder_survives_all_processes_and_fires_once_however_late(
     [key] = [key for key in store.rows_by_key if key[0] == "@"]
     row = reminders.decode(store.rows_by_key[key].value or b"")
     past = row.due_ms - int(5.5 * HOUR_S * 1_000)  # five were missed
-    late = reminders.encode(reminders.ReminderRow(row.agent, row.name, past, row.every_ms, *row.message, planned_ms=past))
+    late = reminders.encode(
+        reminders.ReminderRow(row.agent, row.name, past, row.every_ms, *row.message, planned_ms=past)
+    )
     store.rows_by_key[key] = store.rows_by_key[key]._replace(value=late)
 
     again = await wired.host(Diary, state=store)

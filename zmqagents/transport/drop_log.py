@@ -13,7 +13,7 @@ FRESH_S = 120.0  # a refused peer tries again at least once a minute
 MAX_SENDERS = 256  # beyond it, all share one line
 
 
-class StrayLog:
+class DropLog:
     """Reports dropped input by sender, and failed connections by host."""
 
     def __init__(self, logger: logging.Logger) -> None:
@@ -31,7 +31,7 @@ class StrayLog:
         if more is not None:
             self._logger.warning("dropped a message of %s: %s%s", label, text, more)
 
-    def report_turned_away(self, host: str, text: str, now_s: float) -> None:
+    def report_rejected(self, host: str, text: str, now_s: float) -> None:
         """A connection with ``host`` has failed; ``text`` says why. Both directions share a line."""
         host = _bounded(self._hosts, host, "other hosts")
         self.note(host, f"no connection with {host}: {text}", now_s)
