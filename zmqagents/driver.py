@@ -49,7 +49,7 @@ class Application(Protocol):
     def on_parts_wanted(self, token: Any) -> None:
         """The caller accepts more parts of the response to a call that is being served."""
 
-    def on_call_ended(self, token: Any, peer: NodeId, outcome: f.Reply | f.Error | e.Fate) -> None:
+    def on_call_ended(self, token: Any, peer: NodeId, outcome: f.Reply | f.Error | e.CallFailure) -> None:
         """One of our calls has ended."""
 
     def on_serving_ended(self, tokens: list[Any]) -> None:
@@ -109,14 +109,14 @@ class Driver:
         """Start to serve ``application``."""
         self._handlers = {
             e.Incoming: application.on_incoming,
-            e.PartCame: application.on_part,
-            e.PartsWanted: application.on_parts_wanted,
+            e.PartReceived: application.on_part,
+            e.PartsRequested: application.on_parts_wanted,
             e.CallEnded: application.on_call_ended,
-            e.ServingEnded: application.on_serving_ended,
+            e.CallersLost: application.on_serving_ended,
             e.EventsAbandoned: application.on_events_abandoned,
-            e.EventDead: application.on_event_dead,
+            e.EventDeadLettered: application.on_event_dead,
             e.EventFinished: application.on_event_finished,
-            e.Pack: application.on_pack,
+            e.SaveForMigration: application.on_pack,
             e.Evicted: application.on_evicted,
             e.MemberChanged: application.on_member_changed,
         }
@@ -304,7 +304,7 @@ class Driver:
                 short(effect.old),
                 effect.instance_id,
             )
-        elif isinstance(effect, e.Strayed):
+        elif isinstance(effect, e.MessageRejected):
             label = "an unknown sender" if effect.peer is None else self.node.label(effect.peer)
             self.drop_log.report(label, effect.text, self._loop.time())
         else:
@@ -315,7 +315,7 @@ class Driver:
             label = self.node.label(effect.peer)
             logger.error("%s and this process can't talk: %s", label, effect.text)
             self.drop_log.note(label, f"{label} and this process can't talk: {effect.text}", self._loop.time())
-        elif isinstance(effect, e.HostsSilent):
+        elif isinstance(effect, e.CensusDelayed):
             self._log_silence(effect)
         elif isinstance(effect, e.ForwarderGained):
             logger.info("attached to the forwarder at %s", effect.endpoint)
@@ -327,7 +327,7 @@ class Driver:
         else:
             logger.error("%s could not be handled: there is no application yet", type(effect).__name__)
 
-    def _log_silence(self, effect: e.HostsSilent) -> None:
+    def _log_silence(self, effect: e.CensusDelayed) -> None:
         who = ", ".join(map(self.node.label, effect.nodes)) or "a process that has not reported its agent types"
         if effect.is_fenced:
             logger.warning(
@@ -459,12 +459,12 @@ class Driver:
 
     def on_invalid(self, reason: str) -> None:
         """See TransportEvents."""
-        self.node.counters.strays += 1
+        self.node.counters.invalid_messages += 1
         self.drop_log.report("an unknown sender", reason, self._loop.time())
 
     def on_rejected(self, host: str, reason: str) -> None:
         """See TransportEvents."""
-        self.node.counters.strays += 1
+        self.node.counters.invalid_messages += 1
         self.drop_log.report_rejected(host, reason, self._loop.time())
 
 

@@ -68,7 +68,7 @@ def gossip_endpoint_of(runtime: ZmqAgentRuntime) -> str:
 
 def strays_of(runtime: ZmqAgentRuntime) -> int:
     """How much illegal input a started runtime has dropped."""
-    return node_of(runtime).counters.strays
+    return node_of(runtime).counters.invalid_messages
 
 
 def instance_of(runtime: ZmqAgentRuntime, key: str) -> Any:

@@ -109,7 +109,7 @@ async def test_handler_that_honours_its_token_is_not_cancelled(remote: Scene) ->
     with pytest.raises(asyncio.CancelledError):
         await within(call)
     await ended(patient)
-    await eventually(lambda: node_of(remote.caller).pending.late_answers == 1)
+    await eventually(lambda: node_of(remote.caller).pending.late_responses == 1)
 
 
 async def test_cancelled_task_of_the_caller_ends_the_handler(scene: Scene) -> None:
@@ -216,7 +216,7 @@ async def test_response_after_the_deadline_is_dropped_and_counted(remote: Scene)
         await within(remote.caller.send_message(Text("?"), agent("patient"), timeout_s=TIMEOUT_S))
     patient = await remote.patient()
     patient.go_on.set()
-    await eventually(lambda: node_of(remote.caller).pending.late_answers == 1)
+    await eventually(lambda: node_of(remote.caller).pending.late_responses == 1)
     assert await within(remote.caller.send_message(Text("again"), agent("patient"))) == Text("again")
 
 

@@ -79,7 +79,7 @@ async def test_envelope_with_a_forged_source_is_dropped(lab: Lab) -> None:
     a.write(b)
     await b.until(lambda: b.got)
     assert len(b.got) == 1
-    assert relay_of(forwarder).counters.strays == 1
+    assert relay_of(forwarder).counters.invalid_messages == 1
 
 
 async def test_sender_is_notified_that_a_destination_is_not_attached(lab: Lab) -> None:

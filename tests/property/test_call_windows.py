@@ -34,7 +34,7 @@ def test_receiver_never_refuses_a_caller_that_respects_its_windows(steps: list[t
             size, nested = arguments
             assert isinstance(size, int)
             window = window_of(size, 1 if nested else None)
-            if pending.has_room(HOST, window):
+            if pending.has_capacity(HOST, window):
                 call_id = pending.next_id()
                 pending.begin(call_id, HOST, None, None, size, window)
                 there.append((call_id, size, window))

@@ -10,17 +10,19 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from tests.effort import examples
+from zmqagents.protocol.link.fragments import FragmentLimits, Reassembler
 from zmqagents.protocol.link.link import Greeting, Link, LinkLimits, Status
-from zmqagents.protocol.link.pieces import PieceLimits, Reassembler
 from zmqagents.protocol.link.windows import weight_bytes
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import decode_envelope, encode_envelope
 
 SIZES = (0, 0, 150, 300, 1_500, 1_700, 2_400)  # of payloads: a window takes several of the first, none of the others
-PIECES = PieceLimits(
-    whole_bytes=1_500, least_piece_bytes=200, most_piece_bytes=400, shared_bytes=4_500, most_bytes=1_000
+PIECES = FragmentLimits(
+    whole_bytes=1_500, min_fragment_bytes=200, max_fragment_bytes=400, shared_bytes=4_500, most_bytes=1_000
 )
-LIMITS = LinkLimits(window_frames=4, window_bytes=1_200, batch_frames=2, batch_bytes=700, ack_frames=3, pieces=PIECES)
+LIMITS = LinkLimits(
+    window_frames=4, window_bytes=1_200, batch_frames=2, batch_bytes=700, ack_frames=3, fragments=PIECES
+)
 GREET_AGAIN_S = 0.5
 HEALED_WITHIN_S = 60.0
 
@@ -30,7 +32,7 @@ class Side:
 
     def __init__(self, own: bytes, peer: bytes) -> None:
         self.link = Link(own, peer, 1, LIMITS)
-        self.joiner = Reassembler(PIECES)
+        self.reassembler = Reassembler(PIECES)
         self.outbox: list[list[f.Part]] = []
         """Envelopes on their way to the other side."""
         self.history: list[list[f.Part]] = []
@@ -74,7 +76,7 @@ class Side:
         never = left if certain else abandoned.never_sent
         self.never_delivered.update(values[entry.number] for entry in never)
         self.acknowledged.update(set(values.values()) - {values[entry.number] for entry in left})
-        self.joiner = Reassembler(PIECES)
+        self.reassembler = Reassembler(PIECES)
         self.greet_at_s = None
 
     def transmit(self, now_s: float) -> None:
@@ -134,9 +136,9 @@ class Side:
     def _deliver(self, fresh: list[tuple[int, f.DataFrame]], now_s: float) -> None:
         for number, frame in fresh:
             if isinstance(frame, f.Large):
-                self.joiner.announced(number, 0, frame, max(SIZES), now_s)
+                self.reassembler.announced(number, 0, frame, max(SIZES), now_s)
             elif isinstance(frame, f.Piece):
-                whole = self.joiner.take(frame)
+                whole = self.reassembler.take(frame)
                 if whole is not None:
                     self._take(whole.number, whole.frame)
             else:

@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 
 from tests.unit.protocol.agents.wiring import QUIET, Wiring
 from zmqagents.protocol.agents.parts import AHEAD_BYTES
+from zmqagents.protocol.link.fragments import FragmentLimits
 from zmqagents.protocol.link.link import LinkLimits
-from zmqagents.protocol.link.pieces import PieceLimits
 from zmqagents.protocol.link.windows import weight_bytes
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
 
-PIECES = PieceLimits(whole_bytes=9_000, least_piece_bytes=2_000, most_piece_bytes=4_000, shared_bytes=60_000)
-LIMITS = NodeLimits(heartbeat_s=QUIET.heartbeat_s, link=LinkLimits(pieces=PIECES))
+PIECES = FragmentLimits(whole_bytes=9_000, min_fragment_bytes=2_000, max_fragment_bytes=4_000, shared_bytes=60_000)
+LIMITS = NodeLimits(heartbeat_s=QUIET.heartbeat_s, link=LinkLimits(fragments=PIECES))
 SIZES = st.sampled_from([0, 0, 0, 20, 3_000, 9_001, 20_000, 40_000])  # the last three travel in pieces
 STEPS = st.lists(st.one_of(SIZES, st.sampled_from(["read", "read", "deliver", "deliver", "settle"])), max_size=80)
 
@@ -57,7 +57,7 @@ def test_parts_arrive_whole_and_in_order_while_the_handler_respects_its_credit(
             sent.append(part)
             unread_bytes += weight_bytes(part)
     if answer_bytes:
-        host.node.answer(caller.node_id, f.Reply(call.sent_as, "Text", "text", b"." * answer_bytes))
+        host.node.respond(caller.node_id, f.Reply(call.sent_as, "Text", "text", b"." * answer_bytes))
     wiring.settle()
     while call.parts:
         read()
@@ -65,4 +65,4 @@ def test_parts_arrive_whole_and_in_order_while_the_handler_respects_its_credit(
     assert not sent
     assert call.outcomes == (["." * answer_bytes] if answer_bytes else [])
     assert answer_bytes or host.node.parts.has_credit(caller.node_id, call.sent_as)
-    assert caller.node.counters.strays == host.node.counters.strays == 0
+    assert caller.node.counters.invalid_messages == host.node.counters.invalid_messages == 0

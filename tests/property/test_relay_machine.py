@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from tests.effort import examples
 from tests.property.strategies import control_frames, damaged
 from zmqagents.protocol.relay.relay import Relay
-from zmqagents.protocol.relay.rosters import KEEP_S
+from zmqagents.protocol.relay.rosters import KEEP_ALIVE_S
 from zmqagents.protocol.relay.state import RelayLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, Delta, decode_envelope, encode_envelope, encode_gossip
@@ -140,7 +140,7 @@ class Forwarding(RuleBasedStateMachine):
             assert self.relay.wake_s > self.now_s, "a shell would spin"
         self.now_s = until_s
         for node in self.relay.attached:
-            assert self.heard_s[node] > self.now_s - KEEP_S - 1e-9
+            assert self.heard_s[node] > self.now_s - KEEP_ALIVE_S - 1e-9
 
     @rule()
     def settle(self) -> None:
@@ -155,7 +155,7 @@ class Forwarding(RuleBasedStateMachine):
     def state_is_bounded(self) -> None:
         assert len(self.relay.attached) <= LIMITS.max_nodes
         assert self.relay.listened <= LIMITS.max_listened_in_all
-        assert len(self.relay.take_news()) <= 1_024
+        assert len(self.relay.take_events()) <= 1_024
 
 
 TestForwarding = Forwarding.TestCase

@@ -103,7 +103,7 @@ class Application(Shell):
         """Events that this node gave up: recipients and message ids."""
         self.evicted: list[e.Evicted] = []
         self.refusals: list[e.PeerRefused] = []
-        self.strays: list[e.Strayed] = []
+        self.strays: list[e.MessageRejected] = []
         self.serving_ended: list[int] = []
         self.seen: list[Seen] = []
 
@@ -118,14 +118,14 @@ class Application(Shell):
             self._serve(effect)
         elif isinstance(effect, e.CallEnded):
             effect.token.end(effect.outcome, self.network.now_s)
-        elif isinstance(effect, e.ServingEnded):
+        elif isinstance(effect, e.CallersLost):
             for handler in effect.tokens:
                 if handler is not None:
                     self.serving_ended.append(handler.call_id)
                     self._finish(handler, f.Error(handler.call_id, f.ErrorCode.CANCELLED, "", "", b""))
-        elif isinstance(effect, e.EventDead):
+        elif isinstance(effect, e.EventDeadLettered):
             self.dead += [(key, effect.event.message_id) for key in effect.event.recipients]
-        elif isinstance(effect, e.Pack):
+        elif isinstance(effect, e.SaveForMigration):
             self.pack(effect.agent)
         elif isinstance(effect, e.Evicted):
             self.agents.pop(effect.agent, None)
@@ -135,7 +135,7 @@ class Application(Shell):
             self.seen.append(Seen(self.network.now_s, effect.change, tombstone_version))
         elif isinstance(effect, e.PeerRefused):
             self.refusals.append(effect)
-        elif isinstance(effect, e.Strayed):
+        elif isinstance(effect, e.MessageRejected):
             self.strays.append(effect)
 
     def _serve(self, incoming: e.Incoming) -> None:
@@ -147,7 +147,7 @@ class Application(Shell):
             now_s = self.network.now_s
             handler = Handler(peer, frame.call_id, frame.agent, frame.message_id, text, now_s, waits, frame.losses)
             if not self.node.served.attach(peer, frame.call_id, handler):
-                self.node.answer(peer, f.Error(frame.call_id, f.ErrorCode.CANCELLED, "", "", b""))
+                self.node.respond(peer, f.Error(frame.call_id, f.ErrorCode.CANCELLED, "", "", b""))
                 return
             timeout_s = None if frame.timeout_ms is None else frame.timeout_ms / 1_000
             self.handle(handler, timeout_s)
@@ -202,7 +202,7 @@ class Application(Shell):
 
     def handled(self, handler: Handler, answer: f.Reply | f.Error) -> None:
         """A handler has ended."""
-        self.node.answer(handler.peer, answer)
+        self.node.respond(handler.peer, answer)
 
     def _after_handling(self, text: str, callback: Callback) -> None:
         if self.handler_s is not None and not text.startswith(STUCK):
@@ -253,7 +253,7 @@ class Application(Shell):
     def _operate(self, peer: NodeId, frame: f.Agent) -> None:
         def settle_in() -> None:
             self.agents[frame.agent] = json.loads(frame.payload)
-            self.node.answer(peer, f.Reply(frame.call_id, "", "application/json", b""))
+            self.node.respond(peer, f.Reply(frame.call_id, "", "application/json", b""))
 
         self._after(SAVE_S, settle_in)
 
@@ -270,23 +270,23 @@ def describe(effect: e.Effect, names: Mapping[NodeId, str]) -> str:
         return f"gets {type(frame).__name__} {what}{whom} of {names.get(effect.peer)}"
     if isinstance(effect, e.CallEnded):
         return f"{effect.token} at {names.get(effect.peer)} ended: {name_of(effect.outcome)}"
-    if isinstance(effect, e.ServingEnded):
+    if isinstance(effect, e.CallersLost):
         return f"serves {len(effect.tokens)} calls no more"
     if isinstance(effect, e.EventsAbandoned):
         return f"has {effect.events} unfinished events at {names.get(effect.peer)}, which is lost"
-    if isinstance(effect, e.EventDead):
+    if isinstance(effect, e.EventDeadLettered):
         return f"gives up {effect.event.message_id} for {','.join(effect.event.recipients)}: {effect.reason}"
     if isinstance(effect, e.Evicted):
         return f"loses {effect.agent} to {names.get(effect.to or b'')} {effect.lost}"
-    if isinstance(effect, e.Strayed):
+    if isinstance(effect, e.MessageRejected):
         return f"strayed: {names.get(effect.peer or b'')} {effect.code.name} {effect.text}"
     return type(effect).__name__ + "".join(
         f" {names.get(value, '') if isinstance(value, bytes) else value}" for value in astuple(effect)
     )
 
 
-def name_of(outcome: f.Reply | f.Error | e.Fate) -> str:
+def name_of(outcome: f.Reply | f.Error | e.CallFailure) -> str:
     """How a call ended, in a word."""
-    if isinstance(outcome, e.Fate):
+    if isinstance(outcome, e.CallFailure):
         return outcome.name.lower()
     return f.ErrorCode(outcome.code).name.lower() if isinstance(outcome, f.Error) else "reply"

@@ -40,7 +40,7 @@ class AgentCall:
     begun_s: float = 0.0
     ended_s: float | None = None
     cancelled: bool = False
-    outcomes: list[f.Reply | f.Error | e.Fate] = field(default_factory=list)
+    outcomes: list[f.Reply | f.Error | e.CallFailure] = field(default_factory=list)
     tries: int = 0
     _exchange: int | None = None
     """The number of the exchange in flight."""
@@ -69,7 +69,7 @@ class AgentCall:
         process = self.process
         step = self._way.next(process.now_s)
         if isinstance(step, End):
-            self.end(e.Fate.DEADLINE if step is End.LATE else e.Fate.UNDELIVERABLE, process.network.now_s)
+            self.end(e.CallFailure.DEADLINE if step is End.LATE else e.CallFailure.UNDELIVERABLE, process.network.now_s)
         elif isinstance(step, Wait):
             process.after(min(max(step.until_s - process.now_s, 0.0), LOOK_S), self.advance)
         elif step == process.node_id:
@@ -92,7 +92,7 @@ class AgentCall:
         self._exchange = call_id
         deadline_s = None if left_s is None else self.process.now_s + left_s
         if not node.call(target, frame, Exchange(self, target), deadline_s, self.process.now_s):
-            self.answered(target, e.Fate.UNDELIVERABLE)
+            self.answered(target, e.CallFailure.UNDELIVERABLE)
 
     def _handle(self) -> None:
         """The agent is local, and has admitted the call."""
@@ -108,7 +108,7 @@ class AgentCall:
 
     # -- outcomes ----------------------------------------------------------------------------------------------
 
-    def answered(self, by: NodeId, outcome: f.Reply | f.Error | e.Fate) -> None:
+    def answered(self, by: NodeId, outcome: f.Reply | f.Error | e.CallFailure) -> None:
         """An exchange has ended."""
         self._exchange = None
         if not self.is_open:
@@ -118,7 +118,7 @@ class AgentCall:
         else:
             self.end(outcome, self.process.network.now_s)
 
-    def end(self, outcome: f.Reply | f.Error | e.Fate, now_s: float) -> None:
+    def end(self, outcome: f.Reply | f.Error | e.CallFailure, now_s: float) -> None:
         """The call is over."""
         self.outcomes.append(outcome)
         self.ended_s = now_s
@@ -128,7 +128,7 @@ class AgentCall:
 
     def _expire(self) -> None:
         if self.is_open and self._exchange is None:  # otherwise the node reports it
-            self.end(e.Fate.DEADLINE, self.process.network.now_s)
+            self.end(e.CallFailure.DEADLINE, self.process.network.now_s)
 
     def cancel(self) -> None:
         """Abandon the call."""
@@ -151,6 +151,6 @@ class Exchange:
     def __str__(self) -> str:
         return str(self.call)
 
-    def end(self, outcome: f.Reply | f.Error | e.Fate, now_s: float) -> None:
+    def end(self, outcome: f.Reply | f.Error | e.CallFailure, now_s: float) -> None:
         """See CallEnded."""
         self.call.answered(self.target, outcome)

@@ -283,7 +283,7 @@ class Cell:
             self._listen(effect.endpoint)
         elif isinstance(effect, e.Unsubscribe):
             self._gossip.pop(effect.endpoint).close()
-        elif isinstance(effect, e.Strayed):
+        elif isinstance(effect, e.MessageRejected):
             self.world.strays.append(f"{self.name}: {effect.text}")
 
     def _open(self, path: int, endpoint: str) -> None:

@@ -305,7 +305,7 @@ class Faults:
         accuser, victim = self._somebody(), self._random.choice(self._world.everybody)
         if victim is accuser:
             return False
-        accuser.do(lambda: accuser.node._bury(victim.node_id, accuser.now_s))
+        accuser.do(lambda: accuser.node._declare_dead(victim.node_id, accuser.now_s))
         return True
 
     def _forwarder(self, kind: Fault) -> bool:

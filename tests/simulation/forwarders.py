@@ -52,7 +52,7 @@ class Forwarder(Program):
                 else:
                     self.relay.unsent(node_id)
                     self.relay.unreachable(node_id, self.network.now_s)
-        self.relay.take_news()
+        self.relay.take_events()
         if self.relay.wake_s < self._armed_s:
             at_s = self._armed_s = self.relay.wake_s
             self.network.at(at_s, lambda: self.do(lambda: self._tick(at_s)))

@@ -223,7 +223,7 @@ MEMBERS = [
 def bury_at_once(self: detector.FailureDetector, node_id: bytes, now_s: float) -> None:
     """Declares a member dead as soon as one connection with it is down."""
     if self._state.membership.get(node_id) is not None:
-        self._bury(node_id, now_s)
+        self._declare_dead(node_id, now_s)
 
 
 # -- placement -------------------------------------------------------------------------------------------------

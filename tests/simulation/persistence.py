@@ -252,7 +252,7 @@ class PersistentProcess(Process):
 
     def _operate(self, peer: NodeId, frame: f.Agent) -> None:
         self._states.adopt(frame.agent, bytes(frame.payload))
-        self.node.answer(peer, f.Reply(frame.call_id, "", "application/json", b""))
+        self.node.respond(peer, f.Reply(frame.call_id, "", "application/json", b""))
 
     def leave(self) -> None:
         """See Process."""

@@ -44,19 +44,19 @@ class Call:
     """What it says."""
     peer: NodeId = b""
     cancelled: bool = False
-    outcomes: list[f.Reply | f.Error | e.Fate] = field(default_factory=list)
+    outcomes: list[f.Reply | f.Error | e.CallFailure] = field(default_factory=list)
 
     def __str__(self) -> str:
         return f"call {self.call_id}"
 
     @property
-    def outcome(self) -> f.Reply | f.Error | e.Fate | None:
+    def outcome(self) -> f.Reply | f.Error | e.CallFailure | None:
         if not self.outcomes:
             return None
         [outcome] = self.outcomes
         return outcome
 
-    def end(self, outcome: f.Reply | f.Error | e.Fate, now_s: float) -> None:
+    def end(self, outcome: f.Reply | f.Error | e.CallFailure, now_s: float) -> None:
         """See CallEnded."""
         self.outcomes.append(outcome)
 

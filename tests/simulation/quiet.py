@@ -18,7 +18,7 @@ from tests.simulation.shell import Dialler, PathEvents
 from tests.unit.protocol.builders import make_record, reply
 from zmqagents.errors import WireCode
 from zmqagents.protocol.connections.greeting import Greeter
-from zmqagents.protocol.effects import CallEnded, Fate
+from zmqagents.protocol.effects import CallEnded, CallFailure
 from zmqagents.protocol.link.calls import Adoption
 from zmqagents.protocol.link.events import Origin, Sent
 from zmqagents.protocol.link.peer import Peer
@@ -48,7 +48,7 @@ class QuietCall:
     message_id: str
     begun_s: float
     moves: int = 0
-    outcome: f.Reply | f.Error | Fate | None = None
+    outcome: f.Reply | f.Error | CallFailure | None = None
 
 
 class QuietMember(Dialler):
@@ -274,8 +274,8 @@ class QuietMember(Dialler):
         path, link = peer.path, peer.link
         if path is None:
             return
-        if link.up and peer.told_version < self.record.version:
-            peer.told_version = self.record.version
+        if link.up and peer.announced_version < self.record.version:
+            peer.announced_version = self.record.version
             peer.controls.insert(0, f.SyncPush(0, True, [], pack_records([self.membership.own_encoded])))
         if peer.handling.done:
             link.send(f.EventDone(peer.handling.done.copy()))
@@ -421,7 +421,7 @@ class QuietMember(Dialler):
         if isinstance(frame, f.Request | f.Agent):
             peer.link.send(self._serve(frame))
         elif isinstance(frame, f.Event):
-            receipt = peer.handling.came(number, weight_of_event(frame), len(frame.recipients), frame.hops)
+            receipt = peer.handling.receive(number, weight_of_event(frame), len(frame.recipients), frame.hops)
             self._spread(frame, Origin(peer.node_id, receipt, frame.hops))
         elif isinstance(frame, f.Reply | f.Error):
             pending = self._state.pending.end(frame.call_id, peer.node_id)
@@ -457,7 +457,7 @@ class QuietMember(Dialler):
         """Notify the agent's home that it isn't here: the home's redirect was wrong."""
         home = self.directory.home(key)
         peer = None if home is None else self._reach(home)
-        if peer is not None and peer.link.has_room():
+        if peer is not None and peer.link.has_capacity():
             peer.link.send(f.Disclaim(key))
 
     def _settle_claims(self, peer: Peer, frame: f.DataFrame) -> None:
@@ -534,7 +534,9 @@ class QuietMember(Dialler):
         if origin is not None:
             origin.receipt.finish()
 
-    def _link_lost(self, node_id: NodeId, _adoptions: list[tuple[Adoption, Fate]], unfinished: list[Sent]) -> None:
+    def _link_lost(
+        self, node_id: NodeId, _adoptions: list[tuple[Adoption, CallFailure]], unfinished: list[Sent]
+    ) -> None:
         self.agents.update({key: None for key, told in self.agents.items() if told == node_id})
         for sent in unfinished:
             self._arrived(sent)
@@ -556,20 +558,20 @@ class QuietMember(Dialler):
     def _call(self, call: QuietCall, at: NodeId | None) -> None:
         peer = self._reach(at) if at is not None else None
         if peer is None:
-            self._ended(call, Fate.UNDELIVERABLE)
+            self._ended(call, CallFailure.UNDELIVERABLE)
             return
         call_id = self._state.pending.next_id()
         frame = f.Request(call_id, call.key, call.message_id, None, "Text", "text", None, 0, None, b"call")
         self._state.pending.begin(call_id, peer.node_id, call, None)
         peer.link.send(frame, weight_bytes(frame))
 
-    def _ended(self, call: QuietCall, outcome: f.Reply | f.Error | Fate) -> None:
+    def _ended(self, call: QuietCall, outcome: f.Reply | f.Error | CallFailure) -> None:
         moved = isinstance(outcome, f.Error) and outcome.code == f.ErrorCode.MOVED
         nowhere = isinstance(outcome, f.Error) and outcome.code == f.ErrorCode.UNDELIVERABLE
         call.moves += moved
         if moved and call.moves % 4:
             self._call(call, bytes(outcome.payload))  # type: ignore[union-attr]  # an Error
-        elif (moved or nowhere or outcome is Fate.UNDELIVERABLE) and self.now_s - call.begun_s < STUCK_AFTER_S:
+        elif (moved or nowhere or outcome is CallFailure.UNDELIVERABLE) and self.now_s - call.begun_s < STUCK_AFTER_S:
             self._later(lambda: self._call(call, self.directory.home(call.key)))
         else:
             call.outcome = outcome

@@ -75,7 +75,7 @@ class Shell(Dialler):
         tell = self.node._state.on_link_lost
         assert tell is not None
 
-        def lost(node_id: NodeId, adoptions: list[tuple[Adoption, e.Fate]], unfinished: list[Sent]) -> None:
+        def lost(node_id: NodeId, adoptions: list[tuple[Adoption, e.CallFailure]], unfinished: list[Sent]) -> None:
             self.sent_anew.update({sent.event.message_id: self.network.now_s for sent in unfinished})
             tell(node_id, adoptions, unfinished)
 

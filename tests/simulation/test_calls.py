@@ -8,7 +8,7 @@ from tests.simulation.network import Network
 from tests.simulation.process import Call, Process, agent_at, converged, start
 from tests.unit.protocol.builders import reply
 from zmqagents.errors import LocalProtocolError
-from zmqagents.protocol.effects import Fate
+from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.wire import frames as f
 
 
@@ -62,7 +62,7 @@ def test_cancelled_call_has_no_outcome_and_its_handler_is_notified() -> None:
     network.run(0.5)
     assert b.cancelled == [(a.node_id, call.call_id)]
     assert call.outcomes == []
-    assert a.node.pending.late_answers == 1, "the handler's own end"
+    assert a.node.pending.late_responses == 1, "the handler's own end"
 
 
 def test_call_ends_at_its_deadline_and_its_handler_is_notified() -> None:
@@ -71,7 +71,7 @@ def test_call_ends_at_its_deadline_and_its_handler_is_notified() -> None:
     before_s = network.now_s
     call = a.call(b, deadline_s=0.3)
     network.run_until(lambda: ended(call))
-    assert call.outcome is Fate.DEADLINE
+    assert call.outcome is CallFailure.DEADLINE
     assert network.now_s - before_s == pytest.approx(0.3, abs=0.01)
     network.run_until(lambda: b.cancelled == [(a.node_id, call.call_id)], within_s=0.1)
 
@@ -81,8 +81,8 @@ def test_response_after_the_deadline_is_counted_and_dropped() -> None:
     a, b = start(network, "a", "b", handler_s=0.5)
     calls = [a.call(b, deadline_s=0.01) for _ in range(20)]
     network.run(3.0)
-    assert [call.outcomes for call in calls] == [[Fate.DEADLINE]] * 20
-    assert a.node.pending.late_answers == 20
+    assert [call.outcomes for call in calls] == [[CallFailure.DEADLINE]] * 20
+    assert a.node.pending.late_responses == 20
 
 
 def test_call_in_flight_ends_as_peer_lost_when_its_target_is_killed() -> None:
@@ -93,7 +93,7 @@ def test_call_in_flight_ends_as_peer_lost_when_its_target_is_killed() -> None:
     b.kill()
     killed_s = network.now_s
     network.run_until(lambda: ended(call))
-    assert call.outcome is Fate.PEER_LOST
+    assert call.outcome is CallFailure.PEER_LOST
     assert network.now_s - killed_s < 1.0
     assert a.members == {"a"}
 
@@ -107,7 +107,7 @@ def test_call_that_was_never_sent_ends_as_undeliverable_when_its_target_is_kille
     assert not a.lost(b)
     call = a.call(b)
     network.run_until(lambda: ended(call), within_s=1.0)
-    assert call.outcome is Fate.UNDELIVERABLE
+    assert call.outcome is CallFailure.UNDELIVERABLE
 
 
 def test_everybody_notices_that_a_process_was_killed() -> None:
@@ -126,7 +126,7 @@ def test_process_that_cannot_be_reached_is_lost_after_a_while() -> None:
     network.run(3.0)
     assert not ended(call)
     network.run_until(lambda: ended(call), within_s=2.0)
-    assert call.outcome is Fate.PEER_LOST
+    assert call.outcome is CallFailure.PEER_LOST
 
 
 def test_killed_caller_is_no_longer_waited_for() -> None:

@@ -61,7 +61,7 @@ class Host(crowd.Cell):
 
     def _perform(self, effect):
         if isinstance(effect, e.Incoming):
-            self.node.answer(effect.peer, reply(effect.frame.call_id))
+            self.node.respond(effect.peer, reply(effect.frame.call_id))
         elif isinstance(effect, e.CallEnded):
             self.outcomes.append(effect.outcome)
         else:

@@ -11,10 +11,10 @@ from tests.simulation.network import Network
 from tests.simulation.process import Call, Process, start
 from tests.unit.protocol.builders import event, reply, request
 from zmqagents.errors import LocalProtocolError, WireCode
-from zmqagents.protocol.effects import Fate
+from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.link.calls import CallLimits
 from zmqagents.protocol.link.events import EventLimits
-from zmqagents.protocol.liveness.departures import FAREWELL_S
+from zmqagents.protocol.liveness.departures import BYE_TIMEOUT_S
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import Delta, encode_envelope, encode_gossip
@@ -54,12 +54,12 @@ class Leaving:
 
     def check(self) -> None:
         """What ``b`` had read may have been executed, the rest was not; and nothing is left of ``b``."""
-        assert [call.outcome for call in self.read] == [Fate.PEER_LOST] * 3
-        assert [call.outcome for call in self.crossing] == [Fate.UNDELIVERABLE] * 3
-        self.network.run(FAREWELL_S)
+        assert [call.outcome for call in self.read] == [CallFailure.PEER_LOST] * 3
+        assert [call.outcome for call in self.crossing] == [CallFailure.UNDELIVERABLE] * 3
+        self.network.run(BYE_TIMEOUT_S)
         assert self.b.executed.total() == 3
         assert self.a.node._state.peers == {}
-        assert self.a.node.pending.has_room(self.b.node_id)
+        assert self.a.node.pending.has_capacity(self.b.node_id)
 
 
 @pytest.fixture(params=range(5))
@@ -75,7 +75,7 @@ def test_calls_that_cross_a_bye_are_undeliverable_and_those_read_before_it_are_l
 
 def test_bye_has_the_same_effect_when_it_arrives_before_all_other_updates(scene: Leaving) -> None:
     scene.network.gossip_loss = 1.0
-    scene.b.node._state.peers[scene.a.node_id].told_version = 1 << 40
+    scene.b.node._state.peers[scene.a.node_id].announced_version = 1 << 40
     scene.b.leave()
     scene.network.run_until(scene.ended, within_s=0.1)
     assert scene.a.lost(scene.b)
@@ -113,8 +113,8 @@ def test_silent_peer_reported_as_left_is_lost_after_a_while(scene: Leaving) -> N
     scene.hear_of_it()
     before_s = scene.network.now_s
     scene.network.run_until(scene.ended, within_s=10.0)
-    assert scene.network.now_s - before_s == pytest.approx(FAREWELL_S, abs=0.3)
-    assert {call.outcome for call in scene.read + scene.crossing} == {Fate.PEER_LOST}
+    assert scene.network.now_s - before_s == pytest.approx(BYE_TIMEOUT_S, abs=0.3)
+    assert {call.outcome for call in scene.read + scene.crossing} == {CallFailure.PEER_LOST}
     assert scene.a.node._state.peers == {}
 
 
@@ -122,7 +122,7 @@ def test_peer_reported_as_left_is_lost_when_its_connection_is_refused(scene: Lea
     scene.hear_of_it()
     scene.b.kill()
     scene.network.run_until(scene.ended, within_s=1.0)
-    assert {call.outcome for call in scene.read + scene.crossing} == {Fate.PEER_LOST}
+    assert {call.outcome for call in scene.read + scene.crossing} == {CallFailure.PEER_LOST}
 
 
 def test_peer_with_nothing_pending_is_removed_when_reported_as_left() -> None:
@@ -143,7 +143,7 @@ def test_node_that_has_left_reads_nothing_more() -> None:
     network.run(0.09)
     assert b.alive
     assert b.executed.total() == 0
-    assert [call.outcome for call in calls] == [Fate.UNDELIVERABLE] * 3
+    assert [call.outcome for call in calls] == [CallFailure.UNDELIVERABLE] * 3
     assert "c" not in b.members
 
 
@@ -156,8 +156,8 @@ def test_calls_beyond_the_acknowledgement_of_a_protocol_error_are_undeliverable_
     a.inject(b, encode_envelope(illegal))
     behind = [a.call(b) for _ in range(3)]
     network.run_until(lambda: ended(*read, *behind), within_s=0.1)
-    assert [call.outcome for call in read] == [Fate.PEER_LOST] * 3
-    assert [call.outcome for call in behind] == [Fate.UNDELIVERABLE] * 3
+    assert [call.outcome for call in read] == [CallFailure.PEER_LOST] * 3
+    assert [call.outcome for call in behind] == [CallFailure.UNDELIVERABLE] * 3
     network.run(5.0)
     assert b.executed.total() == 3
     call = a.call(b)
@@ -167,7 +167,9 @@ def test_calls_beyond_the_acknowledgement_of_a_protocol_error_are_undeliverable_
     network.run(0.0)
     b.kill()
     network.run_until(lambda: ended(call, last), within_s=1.0)
-    assert [call.outcome, last.outcome] == [Fate.PEER_LOST] * 2, "it has said nothing about this life of the link"
+    assert [call.outcome, last.outcome] == [CallFailure.PEER_LOST] * 2, (
+        "it has said nothing about this life of the link"
+    )
 
 
 def test_response_sent_during_shutdown_arrives_before_the_bye() -> None:
@@ -177,7 +179,7 @@ def test_response_sent_during_shutdown_arrives_before_the_bye() -> None:
     network.run(0.1)
 
     def answer_and_leave() -> None:
-        b.node.answer(a.node_id, reply(call.call_id))
+        b.node.respond(a.node_id, reply(call.call_id))
         b.node.leave()
 
     b.do(answer_and_leave)
@@ -246,7 +248,7 @@ def test_call_window_counts_abandoned_calls_until_their_handlers_end() -> None:
     network.run(0.1)
     assert not a.node.can_send(b.node_id), "given up, and not answered"
     network.run_until(lambda: a.node.can_send(b.node_id), within_s=0.1)
-    assert [call.outcome for call in calls] == [Fate.DEADLINE, Fate.DEADLINE, None, None]
+    assert [call.outcome for call in calls] == [CallFailure.DEADLINE, CallFailure.DEADLINE, None, None]
     assert a.node.pending.unanswered(b.node_id) == 2
 
 

@@ -209,13 +209,13 @@ def test_incompatible_versions_cause_no_message_storm_within_a_cluster() -> None
     envelopes = network.envelopes
     call = a.call(c)
     network.run(60)
-    assert call.outcome is e.Fate.UNDELIVERABLE
+    assert call.outcome is e.CallFailure.UNDELIVERABLE
     assert network.envelopes - envelopes < 20
     assert WireCode.VERSION_MISMATCH in refused_for(a)
     assert WireCode.VERSION_MISMATCH in refused_for(c)
     again = a.call(c)
     network.run(1.0)
-    assert again.outcome is e.Fate.UNDELIVERABLE
+    assert again.outcome is e.CallFailure.UNDELIVERABLE
 
 
 def test_process_of_our_cluster_that_takes_the_port_of_one_that_was_refused_is_found() -> None:

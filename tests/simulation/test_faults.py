@@ -6,7 +6,7 @@ from tests.simulation.network import Network
 from tests.simulation.process import Process, converged, start
 from tests.unit.protocol.builders import make_record, node_id
 from zmqagents.errors import WireCode
-from zmqagents.protocol.effects import Fate
+from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.members.membership import Change
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import encode_envelope, pack_records
@@ -22,7 +22,7 @@ class TestBurial:
         network = Network()
         a, b, c = start(network, "a", "b", "c")
         version = b.node.record.version
-        a.do(lambda: a.node._bury(b.node_id, network.now_s))
+        a.do(lambda: a.node._declare_dead(b.node_id, network.now_s))
         assert a.lost(b)
         network.run_until(lambda: converged([a, b, c]), within_s=5.0)
         assert b.node.record.version > version
@@ -33,7 +33,7 @@ class TestBurial:
         network = Network()
         a, b, c = start(network, "a", "b", "c")
         for one, other in ((a, b), (b, a)):
-            one.do(lambda one=one, other=other: one.node._bury(other.node_id, network.now_s))  # type: ignore[misc]
+            one.do(lambda one=one, other=other: one.node._declare_dead(other.node_id, network.now_s))  # type: ignore[misc]
         assert a.lost(b)
         assert b.lost(a)
         network.run_until(lambda: converged([a, b, c]), within_s=6.0)
@@ -103,7 +103,7 @@ class TestPorts:
         b.kill()
         new = Process(network, "new", port="b")
         network.run_until(lambda: bool(call.outcomes), within_s=1.0)
-        assert call.outcome is Fate.PEER_LOST
+        assert call.outcome is CallFailure.PEER_LOST
         assert a.lost(b)
         assert new.executed.total() == 0
         assert new.strays[0].code is WireCode.WRONG_NODE
@@ -189,7 +189,7 @@ class TestBrokenRules:
         network.run(0.1)
         b.inject(a, [b"\xc1 is no msgpack"])
         network.run_until(lambda: bool(to_a.outcomes), within_s=0.1)
-        assert to_a.outcome is Fate.PEER_LOST
+        assert to_a.outcome is CallFailure.PEER_LOST
         assert [stray.code for stray in a.strays] == [WireCode.MALFORMED]
         assert a.strays[0].peer == b.node_id
         assert [refusal.code for refusal in b.refusals] == [WireCode.MALFORMED]

@@ -33,7 +33,9 @@ def count(network):
 
 
 def is_undisturbed(processes):
-    return converged(processes) and not any(one.node.counters.resets or one.node.counters.strays for one in processes)
+    return converged(processes) and not any(
+        one.node.counters.resets or one.node.counters.invalid_messages for one in processes
+    )
 
 
 @pytest.mark.parametrize("by_seeds", [False, True])

@@ -389,7 +389,7 @@ def test_nodes_at_different_forwarders_alone_learn_of_each_other_and_calls_betwe
     network.run_until(lambda: converged([a, b, c]), within_s=2.0)
     call = a.call(b)
     network.run(30)
-    assert call.outcome in (e.Fate.UNDELIVERABLE, e.Fate.PEER_LOST)
+    assert call.outcome in (e.CallFailure.UNDELIVERABLE, e.CallFailure.PEER_LOST)
     a.attach(f2)
     network.run_until(lambda: path_kind(a, b) == "forwarded", within_s=2.0)
     call = a.call(b)

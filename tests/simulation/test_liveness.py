@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from tests.simulation.network import Network
 from tests.simulation.process import Process, converged, start
-from zmqagents.protocol.effects import Fate
-from zmqagents.protocol.liveness.failure_detector import Standing
+from zmqagents.protocol.effects import CallFailure
+from zmqagents.protocol.liveness.failure_detector import MemberState
 from zmqagents.protocol.wire.codec import Delta, decode_envelope, encode_gossip
 from zmqagents.protocol.wire.records import Phase
 
@@ -16,7 +16,7 @@ KILL_KNOWN_S = 1.0
 SILENCE_KNOWN_S = 5.0
 
 
-def standing(one: Process, other: Process) -> Standing:
+def standing(one: Process, other: Process) -> MemberState:
     return one.node._lost.detector.standing(other.node_id, one.network.now_s)
 
 
@@ -48,7 +48,7 @@ class TestDeath:
         network.run(1.0)
         calls = [processes[1].call(processes[0]), processes[0].call(processes[1])]
         network.run_until(lambda: buried_by(processes[0], processes), within_s=SILENCE_KNOWN_S - 1.0)
-        assert all(call.outcome is Fate.PEER_LOST for call in calls)
+        assert all(call.outcome is CallFailure.PEER_LOST for call in calls)
 
     @pytest.mark.parametrize("names", ["ab", "abcde"])
     def test_frozen_process_is_declared_dead_by_all_in_under_5_s_and_rejoins_when_it_resumes(self, names: str) -> None:
@@ -131,7 +131,7 @@ class TestSupersession:
         host.do(lambda: host.receive_gossip([*encode_gossip(relayed)]))
         assert host.knows(caller)
         host.node.receive = receive
-        network.run_until(lambda: call.outcome is Fate.PEER_LOST, within_s=SILENCE_KNOWN_S)
+        network.run_until(lambda: call.outcome is CallFailure.PEER_LOST, within_s=SILENCE_KNOWN_S)
 
     def test_leaving_incarnation_is_not_superseded(self) -> None:
         network = Network()
@@ -152,12 +152,12 @@ class TestFaultBetweenTwo:
         a, b, c = start(network, *"abc")
         versions = [process.node.record.version for process in (a, b, c)]
         network.wall("a", "b")
-        network.run_until(lambda: standing(a, b) is standing(b, a) is Standing.UNREACHABLE, within_s=1.0)
+        network.run_until(lambda: standing(a, b) is standing(b, a) is MemberState.UNREACHABLE, within_s=1.0)
         for _ in range(120):
             network.run(0.5)
             assert a.members == b.members == c.members == {"a", "b", "c"}
             assert a.node.is_synchronised(), "nobody waits for what it would tell"
-        assert standing(a, c) is Standing.UP
+        assert standing(a, c) is MemberState.UP
         assert [process.node.record.version for process in (a, b, c)] == versions, "nobody had to refute"
 
     def test_every_call_to_an_unreachable_member_ends(self) -> None:
@@ -167,11 +167,11 @@ class TestFaultBetweenTwo:
         network.run(0.1)
         network.wall("a", "b")
         network.run_until(lambda: bool(under_way.outcomes), within_s=1.0)
-        assert under_way.outcome is Fate.PEER_LOST
+        assert under_way.outcome is CallFailure.PEER_LOST
         for _ in range(10):
             late = a.call(b)
             network.run_until(lambda: bool(late.outcomes), within_s=2.0)  # noqa: B023 - it is done with in this round
-            assert late.outcome is Fate.UNDELIVERABLE
+            assert late.outcome is CallFailure.UNDELIVERABLE
 
     def test_unreachable_member_costs_few_resets_and_few_envelopes(self) -> None:
         network = Network()
@@ -189,10 +189,10 @@ class TestFaultBetweenTwo:
         network.wall("a", "b")
         network.run(20.0)
         network.mend("a", "b")
-        network.run_until(lambda: standing(a, b) is standing(b, a) is Standing.UP, within_s=2.0)
+        network.run_until(lambda: standing(a, b) is standing(b, a) is MemberState.UP, within_s=2.0)
         call = a.call(b)
         network.run_until(lambda: bool(call.outcomes), within_s=0.5)
-        assert not isinstance(call.outcome, Fate)
+        assert not isinstance(call.outcome, CallFailure)
         assert converged([a, b, c])
 
     def test_unreachable_member_that_dies_is_declared_dead(self) -> None:
@@ -281,12 +281,12 @@ class TestAccuser:
         network = Network()
         a, b, c = start(network, *"abc")
         network.run(5.0)
-        assert standing(a, b) is Standing.UP
+        assert standing(a, b) is MemberState.UP
         b.freeze(30.0)
         network.run(4.0)
-        assert standing(a, b) is standing(c, b) is Standing.BUSY
+        assert standing(a, b) is standing(c, b) is MemberState.BUSY
         network.run(30.0)
-        assert standing(a, b) is Standing.UP
+        assert standing(a, b) is MemberState.UP
         assert converged([a, b, c])
 
 

@@ -8,14 +8,14 @@ import pytest
 
 from tests.simulation.network import Network
 from tests.simulation.process import Process, converged
-from zmqagents.protocol.liveness.evidence import DESERTED_AFTER_S
-from zmqagents.protocol.liveness.failure_detector import CHECK_S, PING_EVERY_S, Standing
-from zmqagents.protocol.liveness.suspicion import ANSWER_WITHIN_S
+from zmqagents.protocol.liveness.evidence import DISCONNECTED_AFTER_S
+from zmqagents.protocol.liveness.failure_detector import CHECK_S, PING_EVERY_S, MemberState
+from zmqagents.protocol.liveness.suspicion import RESPOND_WITHIN_S
 from zmqagents.protocol.wire import frames as f
 
 OUTSIDE = ("o", "p", "q")
 DEATH_KNOWN_S = 5.0
-KILLED_KNOWN_S = PING_EVERY_S + DESERTED_AFTER_S + CHECK_S + ANSWER_WITHIN_S
+KILLED_KNOWN_S = PING_EVERY_S + DISCONNECTED_AFTER_S + CHECK_S + RESPOND_WITHIN_S
 """No timeout of ZMTP is waited for: the next PING finds no connection any more, and no other is made."""
 
 
@@ -66,7 +66,7 @@ def test_nobody_is_declared_dead_or_unreachable_during_a_long_idle_period() -> N
             for other in processes.values():
                 if one is not other:
                     standing = one.node._lost.detector.standing(other.node_id, network.now_s)
-                    assert standing in (Standing.UP, Standing.BUSY)
+                    assert standing in (MemberState.UP, MemberState.BUSY)
 
 
 @pytest.mark.parametrize("how", ["killed", "cut off", "frozen"])

@@ -10,7 +10,7 @@ from tests.simulation.connections import Connection
 from tests.simulation.network import Network
 from tests.simulation.process import Process, converged, start
 from zmqagents.protocol.connections.redundant import CALM_S
-from zmqagents.protocol.effects import Fate
+from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.liveness.failure_detector import CHECK_S
 from zmqagents.protocol.wire import frames as f
 
@@ -124,7 +124,7 @@ def test_killed_process_is_declared_dead_without_extra_delay(victim: int) -> Non
     killed.kill()
     network.run_until(lambda: all(other.lost(killed) for other in others), within_s=KILL_KNOWN_S)
 
-    assert all(call.outcome is Fate.PEER_LOST for call in calls)
+    assert all(call.outcome is CallFailure.PEER_LOST for call in calls)
 
 
 @pytest.mark.parametrize("victim", [0, 1])

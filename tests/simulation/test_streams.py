@@ -44,10 +44,10 @@ class Teller(Process):
 
     def apply(self, effect: e.Effect) -> None:
         """See Shell."""
-        if isinstance(effect, e.PartCame):
+        if isinstance(effect, e.PartReceived):
             effect.token.came.append(int(effect.frame.type_name))
             self.after(self.network.random.uniform(0, SLOW_S), lambda: self._read(effect.frame))
-        elif isinstance(effect, e.PartsWanted):
+        elif isinstance(effect, e.PartsRequested):
             self._tell(effect.token)
         else:
             super().apply(effect)
@@ -99,6 +99,6 @@ def test_stream_from_a_killed_process_ends_as_peer_lost_after_the_received_parts
     other.kill()
     killed_s = network.now_s
     network.run_until(lambda: bool(call.outcomes))
-    assert call.outcome is e.Fate.PEER_LOST
+    assert call.outcome is e.CallFailure.PEER_LOST
     assert network.now_s - killed_s < 1.0
     assert call.came == list(range(len(call.came)))

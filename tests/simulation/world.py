@@ -23,8 +23,8 @@ from tests.simulation.quiet import QuietMember
 from tests.simulation.store import SharedStore
 from zmqagents.protocol.link.calls import CallLimits
 from zmqagents.protocol.link.events import EventLimits
+from zmqagents.protocol.link.fragments import FragmentLimits
 from zmqagents.protocol.link.link import LinkLimits
-from zmqagents.protocol.link.pieces import PieceLimits
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
@@ -58,12 +58,12 @@ FEW_AGENTS = ["worker/0", "worker/1", "worker/2", "mover/0", "mover/1", "any/0"]
 """With a state store: so each of them is asked for more often by several processes at once."""
 POLICIES = {"worker": Policy.BY_KEY, "mover": Policy.REBALANCE, "any": Policy.LEAST_LOADED}
 WEIGHTS = (1, 1, 2)
-PIECES = PieceLimits(whole_bytes=4, least_piece_bytes=4, most_piece_bytes=8, shared_bytes=40, most_bytes=32)
+PIECES = FragmentLimits(whole_bytes=4, min_fragment_bytes=4, max_fragment_bytes=8, shared_bytes=40, most_bytes=32)
 """So that many messages are large ones."""
 LIMITS = NodeLimits(host_wait_s=5.0)
 SMALL_WINDOWS = replace(
     LIMITS,
-    link=LinkLimits(window_frames=8, batch_frames=2, pieces=PIECES),
+    link=LinkLimits(window_frames=8, batch_frames=2, fragments=PIECES),
     calls=CallLimits(window_calls=4),
     events=EventLimits(window_events=8),
 )

@@ -69,7 +69,7 @@ OFFENCES = [
     ("zmqagents.protocol.wire.offender24 -> zmqagents.protocol.link.peer", CORE),
     ("zmqagents.protocol.relay.offender25 -> zmqagents.protocol.members.overlay", CORE),
     ("zmqagents.protocol.liveness.offender26 -> zmqagents.protocol.connections.greeting", CORE),
-    ("zmqagents.protocol.connections.offender27 -> zmqagents.protocol.gossip.news", CORE),
+    ("zmqagents.protocol.connections.offender27 -> zmqagents.protocol.gossip.deltas", CORE),
     ("zmqagents.protocol.gossip.offender28 -> zmqagents.protocol.agents.call_chains", CORE),
 ]
 # Two modules that import each other, one of them for type checkers only.

@@ -38,7 +38,7 @@ def exposition(status: ForwarderStatus) -> str:
         *_metric("relayed_envelopes_total", "counter", "Envelopes relayed.", counters.envelopes),
         *_metric("relayed_gossip_total", "counter", "Gossip messages relayed, by receiver.", counters.gossip),
         *_metric("relayed_bytes_total", "counter", "Bytes relayed.", counters.relayed_bytes),
-        *_metric("strays_total", "counter", "Invalid messages received.", counters.strays),
+        *_metric("strays_total", "counter", "Invalid messages received.", counters.invalid_messages),
         *_metric("dropped_total", "counter", "Messages dropped.", _labelled("reason", counters.dropped)),
         *_metric("refused_total", "counter", "Nodes refused.", _labelled("reason", counters.refused)),
         *_metric("queued_messages", "gauge", "Messages queued for slow receivers.", status.queued_messages),

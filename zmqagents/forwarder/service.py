@@ -13,7 +13,7 @@ from zmqagents.forwarder.health import HealthServer
 from zmqagents.forwarder.metrics import ForwarderStatus
 from zmqagents.forwarder.settings import ForwarderSettings, parse_health
 from zmqagents.protocol.relay.relay import Relay
-from zmqagents.protocol.relay.state import Attached, Detached, Refused, RelayLimits, Stray
+from zmqagents.protocol.relay.state import Attached, Detached, Refused, RelayLimits, RuleViolated
 from zmqagents.protocol.wire.ids import NodeId, make_node_id, short
 from zmqagents.transport.base import TransportOptions
 from zmqagents.transport.drop_log import DropLog
@@ -138,7 +138,7 @@ class Forwarder:
 
     def on_invalid(self, reason: str) -> None:
         """Count and log dropped input."""
-        self.relay.counters.strays += 1
+        self.relay.counters.invalid_messages += 1
         self._drop_log.report("somebody", reason, self._loop.time())
 
     def on_rejected(self, host: str, reason: str) -> None:
@@ -160,7 +160,7 @@ class Forwarder:
         self.on_handled()
 
     def _log_changes(self, relay: Relay) -> None:
-        for news in relay.take_news():
+        for news in relay.take_events():
             if isinstance(news, Attached):
                 logger.debug("node %s is attached", short(news.node_id))
             elif isinstance(news, Detached):
@@ -169,5 +169,5 @@ class Forwarder:
                 self._drop_log.report(
                     f"node {short(news.node_id)}", f"{news.code.name}: {news.text}", self._loop.time()
                 )
-            elif isinstance(news, Stray):
+            elif isinstance(news, RuleViolated):
                 self._drop_log.report(f"node {short(news.node_id)}", news.text, self._loop.time())

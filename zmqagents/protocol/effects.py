@@ -61,7 +61,7 @@ class Incoming(Effect, frozen=True, gc=False):
     frame: Request | Event | Agent | Cancel
 
 
-class Fate(Enum):
+class CallFailure(Enum):
     """How a call ended without a response."""
 
     PEER_LOST = auto()  # outcome unknown
@@ -69,14 +69,14 @@ class Fate(Enum):
     DEADLINE = auto()
 
 
-class PartCame(Effect, frozen=True):
+class PartReceived(Effect, frozen=True):
     """A part of a pending call's response; ``token`` is what the caller passed. Pass it to ``Parts.read``."""
 
     token: Any
     frame: AnswerPart
 
 
-class PartsWanted(Effect, frozen=True):
+class PartsRequested(Effect, frozen=True):
     """The caller has capacity for more parts of a response; ``token`` is that of the call being served."""
 
     token: Any
@@ -87,10 +87,10 @@ class CallEnded(Effect, frozen=True):
 
     token: Any
     peer: NodeId
-    outcome: Reply | Error | Fate
+    outcome: Reply | Error | CallFailure
 
 
-class ServingEnded(Effect, frozen=True):
+class CallersLost(Effect, frozen=True):
     """The callers of these calls are gone, so their responses are no longer needed."""
 
     tokens: list[Any]
@@ -103,7 +103,7 @@ class EventsAbandoned(Effect, frozen=True):
     events: int
 
 
-class EventDead(Effect, frozen=True):
+class EventDeadLettered(Effect, frozen=True):
     """A dead letter: the event can't reach its recipients and is dropped."""
 
     event: Event
@@ -118,7 +118,7 @@ class EventFinished(Effect, frozen=True):
     event: Event
 
 
-class Pack(Effect, frozen=True):
+class SaveForMigration(Effect, frozen=True):
     """An agent is about to migrate, and none of its handlers runs: save its state and pass it to ``Node.agents``."""
 
     agent: AgentKey
@@ -132,7 +132,7 @@ class Evicted(Effect, frozen=True):
     lost: str
 
 
-class HostsSilent(Effect, frozen=True):
+class CensusDelayed(Effect, frozen=True):
     """To report: activations of the type are delayed because these hosts are connected but don't respond.
 
     With ``given_up``, the wait is over, and agents that are active on these hosts will be activated again. ``nodes`` is
@@ -182,7 +182,7 @@ class ForwarderLost(Effect, frozen=True):
     text: str
 
 
-class Strayed(Effect, frozen=True):
+class MessageRejected(Effect, frozen=True):
     """An invalid message was dropped and counted; ``peer`` is None if the sender is unknown."""
 
     peer: NodeId | None

@@ -20,7 +20,7 @@ the node (``receive``, ``receive_gossip``, ``path_up``, ``gossip_down`` and so o
                 case Publish(parts):
                     sockets.publish(parts)
                 case Incoming(peer, _, Request() as call):
-                    node.answer(peer, Reply(call.call_id, "Text", "text/plain", b"served"))
+                    node.respond(peer, Reply(call.call_id, "Text", "text/plain", b"served"))
                 case CallEnded(token, _, outcome):
                     token.append(outcome)
         for path, parts in node.transmit(now_s):
@@ -41,16 +41,16 @@ from msgspec.structs import replace
 
 from zmqagents.protocol.agents.traffic import Traffic
 from zmqagents.protocol.causality.idle import IdleWait
-from zmqagents.protocol.connections.dialling import Dialling
+from zmqagents.protocol.connections.dialling import ConnectionManager
 from zmqagents.protocol.connections.greeting import Greeter
 from zmqagents.protocol.connections.lost import LostConnections
-from zmqagents.protocol.effects import Effect, Fate, MemberChanged
-from zmqagents.protocol.gossip.subscribing import GossipSubscriptions
+from zmqagents.protocol.effects import CallFailure, Effect, MemberChanged
+from zmqagents.protocol.gossip.subscriptions import GossipSubscriptions
 from zmqagents.protocol.gossip.sync import Sync
 from zmqagents.protocol.link.calls import Adoption
 from zmqagents.protocol.link.events import Sent
+from zmqagents.protocol.link.fragments import BufferFactory, in_memory
 from zmqagents.protocol.link.peer import Peer
-from zmqagents.protocol.link.pieces import Gather, in_memory
 from zmqagents.protocol.liveness.departures import Departures
 from zmqagents.protocol.liveness.restarts import Restarts
 from zmqagents.protocol.members.membership import Change, MemberChange
@@ -65,11 +65,11 @@ MAX_CONTROLS = 64  # frames in one envelope of control frames: their records are
 MAX_DONE = 1_024  # numbers in one EVENT_DONE: its header stays small
 
 
-class Reach(NamedTuple):
+class Reachability(NamedTuple):
     """How this node reaches another, for display."""
 
     standing: str
-    """A value of ``failure_detector.Standing``."""
+    """A value of ``failure_detector.MemberState``."""
     path: str
     """``"direct"``, ``"accepted"``, ``"forwarded"`` or ``"none"``."""
     forwarder: str
@@ -88,7 +88,7 @@ class Node:
     """
 
     def __init__(
-        self, record: Record, limits: NodeLimits | None = None, *, now_s: float = 0.0, gather: Gather = in_memory
+        self, record: Record, limits: NodeLimits | None = None, *, now_s: float = 0.0, gather: BufferFactory = in_memory
     ) -> None:
         """``gather`` creates the buffers in which large payloads are reassembled."""
         self.node_id = record.node_id
@@ -101,14 +101,14 @@ class Node:
         self.pending = state.pending
         self.served = state.served
         self._greeter = Greeter(state)
-        self._dialling = dialling = Dialling(state, self._greeter)
-        self._lost = lost = LostConnections(state, self._greeter, dialling, self._bury)
-        self._traffic = traffic = Traffic(state, dialling.reachable, dialling.has_strangers, now_s)
+        self._dialling = dialling = ConnectionManager(state, self._greeter)
+        self._lost = lost = LostConnections(state, self._greeter, dialling, self._declare_dead)
+        self._traffic = traffic = Traffic(state, dialling.reachable, dialling.has_unidentified_peers, now_s)
         self._listening = GossipSubscriptions(state, dialling.gossip, dialling.reachable)
         self._sync = Sync(
             state, self._listening, traffic.router.record_changed, self._member_changed, self._doubts_death, now_s
         )
-        self._restarts = Restarts(state, self._bury)
+        self._restarts = Restarts(state, self._declare_dead)
         self._departures = Departures(state, lost.forget)
         self._receiving = MessageRouter(state, self._greeter, dialling, lost, self._sync, traffic)
         self._left = False
@@ -117,7 +117,7 @@ class Node:
         self.agents, self.parts = traffic.router, traffic.parts
         self.order, self.activity = traffic.order, traffic.activity
         # Bound directly, to save a call per message.
-        self.call, self.cancel, self.answer = traffic.call, traffic.cancel, traffic.answer
+        self.call, self.cancel, self.respond = traffic.call, traffic.cancel, traffic.answer
         self.can_send, self.can_publish = traffic.can_send, traffic.can_publish
         self.publish, self.deliver = traffic.publish, traffic.deliver
         self.event_done, self.event_cut_off = traffic.event_done, traffic.event_cut_off
@@ -137,12 +137,12 @@ class Node:
     # -- input -------------------------------------------------------------------------------------------------
 
     def receive(self, path: PathId, parts: Sequence[f.Part], now_s: float) -> None:
-        """Handle a multipart message from ``path``. An invalid one is dropped and reported as Strayed."""
+        """Handle a multipart message from ``path``. An invalid one is dropped and reported as MessageRejected."""
         if not self._left:
             self._receiving.message(path, parts, now_s)
 
     def receive_gossip(self, parts: Sequence[f.Part], now_s: float) -> None:
-        """Handle gossip from its author's PUB. Invalid gossip is dropped and reported as Strayed."""
+        """Handle gossip from its author's PUB. Invalid gossip is dropped and reported as MessageRejected."""
         if not self._left:
             self._receiving.gossip(parts, now_s)
 
@@ -184,7 +184,7 @@ class Node:
             if peer is None or path is None:
                 continue
             link = peer.link
-            if link.up and (peer.told_version < own_version or peer.accused_version):
+            if link.up and (peer.announced_version < own_version or peer.accused_version):
                 self._sync.queue_updates(peer)
             while peer.controls:
                 messages.append((path, encode_envelope(peer.link.envelope(peer.controls[:MAX_CONTROLS]))))
@@ -290,7 +290,7 @@ class Node:
     @property
     def is_receiving(self) -> bool:
         """Whether a large message is arriving, behind which events may wait."""
-        return any(peer.joiner for peer in self._state.peers.values())
+        return any(peer.reassembler for peer in self._state.peers.values())
 
     def idle_wait(self) -> IdleWait:
         """Start waiting until everything that this node has caused is handled."""
@@ -309,7 +309,7 @@ class Node:
             if peer.outbox if peer.path is None else peer.handling.done or not peer.link.is_quiet():
                 yield peer.node_id
 
-    def reach_of(self, node_id: NodeId, now_s: float) -> Reach:
+    def reach_of(self, node_id: NodeId, now_s: float) -> Reachability:
         """How a member is reached from here."""
         peer = self._state.peers.get(node_id)
         path = None if peer is None else peer.path
@@ -328,7 +328,7 @@ class Node:
         else:
             met_by = "greeting" if peer is not None and peer.accepted else "gossip"
         load = None if peer is None or path is None else peer.load
-        return Reach(self._lost.detector.standing(node_id, now_s).value, path_kind, forwarder, met_by, load)
+        return Reachability(self._lost.detector.standing(node_id, now_s).value, path_kind, forwarder, met_by, load)
 
     # -- members -----------------------------------------------------------------------------------------------
 
@@ -354,7 +354,9 @@ class Node:
         if peer is not None:
             peer.label = change.record.instance_id or peer.label
 
-    def _link_lost(self, node_id: NodeId, adoptions: list[tuple[Adoption, Fate]], unfinished: list[Sent]) -> None:
+    def _link_lost(
+        self, node_id: NodeId, adoptions: list[tuple[Adoption, CallFailure]], unfinished: list[Sent]
+    ) -> None:
         self._traffic.link_lost(node_id, adoptions, unfinished)
 
     def _doubts_death(self, node_id: NodeId, now_s: float) -> bool:
@@ -364,7 +366,7 @@ class Node:
         self._dialling.reachable(node_id, now_s)
         return True
 
-    def _bury(self, node_id: NodeId, now_s: float) -> None:
+    def _declare_dead(self, node_id: NodeId, now_s: float) -> None:
         record = self.membership.get(node_id)
         if record is not None:
             self._sync.declare_dead(node_id, record.version, now_s)

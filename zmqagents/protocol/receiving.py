@@ -7,11 +7,11 @@ from typing import Any
 
 from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol.agents.traffic import Traffic
-from zmqagents.protocol.connections.dialling import Dialling
+from zmqagents.protocol.connections.dialling import ConnectionManager
 from zmqagents.protocol.connections.greeting import PROBE_TOKEN, REFUSALS, Greeter
 from zmqagents.protocol.connections.idle import CLOSE_TOKEN
 from zmqagents.protocol.connections.lost import LostConnections
-from zmqagents.protocol.effects import PeerRefused, Strayed
+from zmqagents.protocol.effects import MessageRejected, PeerRefused
 from zmqagents.protocol.gossip.sync import Sync
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.state import NodeState
@@ -32,7 +32,7 @@ class MessageRouter:
         self,
         state: NodeState,
         greeter: Greeter,
-        dialling: Dialling,
+        dialling: ConnectionManager,
         lost: LostConnections,
         sync: Sync,
         traffic: Traffic,
@@ -61,7 +61,7 @@ class MessageRouter:
         }
 
     def message(self, path: PathId, parts: Sequence[f.Part], now_s: float) -> None:
-        """Handle a multipart message from ``path``. An invalid one is dropped and reported as Strayed."""
+        """Handle a multipart message from ``path``. An invalid one is dropped and reported as MessageRejected."""
         envelope = None
         try:
             envelope = decode_envelope(parts, max_payload_bytes=self._state.limits.max_payload_bytes)
@@ -75,7 +75,7 @@ class MessageRouter:
                 self._reject(path, parts, error, now_s)
 
     def gossip(self, parts: Sequence[f.Part], now_s: float, *, forwarded: bool = False) -> None:
-        """Handle gossip, from its author's PUB or a forwarder. An invalid message is reported as Strayed."""
+        """Handle gossip, from its author's PUB or a forwarder. An invalid message is reported as MessageRejected."""
         if parts[1:2] == [GOSSIP_PREFIX]:
             # libzmq truncates a message whose sender disconnects mid-read, and prepends its prefix to the next one.
             parts = parts[1:]
@@ -95,8 +95,8 @@ class MessageRouter:
             else:
                 self._sync.delta(gossip, now_s)
         except RemoteProtocolError as error:
-            self._state.counters.strays += 1
-            self._state.effects.append(Strayed(None, error.code, f"gossip: {error}"))
+            self._state.counters.invalid_messages += 1
+            self._state.effects.append(MessageRejected(None, error.code, f"gossip: {error}"))
 
     def _accept(self, path: PathId, envelope: f.Envelope, now_s: float) -> None:
         if envelope.destination != self._state.node_id:
@@ -188,13 +188,15 @@ class MessageRouter:
         raise RemoteProtocolError(WireCode.ILLEGAL_NOW, "an unknown peer must start with HELLO")
 
     def _reject(self, path: PathId, parts: Sequence[f.Part], error: RemoteProtocolError, now_s: float) -> None:
-        self._state.counters.strays += 1
+        self._state.counters.invalid_messages += 1
         peer = self._state.peers.get(path) if isinstance(path, bytes) else self._dialling.data.peer_on(path)
         author = self._dialling.attachments.author(path, parts)
         if author is not None:
             peer = self._state.peers.get(author)
         routing_id = path if isinstance(path, bytes) else None
-        self._state.effects.append(Strayed(peer.node_id if peer is not None else routing_id, error.code, str(error)))
+        self._state.effects.append(
+            MessageRejected(peer.node_id if peer is not None else routing_id, error.code, str(error))
+        )
         sender = peer.node_id if peer is not None else author or routing_id
         if (
             sender

@@ -6,12 +6,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from zmqagents.protocol.effects import CallEnded, Effect, Fate, Publish, ServingEnded
+from zmqagents.protocol.effects import CallEnded, CallersLost, CallFailure, Effect, Publish
 from zmqagents.protocol.link.calls import Adoption, CallLimits, PendingCalls, ServedCalls
 from zmqagents.protocol.link.events import EventInbox, EventLimits, EventOutbox, Sent
+from zmqagents.protocol.link.fragments import BufferFactory, Reassembler, in_memory
 from zmqagents.protocol.link.link import Link, LinkLimits
 from zmqagents.protocol.link.peer import Peer, Sync
-from zmqagents.protocol.link.pieces import Gather, Reassembler, in_memory
 from zmqagents.protocol.members.directory import Directory
 from zmqagents.protocol.members.membership import Membership
 from zmqagents.protocol.wire.codec import DEFAULT_MAX_PAYLOAD_BYTES, encode_envelope
@@ -37,7 +37,7 @@ class NodeLimits:
 class NodeCounters:
     """Totals since the start, for metrics and tests."""
 
-    strays: int = 0
+    invalid_messages: int = 0
     pulls: int = 0
     resets: int = 0
 
@@ -50,8 +50,8 @@ class NodeState:
         record: Record,
         limits: NodeLimits,
         now_s: float,
-        gather: Gather = in_memory,
-        on_link_lost: Callable[[NodeId, list[tuple[Adoption, Fate]], list[Sent]], None] | None = None,
+        gather: BufferFactory = in_memory,
+        on_link_lost: Callable[[NodeId, list[tuple[Adoption, CallFailure]], list[Sent]], None] | None = None,
     ) -> None:
         """``on_link_lost`` gets the peer of a link that is reset, adoptions that fail, and its unfinished events."""
         self.node_id = record.node_id
@@ -87,7 +87,7 @@ class NodeState:
                 node_id,
                 Link(self.node_id, node_id, self._take_session(), self.limits.link),
                 EventOutbox(self.limits.events),
-                Reassembler(self.limits.link.pieces, self.gather),
+                Reassembler(self.limits.link.fragments, self.gather),
                 record.instance_id if record is not None else "",
                 handling=EventInbox(self.limits.events),
                 yields=node_id < self.node_id,
@@ -158,23 +158,23 @@ class NodeState:
         abandoned = peer.link.reset(self._take_session())
         peer.sync = Sync()
         peer.handling = EventInbox(self.limits.events)
-        peer.joiner = Reassembler(self.limits.link.pieces, self.gather)
+        peer.reassembler = Reassembler(self.limits.link.fragments, self.gather)
         peer.controls.clear()
         peer.credit = None
         self.counters.resets += was_up
         unread = [*abandoned.maybe_delivered, *abandoned.never_sent] if peer.said_bye else abandoned.never_sent
         crashed, peer.said_bye = not peer.said_bye, False
         not_executed = {entry.frame.call_id for entry in unread if isinstance(entry.frame, Request | Agent)}
-        adoptions: list[tuple[Adoption, Fate]] = []
+        adoptions: list[tuple[Adoption, CallFailure]] = []
         for call_id, token in self.pending.lose_peer(peer.node_id):
-            fate = Fate.UNDELIVERABLE if call_id in not_executed else Fate.PEER_LOST
+            fate = CallFailure.UNDELIVERABLE if call_id in not_executed else CallFailure.PEER_LOST
             if isinstance(token, Adoption):
                 adoptions.append((token, fate))
             else:
                 self.effects.append(CallEnded(token, peer.node_id, fate))
         served = self.served.lose_peer(peer.node_id)
         if served:
-            self.effects.append(ServingEnded(served))
+            self.effects.append(CallersLost(served))
         unfinished = peer.outbox.drain(crashed=crashed)
         if self.on_link_lost is not None:
             self.on_link_lost(peer.node_id, adoptions, unfinished)

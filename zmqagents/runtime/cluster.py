@@ -21,17 +21,17 @@ from zmqagents.driver import Application, Driver
 from zmqagents.keys import warn_if_key_file_exposed
 from zmqagents.protocol.connections.greeting import VERSIONS
 from zmqagents.protocol.connections.idle import CLOSES_IDLE
-from zmqagents.protocol.link.pieces import Gather
+from zmqagents.protocol.link.fragments import BufferFactory
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire.ids import make_node_id
 from zmqagents.protocol.wire.records import (
-    ANSWERS_IN_PARTS,
     CAUSALITY,
     CHUNKED_STATES,
     LINEAGE,
     RUNS_JOBS,
     SMALL_EVENTS,
+    STREAMS_RESPONSES,
     SUSPECTS,
     Phase,
     Record,
@@ -57,7 +57,7 @@ _PEOPLE = range(1_000, 60_001)  # user ids that Linux gives to people (login.def
 class Cluster:
     """The membership of one runtime, from start to stop."""
 
-    def __init__(self, config: RuntimeConfig, gather: Gather, transport: Transport | None = None) -> None:
+    def __init__(self, config: RuntimeConfig, gather: BufferFactory, transport: Transport | None = None) -> None:
         """``gather`` chooses how large payloads are assembled."""
         self._config = config
         self._gather = gather
@@ -112,7 +112,7 @@ class Cluster:
             started_ms=self._started_ms,
             guest=int(self._config.guest),
             features=frozenset(
-                {ANSWERS_IN_PARTS, CHUNKED_STATES, RUNS_JOBS, CAUSALITY, LINEAGE, SMALL_EVENTS, CLOSES_IDLE, SUSPECTS}
+                {STREAMS_RESPONSES, CHUNKED_STATES, RUNS_JOBS, CAUSALITY, LINEAGE, SMALL_EVENTS, CLOSES_IDLE, SUSPECTS}
             ),
         )
 

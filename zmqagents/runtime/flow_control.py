@@ -27,7 +27,7 @@ Sender: TypeAlias = asyncio.Future[Any]
 class Kind(NamedTuple):
     """Messages that wait for the same window, and how to send one."""
 
-    has_room: Callable[[NodeId], bool]
+    has_capacity: Callable[[NodeId], bool]
     send: Callable[[NodeId, Any, Sender], None]
     first: bool = False
     """Whether they go before other kinds. Those may be waiting for the outcome of these."""
@@ -74,7 +74,7 @@ class SendQueues:
 
     def must_wait(self, node_id: NodeId, kind: Kind) -> bool:
         """Whether a message has to wait: the node has no room, or others wait already."""
-        return not kind.has_room(node_id) or (bool(self._queues) and (node_id, kind) in self._queues)
+        return not kind.has_capacity(node_id) or (bool(self._queues) and (node_id, kind) in self._queues)
 
     def wait(self, node_id: NodeId, kind: Kind, message: Any, sender: Sender) -> None:
         """Send the message once the node has room, unless ``sender`` is done by then.
@@ -118,7 +118,7 @@ class SendQueues:
                 if closed:
                     text = "the runtime was stopped before the message was sent"
                     sender.set_exception(RuntimeNotStartedError(text))
-                elif not kind.has_room(node_id):
+                elif not kind.has_capacity(node_id):
                     break
                 else:
                     taken = True

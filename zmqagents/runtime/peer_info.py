@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from zmqagents.protocol.node import Reach
+from zmqagents.protocol.node import Reachability
 from zmqagents.protocol.wire.records import Record
 
 
@@ -67,7 +67,7 @@ class PeerInfo:
     """Whether it is only an observer, such as the command line."""
 
 
-def info_of(record: Record, reach: Reach, source: str | None) -> PeerInfo:
+def info_of(record: Record, reach: Reachability, source: str | None) -> PeerInfo:
     """The process of ``record``; ``source`` is the discovery that showed it, if one did."""
     return PeerInfo(
         instance_id=record.instance_id,

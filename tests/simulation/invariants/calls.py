@@ -8,7 +8,7 @@ from tests.simulation.application import name_of
 from tests.simulation.clients import AgentCall
 from tests.simulation.invariants.base import Invariant, Run
 from tests.simulation.process import Process
-from zmqagents.protocol.effects import Fate
+from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId
 
@@ -73,7 +73,7 @@ class Executed(Invariant):
         if isinstance(outcome, f.Reply):
             if bytes(outcome.payload).decode() != f"{where} {call.text}":
                 raise self.fail(f"{caller.name}'s {call} was answered {outcome}, and ran at {where}")
-        elif outcome is Fate.UNDELIVERABLE and where is not None:
+        elif outcome is CallFailure.UNDELIVERABLE and where is not None:
             raise self.fail(f"{caller.name}'s {call} is undeliverable, yet {where} ran it")
 
 

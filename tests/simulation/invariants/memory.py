@@ -8,11 +8,11 @@ from typing import TypeAlias
 from tests.simulation.invariants.base import Invariant
 from tests.simulation.process import Process
 from zmqagents.protocol.connections.candidates import RULES
-from zmqagents.protocol.link.calls import SPARE_DEADLINES
+from zmqagents.protocol.link.calls import MAX_STALE_DEADLINES
 from zmqagents.protocol.link.link import Link
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.link.windows import EXCESS
-from zmqagents.protocol.liveness.suspicion import MAX_QUESTIONS
+from zmqagents.protocol.liveness.suspicion import MAX_PENDING_PROBES
 from zmqagents.protocol.members.directory import MAX_CACHED_TOPICS
 from zmqagents.protocol.members.membership import MAX_TOMBSTONES
 from zmqagents.protocol.node import MAX_CONTROLS
@@ -53,7 +53,7 @@ class BoundedTables(Bounded):
         yield "tombstones", len(node.membership._tombstones), min(MAX_TOMBSTONES, lives)
         yield "members", members, lives
         yield "peers", len(node._state.peers), lives
-        yield "deadlines", len(node.pending._deadlines), 2 * len(node.pending) + SPARE_DEADLINES + 1
+        yield "deadlines", len(node.pending._deadlines), 2 * len(node.pending) + MAX_STALE_DEADLINES + 1
         yield "cached topics", len(node.directory._topics), MAX_CACHED_TOPICS
         yield "cached homes", sum(map(len, node.directory._homes.values())), agents
         yield "dials", len(dialling.data), 3 * lives
@@ -63,7 +63,7 @@ class BoundedTables(Bounded):
         departing = len(node._departures._until_s)  # listened to until their last messages have arrived
         yield "gossip dials", len(dialling.gossip.nodes()), members + departing
         yield "suspicions", len(suspicions._suspects), members
-        yield "questions", len(suspicions._questions), MAX_QUESTIONS
+        yield "questions", len(suspicions._questions), MAX_PENDING_PROBES
         yield "heartbeats that differ", len(node._sync._mismatches), members
         yield "agents", len(router.activations), agents
         yield "claims", len(router.claims._entries) + len(router.claims._contested), 2 * agents
@@ -87,10 +87,10 @@ class BoundedQueues(Bounded):
 
     def _is_at_rest(self, peer: Peer) -> bool:
         """Whether there is nothing to measure, as for most of them at most times."""
-        link, joiner = peer.link, peer.joiner
+        link, reassembler = peer.link, peer.reassembler
         return not (
             (link._unacked or link._queued or peer.controls or peer.outbox._events or peer.outbox._later)
-            or (peer.handling.done or peer.handling.load.count or joiner._incoming or joiner._begun_bytes)
+            or (peer.handling.done or peer.handling.load.count or reassembler._incoming or reassembler._started_bytes)
         )
 
     def _peer_sizes(self, peer: Peer) -> Iterator[Size]:
@@ -101,10 +101,10 @@ class BoundedQueues(Bounded):
         yield "events done", len(peer.handling.done), EXCESS * peer.outbox._limits.window_events + 1
         yield (
             "large frames on their way here",
-            len(peer.joiner._incoming),
+            len(peer.reassembler._incoming),
             2 * EXCESS * peer.outbox._limits.window_events,
         )
-        yield "bytes of pieces", peer.joiner._begun_bytes, peer.joiner._limits.shared_bytes
+        yield "bytes of pieces", peer.reassembler._started_bytes, peer.reassembler._limits.shared_bytes
         yield from self._link_sizes(peer.link)
 
     def _link_sizes(self, link: Link) -> Iterator[Size]:

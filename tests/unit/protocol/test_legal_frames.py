@@ -10,7 +10,7 @@ import pytest
 from tests.unit.protocol.builders import event, make_record, node_id, reply, request
 from tests.unit.protocol.vectors import kind_name
 from zmqagents.errors import WireCode
-from zmqagents.protocol.effects import PeerRefused, Strayed
+from zmqagents.protocol.effects import MessageRejected, PeerRefused
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import Delta, decode_envelope, encode_envelope, encode_gossip
@@ -108,7 +108,7 @@ def fate(frame: Any, state: str) -> str:
     """What happens to the frame."""
     wire = Wire(state)
     wire.say(frame)
-    codes = [effect.code for effect in wire.node.take_effects() if isinstance(effect, Strayed | PeerRefused)]
+    codes = [effect.code for effect in wire.node.take_effects() if isinstance(effect, MessageRejected | PeerRefused)]
     if WireCode.ILLEGAL_NOW in codes:
         return "illegal"
     return "accepted" if wire.taken else "dropped"

@@ -183,8 +183,8 @@ class TestMeeting:
         [bye] = wire.frames()
         assert isinstance(bye, f.Bye)
         assert bye.code == WireCode.WRONG_NODE
-        [stray] = wire.effects(e.Strayed)
-        assert isinstance(stray, e.Strayed)
+        [stray] = wire.effects(e.MessageRejected)
+        assert isinstance(stray, e.MessageRejected)
         assert stray.code is WireCode.WRONG_NODE
 
     def test_bye_for_another_node_is_not_answered(self) -> None:
@@ -213,7 +213,7 @@ class TestMeeting:
         node._dialling.peer_discovered(("data://x",), None, wire.now_s)
         for name in ("one", "two"):
             node.membership.merge(encode_record(make_record(name, endpoints=("data://x",))), wire.now_s)
-            node._bury(node_id(name), wire.now_s)
+            node._declare_dead(node_id(name), wire.now_s)
         wire.pass_time(3.0)
         seed, *graves = [effect.path for effect in wire.effects(e.OpenPath) if isinstance(effect, e.OpenPath)]
         for path in (graves[0], seed, graves[1]):
@@ -387,7 +387,7 @@ class TestTime:
         assert wire.node.wake_s <= wire.now_s + 0.1
         wire.hear()
         wire.pass_time(0.1)
-        assert e.CallEnded("token", PEER, e.Fate.DEADLINE) in wire.node.take_effects()
+        assert e.CallEnded("token", PEER, e.CallFailure.DEADLINE) in wire.node.take_effects()
         assert f.Cancel(1) in wire.frames()
 
 
@@ -395,18 +395,18 @@ class TestCalls:
     def test_response_goes_to_the_waiting_caller(self, wire: Wire) -> None:
         wire.send(request(7))
         assert wire.effects(e.Incoming) == [e.Incoming(PEER, None, request(7))]
-        wire.node.answer(PEER, reply(7))
-        wire.node.answer(PEER, reply(7))
+        wire.node.respond(PEER, reply(7))
+        wire.node.respond(PEER, reply(7))
         assert wire.frames() == [reply(7)]
 
     def test_response_that_nobody_waits_for_is_not_sent(self, wire: Wire) -> None:
-        wire.node.answer(PEER, reply(7))
-        wire.node.answer(node_id("unknown"), reply(7))
+        wire.node.respond(PEER, reply(7))
+        wire.node.respond(node_id("unknown"), reply(7))
         assert wire.hear() == []
 
     def test_late_response_is_counted(self, wire: Wire) -> None:
         wire.send(reply(3), f.Error(4, 1, "E", "", b""))
-        assert wire.node.pending.late_answers == 2
+        assert wire.node.pending.late_responses == 2
         assert wire.effects(e.CallEnded) == []
 
     def test_caller_waits_when_the_window_is_full(self) -> None:
@@ -538,7 +538,7 @@ class TestNews:
             assert not any(isinstance(frame, f.SyncPull) for frame in wire.frames())
 
     def test_returning_dead_peer_is_notified_so_that_it_can_refute(self, wire: Wire) -> None:
-        wire.node._bury(PEER, wire.now_s)
+        wire.node._declare_dead(PEER, wire.now_s)
         wire.node_session = 0
         wire.say(wire.hello())
         pushes = [frame for frame in wire.frames() if isinstance(frame, f.SyncPush)]
@@ -578,7 +578,7 @@ class TestGoodbye:
             wire.hear()
         wire.acknowledged = 1
         wire.say(f.Bye(0, "left"))
-        ended = [e.CallEnded(1, PEER, e.Fate.PEER_LOST), e.CallEnded(2, PEER, e.Fate.UNDELIVERABLE)]
+        ended = [e.CallEnded(1, PEER, e.CallFailure.PEER_LOST), e.CallEnded(2, PEER, e.CallFailure.UNDELIVERABLE)]
         assert wire.effects(e.CallEnded) == ended
 
     def test_member_that_refuses_our_greeting_is_not_greeted_again_on_the_same_path(self, wire: Wire) -> None:
@@ -622,8 +622,8 @@ class TestBrokenRules:
     def test_acknowledgement_of_what_was_never_sent_closes_the_link(self, wire: Wire) -> None:
         wire.acknowledged = 5
         wire.say(f.Ack(gap=False))
-        [stray] = wire.effects(e.Strayed)
-        assert isinstance(stray, e.Strayed)
+        [stray] = wire.effects(e.MessageRejected)
+        assert isinstance(stray, e.MessageRejected)
         assert (stray.peer, stray.code) == (PEER, WireCode.BAD_FIELD)
         [bye] = wire.frames()
         assert isinstance(bye, f.Bye)
@@ -636,7 +636,7 @@ class TestBrokenRules:
         wire.say(f.SyncPull(1, []))
         assert wire.hear() == []
         assert wire.node._state.peers == {}
-        assert wire.node.counters.strays == 1
+        assert wire.node.counters.invalid_messages == 1
 
     def test_member_without_a_link_that_does_not_greet_is_greeted(self) -> None:
         wire = Wire()

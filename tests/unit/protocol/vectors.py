@@ -154,7 +154,7 @@ _KINDS = {kind_name(kind): kind for kind in KINDS}
 
 
 def _from_frame(frame: Any) -> dict[str, Any]:
-    fields = asdict(frame) if isinstance(frame, f.Wired) else frame._asdict()
+    fields = asdict(frame) if isinstance(frame, f.WireStruct) else frame._asdict()
     fields = {name: item for name, item in fields.items() if item is not None or name not in FEATURE_FIELDS}
     return {"kind": kind_name(type(frame)), **_plain(fields)}
 
@@ -231,7 +231,7 @@ def _plain(value: Any) -> Any:
     ):
         fields = [(name, item) for name, item in asdict(value).items() if item or name not in RECORD_FEATURE_FIELDS]
         return {name: _plain(item) for name, item in fields if item is not None or name not in FEATURE_FIELDS}
-    if isinstance(value, f.Wired):
+    if isinstance(value, f.WireStruct):
         return _from_frame(value)
     if isinstance(value, Mapping):
         return {key: _plain(item) for key, item in value.items()}

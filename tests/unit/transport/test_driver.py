@@ -33,7 +33,7 @@ class Application:
 
     def __init__(self) -> None:
         self.incoming: list[f.Request | f.Event | f.Agent | f.Cancel] = []
-        self.ended: list[f.Reply | f.Error | e.Fate] = []
+        self.ended: list[f.Reply | f.Error | e.CallFailure] = []
         self.raising: list[Exception] = []
         self.told: Callable[[], None] | None = None
         """Called when something has come in."""
@@ -47,7 +47,7 @@ class Application:
         if self.told is not None:
             self.told()
 
-    def on_call_ended(self, token: Any, peer: NodeId, outcome: f.Reply | f.Error | e.Fate) -> None:
+    def on_call_ended(self, token: Any, peer: NodeId, outcome: f.Reply | f.Error | e.CallFailure) -> None:
         self.ended.append(outcome)
         if self.told is not None:
             self.told()
@@ -173,7 +173,7 @@ async def test_timer_is_set_for_the_earliest_deadline(pair: tuple[Station, Stati
 async def test_deadline_of_a_call_wakes_the_node(pair: tuple[Station, Station]) -> None:
     one, two = pair
     one.call(two, one.driver.now_s + 0.05)
-    await one.until(lambda: one.application.ended == [e.Fate.DEADLINE])
+    await one.until(lambda: one.application.ended == [e.CallFailure.DEADLINE])
 
 
 async def test_exception_of_the_application_is_logged_and_the_next_frame_served(
@@ -192,9 +192,9 @@ async def test_input_before_there_is_an_application_is_logged_as_our_own_fault(
     hub: MemoryHub, caplog: pytest.LogCaptureFixture
 ) -> None:
     station = Station(hub, "one")
-    station.node.effects.append(e.ServingEnded([]))
+    station.node.effects.append(e.CallersLost([]))
     station.driver.perform()
-    assert "ServingEnded could not be handled" in caplog.text
+    assert "CallersLost could not be handled" in caplog.text
     await station.driver.close()
 
 
@@ -202,7 +202,7 @@ async def test_invalid_transport_input_is_counted_and_logged(
     pair: tuple[Station, Station], caplog: pytest.LogCaptureFixture
 ) -> None:
     pair[0].driver.on_invalid("a message of 5,001 parts")
-    assert pair[0].node.counters.strays == 1
+    assert pair[0].node.counters.invalid_messages == 1
     assert "dropped a message of an unknown sender: a message of 5,001 parts" in caplog.text
 
 
@@ -211,7 +211,7 @@ async def test_illegal_message_is_logged_with_the_name_of_its_sender(
 ) -> None:
     one, two = pair
     two.driver.on_message(one.node.node_id, [b"garbage"])
-    assert two.node.counters.strays == 1
+    assert two.node.counters.invalid_messages == 1
     assert "dropped a message of one (" in caplog.text
 
 

@@ -28,7 +28,7 @@ from zmqagents.protocol.agents.duplicates import DuplicateFilter
 from zmqagents.protocol.agents.event_order import EventOrder
 from zmqagents.protocol.agents.locations import LocationCache
 from zmqagents.protocol.agents.migration import MigrationManager
-from zmqagents.protocol.effects import EventDead, EventFinished, Incoming
+from zmqagents.protocol.effects import EventDeadLettered, EventFinished, Incoming
 from zmqagents.protocol.link.events import Origin, Receipt
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.state import NodeState
@@ -281,7 +281,7 @@ class Arrivals:
             self._redirect_call(peer, call_id, key)
         for peer, event in self._activations.held_events():
             if peer == self._state.node_id or self._state.membership.get(peer) is None:
-                self._state.effects.append(EventDead(event, "its agent's process has stopped", may_wait=True))
+                self._state.effects.append(EventDeadLettered(event, "its agent's process has stopped", may_wait=True))
         return len(calls)
 
     def _redirect_call(self, peer: NodeId, call_id: CallId, key: AgentKey) -> None:
@@ -295,7 +295,7 @@ class Arrivals:
         """Correct the home, which may have directed a message here. If the link is full, the next message does."""
         if home != self._state.node_id and home == self._directory.home(key):
             peer = self._state.peers.get(home)
-            if peer is None or peer.link.has_room():
+            if peer is None or peer.link.has_capacity():
                 self._send_frame(home, f.Disclaim(key))
 
     def _respond(self, peer: NodeId, frame: f.Reply | f.Error) -> None:

@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeAlias
 from zmqagents.protocol.agents.arrivals import Hold
 from zmqagents.protocol.agents.census import BUSY_S
 from zmqagents.protocol.agents.router import AgentRouter
-from zmqagents.protocol.effects import Fate
+from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.members.directory import PolicyConflict
 from zmqagents.protocol.wire.frames import Cause, Error, ErrorCode, Reply
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId, agent_type_of, is_node_id
@@ -139,7 +139,7 @@ class CallRoute:
         if late_s < 0:
             return Wait(min(until_s, self._give_up_s, self.deadline_s))
         # A peer that is connected, but too busy to announce what it hosts, may host the type.
-        if late_s < BUSY_S and self._router.has_strangers():
+        if late_s < BUSY_S and self._router.has_unidentified_peers():
             return Wait(min(now_s + RETRY_S, self.deadline_s))
         return End.NO_HOST
 
@@ -149,7 +149,7 @@ class CallRoute:
         """The local handler has ended; with ``handed_back`` it never started, and ``next`` follows."""
         self._router.migrations.call_ended(self.key, self, handed_back=handed_back)
 
-    def should_retry(self, node_id: NodeId, outcome: Reply | Error | Fate, now_s: float) -> bool:
+    def should_retry(self, node_id: NodeId, outcome: Reply | Error | CallFailure, now_s: float) -> bool:
         """Whether to retry with ``next``: the node has certainly not executed the call."""
         if self._give_up_s is not None:
             self._give_up_s += now_s - self._asked_s
@@ -157,7 +157,7 @@ class CallRoute:
             self._moved(node_id, self._known(outcome.payload))
         elif isinstance(outcome, Error) and outcome.code == ErrorCode.UNDELIVERABLE:
             self._refuses(node_id, now_s)
-        elif outcome is Fate.UNDELIVERABLE:
+        elif outcome is CallFailure.UNDELIVERABLE:
             self._moved(node_id, None)
         else:
             return False

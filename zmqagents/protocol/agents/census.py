@@ -20,7 +20,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from zmqagents.protocol.effects import HostsSilent
+from zmqagents.protocol.effects import CensusDelayed
 from zmqagents.protocol.members.directory import HostsChanged
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
@@ -358,10 +358,10 @@ class CensusTaker:
         if wait.waited_s >= BUSY_S:
             census.answered.update(missing)
             self._all_identified = True
-            self._state.effects.append(HostsSilent(agent_type, tuple(missing), wait.waited_s, given_up=True))
+            self._state.effects.append(CensusDelayed(agent_type, tuple(missing), wait.waited_s, given_up=True))
         elif not wait.has_warned and (silent or not missing):
             wait.has_warned = True
-            self._state.effects.append(HostsSilent(agent_type, silent, wait.waited_s, given_up=False))
+            self._state.effects.append(CensusDelayed(agent_type, silent, wait.waited_s, given_up=False))
 
     def _time_out_fenced(self, agent_type: str, census: _Census, wait: _Wait) -> None:
         store = _fencing_store(self._state.membership.own.types.get(agent_type))
@@ -377,7 +377,7 @@ class CensusTaker:
         if busy or self._awaits_unidentified(census):
             census.answered.update(busy)
             census.ignores_unidentified = True
-            self._state.effects.append(HostsSilent(agent_type, busy, wait.waited_s, given_up=True, is_fenced=True))
+            self._state.effects.append(CensusDelayed(agent_type, busy, wait.waited_s, given_up=True, is_fenced=True))
 
 
 def _fencing_store(hosted: HostedType | None) -> str:

@@ -43,7 +43,7 @@ class Claims:
         migrations: MigrationManager,
         send: SendFrame,
         census_ended: Callable[[str], None],
-        has_strangers: Callable[[], bool],
+        has_unidentified_peers: Callable[[], bool],
     ) -> None:
         self._state = state
         self._directory = state.directory
@@ -51,7 +51,7 @@ class Claims:
         self._migrations = migrations
         self._send = send
         self.reporter = CensusReporter(state, self._homes_of)
-        self.census = CensusTaker(state, self.reporter, send, census_ended, has_strangers)
+        self.census = CensusTaker(state, self.reporter, send, census_ended, has_unidentified_peers)
         self._entries: dict[AgentKey, NodeId] = {}
         self._contested: dict[AgentKey, set[NodeId]] = {}
         """Nodes whose activation must end, because the entry's node, or this one, has a lower id."""

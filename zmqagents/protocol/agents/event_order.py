@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from zmqagents.protocol.agents.activations import ActivationDirectory
 from zmqagents.protocol.agents.locations import NOWHERE, LocationCache
-from zmqagents.protocol.effects import EventDead, EventFinished
+from zmqagents.protocol.effects import EventDeadLettered, EventFinished
 from zmqagents.protocol.link.events import Origin, Sent
 from zmqagents.protocol.link.windows import Load, weight_of_event
 from zmqagents.protocol.state import NodeState
@@ -253,11 +253,11 @@ class EventOrder:
         for flow in list(self._homeless_flows):
             self._expire(flow, math.inf, reason)
         state = self._state
-        unsent: list[Sent | _Queued] = [sent for peer in state.peers.values() for sent in peer.outbox.take_kept()]
+        unsent: list[Sent | _Queued] = [sent for peer in state.peers.values() for sent in peer.outbox.take_deferred()]
         unsent += (waiting for route in self.flows.values() for waiting in route.waiting or ())
         for one in unsent:
             if one.origin is None or one.origin.peer not in state.membership:
-                state.effects.append(EventDead(one.event, reason, may_wait=True))
+                state.effects.append(EventDeadLettered(one.event, reason, may_wait=True))
 
     def _take_homeless(self, flow: _Flow) -> deque[_Queued]:
         """Remove and return the flow's events that wait for a host, in order."""
@@ -290,8 +290,8 @@ class EventOrder:
             route.unfinished += 1
 
     def dead_letter(self, event: Event, origin: Origin | None, reason: str, *, may_wait: bool = False) -> None:
-        """Report that the event will never reach these recipients. For ``may_wait``, see ``EventDead``."""
-        self._state.effects.append(EventDead(event, reason, may_wait))
+        """Report that the event will never reach these recipients. For ``may_wait``, see ``EventDeadLettered``."""
+        self._state.effects.append(EventDeadLettered(event, reason, may_wait))
         if origin is not None:
             self._finished(origin, len(event.recipients))
 

@@ -31,7 +31,7 @@ from zmqagents.protocol.agents.activations import (
     ActivationState,
 )
 from zmqagents.protocol.agents.call_chains import Chains
-from zmqagents.protocol.effects import Evicted, Fate, Pack
+from zmqagents.protocol.effects import CallFailure, Evicted, SaveForMigration
 from zmqagents.protocol.link.calls import Adoption, window_of
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.state import NodeState
@@ -358,7 +358,7 @@ class MigrationManager:
         if self._yields(migration):
             self._gone(activation, migration.winner)
         else:
-            self._state.effects.append(Pack(activation.key))
+            self._state.effects.append(SaveForMigration(activation.key))
 
     def _yields(self, migration: _Migration) -> bool:
         """Whether the agent yields to a duplicate on a node that is still a member."""
@@ -407,7 +407,7 @@ class MigrationManager:
         elif too_large := self._state.too_large_for(to, state):
             if not self.abort(key):
                 self._gone(activation, to, too_large)
-        elif self._state.pending.has_room(to, window_of(len(state), None)) and self._adopt(
+        elif self._state.pending.has_capacity(to, window_of(len(state), None)) and self._adopt(
             Adoption(key, to), state, requires
         ):
             activation.bound_for = to
@@ -418,7 +418,7 @@ class MigrationManager:
         migration.retry_s = self._now_s + RETRY_S
         self._state.wake_by(migration.retry_s)
 
-    def adoption_ended(self, adoption: Adoption, outcome: f.Reply | f.Error | Fate) -> None:
+    def adoption_ended(self, adoption: Adoption, outcome: f.Reply | f.Error | CallFailure) -> None:
         """An ADOPT call has ended."""
         activation = self._activations.get(adoption.key)
         migration = self._migrations.get(adoption.key)

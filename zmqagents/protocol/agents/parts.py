@@ -9,8 +9,8 @@ Rejected: events, whose window covers a whole process; a call per part, which co
 from __future__ import annotations
 
 from zmqagents.errors import RemoteProtocolError, WireCode
-from zmqagents.protocol.effects import PartCame, PartsWanted
-from zmqagents.protocol.link.calls import PartsIn, PartsOut
+from zmqagents.protocol.effects import PartReceived, PartsRequested
+from zmqagents.protocol.link.calls import PartsOut, ReceivedParts
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.link.windows import weight_bytes
 from zmqagents.protocol.state import NodeState
@@ -31,13 +31,13 @@ class Parts:
 
     def ask(self, peer: Peer, call_id: CallId) -> None:
         """Request a streamed response to a call that is about to be sent."""
-        self._state.pending.calls[call_id].parts = PartsIn(AHEAD_BYTES)
+        self._state.pending.calls[call_id].parts = ReceivedParts(AHEAD_BYTES)
         peer.link.send(f.Credit(call_id, AHEAD_BYTES))
 
     def received(self, peer: Peer, _number: int, frame: f.AnswerPart) -> None:
         """Handle an incoming part. Raises RemoteProtocolError if the peer exceeds its credit."""
         self.count(peer, frame, weight_bytes(frame))
-        if not (peer.joiner.held and peer.joiner.holds(0, frame)):
+        if not (peer.reassembler.held and peer.reassembler.holds(0, frame)):
             self.deliver(peer, frame)
 
     def count(self, peer: Peer, frame: f.AnswerPart, weight: int) -> None:
@@ -45,12 +45,12 @@ class Parts:
         parts = self._reader_of(peer, frame)
         if parts is None:
             return
-        if parts.came_bytes >= parts.granted_bytes:
+        if parts.received_bytes >= parts.granted_bytes:
             text = f"a response part of call {frame.call_id} beyond its credit of {parts.granted_bytes:,} bytes"
             raise RemoteProtocolError(WireCode.TOO_LARGE, text)
-        parts.came_bytes += weight
+        parts.received_bytes += weight
 
-    def _reader_of(self, peer: Peer, frame: f.AnswerPart) -> PartsIn | None:
+    def _reader_of(self, peer: Peer, frame: f.AnswerPart) -> ReceivedParts | None:
         pending = self._state.pending.calls.get(frame.call_id)
         return None if pending is None or pending.peer != peer.node_id else pending.parts
 
@@ -58,7 +58,7 @@ class Parts:
         """Pass a whole part to the application, unless its call has ended."""
         if self._reader_of(peer, frame) is not None:
             token = self._state.pending.calls[frame.call_id].token
-            self._state.effects.append(PartCame(token, frame))
+            self._state.effects.append(PartReceived(token, frame))
 
     def read(self, frame: f.AnswerPart) -> bool:
         """The program has consumed this part. Returns whether a new credit awaits transmission."""
@@ -90,7 +90,7 @@ class Parts:
             peer.credit = frame
         elif serving.parts is not None:
             serving.parts.credit_bytes = max(serving.parts.credit_bytes, frame.weight_bytes)
-            self._state.effects.append(PartsWanted(serving.token))
+            self._state.effects.append(PartsRequested(serving.token))
 
     def are_wanted(self, node_id: NodeId, call_id: CallId) -> bool:
         """Whether the caller has requested a streamed response, and still waits for it."""

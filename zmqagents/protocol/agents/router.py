@@ -41,10 +41,10 @@ class AgentRouter:
         send_event: Callable[[NodeId, f.Event, Origin | None], bool],
         start_call: Callable[[NodeId, f.Agent, Adoption], bool],
         finished: Callable[[Origin, int], None],
-        has_strangers: Callable[[], bool],
+        has_unidentified_peers: Callable[[], bool],
     ) -> None:
         self.state = state
-        self.has_strangers = has_strangers
+        self.has_unidentified_peers = has_unidentified_peers
         self._start_call = start_call
         self._now_s = 0.0
         self._ticked_s = math.inf
@@ -56,7 +56,7 @@ class AgentRouter:
         self.migrations = MigrationManager(
             state, self.activations, self.chains, self._adopt, self._release, self._redirect
         )
-        self.claims = Claims(state, self.activations, self.migrations, send, self._census_ended, has_strangers)
+        self.claims = Claims(state, self.activations, self.migrations, send, self._census_ended, has_unidentified_peers)
         self.locations = LocationCache(state, self.activations, self.claims, lambda: next(draws))
         self.routes = EventOrder(state, self.activations, self.locations, send_event, self._event_here, finished)
         self.arrivals = Arrivals(

@@ -12,7 +12,7 @@ from zmqagents.protocol.agents.parts import Parts
 from zmqagents.protocol.agents.router import AgentRouter
 from zmqagents.protocol.causality.idle import Activity
 from zmqagents.protocol.causality.order import CausalOrder
-from zmqagents.protocol.effects import CallEnded, EventsAbandoned, Fate, Incoming
+from zmqagents.protocol.effects import CallEnded, CallFailure, EventsAbandoned, Incoming
 from zmqagents.protocol.link.calls import SMALL, Adoption, Window, window_of
 from zmqagents.protocol.link.events import SMALL_BYTES, Origin, Receipt, Sent
 from zmqagents.protocol.link.peer import Peer
@@ -31,14 +31,14 @@ class Traffic:
     """Sends and receives messages on links; ``router`` decides where they go.
 
     ``reachable`` returns a member's peer, dialling it if necessary, or None for a non-member.
-    ``has_strangers`` returns whether a connected peer has yet to announce what it hosts.
+    ``has_unidentified_peers`` returns whether a connected peer has yet to announce what it hosts.
     """
 
     def __init__(
         self,
         state: NodeState,
         reachable: Callable[[NodeId, float], Peer | None],
-        has_strangers: Callable[[], bool],
+        has_unidentified_peers: Callable[[], bool],
         now_s: float,
     ) -> None:
         self._state = state
@@ -46,7 +46,7 @@ class Traffic:
         self._now_s = now_s
         """The time of the last input."""
         self.router = AgentRouter(
-            state, self._send_frame, self._send_event, self._start_adoption, self._finished, has_strangers
+            state, self._send_frame, self._send_event, self._start_adoption, self._finished, has_unidentified_peers
         )
         self.parts = Parts(state)
         self.order = CausalOrder(state, self._send_frame, self._unfinished)
@@ -82,7 +82,7 @@ class Traffic:
     ) -> bool:
         """Send a call whose id is ``pending.next_id()``. It ends with a CallEnded that has ``token``.
 
-        With ``in_parts``, each part of the response is a PartCame; the node must have the feature ANSWERS_IN_PARTS.
+        With ``in_parts``, each part of the response is a PartReceived; the node must have the feature STREAMS_RESPONSES.
         Returns False, having done nothing, if the node is not a member.
         """
         peer = self._reachable(node_id, now_s)
@@ -127,7 +127,7 @@ class Traffic:
     def can_send(self, node_id: NodeId, window: Window = SMALL) -> bool:
         """Whether the link and that window have capacity for a call; otherwise the caller should wait."""
         peer = self._state.peers.get(node_id)
-        return peer is None or (peer.link.has_room() and self._state.pending.has_room(node_id, window))
+        return peer is None or (peer.link.has_capacity() and self._state.pending.has_capacity(node_id, window))
 
     # -- events ------------------------------------------------------------------------------------------------
 
@@ -149,7 +149,7 @@ class Traffic:
                 continue
             [key] = event.recipients
             link, outbox = peer.link, peer.outbox
-            if not (link.has_room() and outbox.has_room() and reserve_route(key, node_id)):
+            if not (link.has_capacity() and outbox.has_capacity() and reserve_route(key, node_id)):
                 left.append(place)
                 continue
             own_weight = len(key) + RECIPIENT_WEIGHT_BYTES
@@ -175,10 +175,10 @@ class Traffic:
         self.activity.sent(node_id, event.cause)
         sent = Sent(event, weight_of_event(event), origin, event.losses > 0 and self._has(node_id, SUSPECTS))
         small = sent.weight_bytes <= SMALL_BYTES and self._has(node_id, SMALL_EVENTS)
-        if peer.outbox.has_room(event.hops, small=small):
+        if peer.outbox.has_capacity(event.hops, small=small):
             self._put(peer, sent)
         else:
-            peer.outbox.keep(sent)
+            peer.outbox.defer(sent)
         return True
 
     def _has(self, node_id: NodeId, feature: str) -> bool:
@@ -231,7 +231,7 @@ class Traffic:
         if routes.waiting - routes.homeless.count >= MAX_WAITING:
             return False
         small = small and self._has(node_id, SMALL_EVENTS)
-        return peer is None or (peer.link.has_room() and peer.outbox.has_room(small=small))
+        return peer is None or (peer.link.has_capacity() and peer.outbox.has_capacity(small=small))
 
     @property
     def unfinished_events(self) -> int:
@@ -255,7 +255,7 @@ class Traffic:
             self._on_frame[type(frame)](peer, number, frame)
 
     def _on_response(self, peer: Peer, _number: int, frame: f.Reply | f.Error) -> None:
-        if peer.joiner.held and peer.joiner.holds(None, frame):
+        if peer.reassembler.held and peer.reassembler.holds(None, frame):
             return
         pending = self._state.pending.end(frame.call_id, peer.node_id)
         if pending is not None:
@@ -269,14 +269,14 @@ class Traffic:
         self.router.arrivals.call(peer.node_id, frame, self._now_s)
 
     def _cancelled(self, peer: Peer, _number: int, frame: f.Cancel) -> None:
-        if peer.joiner and peer.joiner.drop_call(frame.call_id):
+        if peer.reassembler and peer.reassembler.drop_call(frame.call_id):
             self.answer(peer.node_id, f.Error(frame.call_id, f.ErrorCode.CANCELLED, "", "", b""))
         elif not self.router.arrivals.cancelled(peer.node_id, frame.call_id):
             self._state.effects.append(Incoming(peer.node_id, None, frame))
 
     def _on_event(self, peer: Peer, number: int, frame: f.Event) -> None:
-        receipt = peer.handling.came(number, weight_of_event(frame), len(frame.recipients), frame.hops)
-        if not (peer.joiner.held and peer.joiner.holds(receipt, frame)):
+        receipt = peer.handling.receive(number, weight_of_event(frame), len(frame.recipients), frame.hops)
+        if not (peer.reassembler.held and peer.reassembler.holds(receipt, frame)):
             self.router.arrivals.event(peer.node_id, receipt, frame, self._now_s)
 
     def _announced(self, peer: Peer, number: int, large: f.Large) -> None:
@@ -285,7 +285,7 @@ class Traffic:
         weight = weight_bytes(frame) + large.size_bytes
         receipt = None
         if isinstance(frame, f.Event):
-            receipt = peer.handling.came(number, weight, len(frame.recipients), frame.hops)
+            receipt = peer.handling.receive(number, weight, len(frame.recipients), frame.hops)
         elif isinstance(frame, f.Request | f.Agent):
             window = window_of(large.size_bytes, frame.chain)
             self._state.served.arrived(peer.node_id, frame.call_id, weight, window)
@@ -293,11 +293,11 @@ class Traffic:
                 self.parts.asked(peer, frame.call_id)
         elif isinstance(frame, f.AnswerPart):
             self.parts.count(peer, frame, weight)
-        peer.joiner.announced(number, receipt, large, self._state.limits.max_payload_bytes, self._now_s)
+        peer.reassembler.announced(number, receipt, large, self._state.limits.max_payload_bytes, self._now_s)
 
     def _on_fragment(self, peer: Peer, _number: int, piece: f.Piece) -> None:
         peer.link.acknowledge_now(self._now_s)
-        whole = peer.joiner.take(piece)
+        whole = peer.reassembler.take(piece)
         if whole is None:
             return
         frame = whole.frame
@@ -307,7 +307,7 @@ class Traffic:
                 frame = replace(frame, timeout_ms=max(frame.timeout_ms - gone_ms, 0))
             self.router.arrivals.call(peer.node_id, frame, self._now_s)
             return
-        for receipt, released in peer.joiner.release(frame):
+        for receipt, released in peer.reassembler.release(frame):
             if isinstance(released, f.Event):
                 self.router.arrivals.event(peer.node_id, receipt, released, self._now_s)
             elif isinstance(released, f.AnswerPart):
@@ -341,13 +341,13 @@ class Traffic:
         self._state.dirty[node_id] = None
         return True
 
-    def _end_call(self, token: Any, node_id: NodeId, outcome: f.Reply | f.Error | Fate) -> None:
+    def _end_call(self, token: Any, node_id: NodeId, outcome: f.Reply | f.Error | CallFailure) -> None:
         if isinstance(token, Adoption):
             self.router.migrations.adoption_ended(token, outcome)
         else:
             self._state.effects.append(CallEnded(token, node_id, outcome))
 
-    def link_lost(self, node_id: NodeId, adoptions: list[tuple[Adoption, Fate]], unfinished: list[Sent]) -> None:
+    def link_lost(self, node_id: NodeId, adoptions: list[tuple[Adoption, CallFailure]], unfinished: list[Sent]) -> None:
         """The link with a peer was reset: see ``NodeState``."""
         for adoption, fate in adoptions:
             self.router.migrations.adoption_ended(adoption, fate)
@@ -361,7 +361,7 @@ class Traffic:
         self._now_s = now_s
         state = self._state
         for call_id, pending in state.pending.expire(now_s):
-            self._end_call(pending.token, pending.peer, Fate.DEADLINE)
+            self._end_call(pending.token, pending.peer, CallFailure.DEADLINE)
             self._send_cancel(pending.peer, call_id)
         deadline_s = state.pending.deadline_s()
         if deadline_s is not None:

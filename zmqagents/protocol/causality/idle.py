@@ -121,7 +121,7 @@ class Activity:
             return
         if isinstance(frame, f.IdleReport):
             self.reports[peer] = frame
-        elif self._state.peers[peer].link.has_room():
+        elif self._state.peers[peer].link.has_capacity():
             self._send(peer, self._report(peer, frame.token))
 
     def _report(self, asker: NodeId, token: int) -> f.IdleReport:

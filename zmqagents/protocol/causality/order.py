@@ -223,14 +223,14 @@ class CausalOrder:
         state = self._state
         record, peer = state.membership.get(node_id), state.peers.get(node_id)
         understands = record is not None and CAUSALITY in record.features and node_id != state.node_id
-        if understands and (peer is None or peer.link.has_room()):
+        if understands and (peer is None or peer.link.has_capacity()):
             self._send(node_id, query)
 
     def receive(self, peer: NodeId, frame: f.EventQuery | f.EventSettled, now_s: float) -> None:
         """Respond to a query, or apply a response."""
         if isinstance(frame, f.EventSettled):
             self._advance(_stream(frame.agent, frame.stamp), frame.stamp.number)
-        elif self._state.peers[peer].link.has_room() and self._is_settled(frame.agent, frame.stamp, now_s):
+        elif self._state.peers[peer].link.has_capacity() and self._is_settled(frame.agent, frame.stamp, now_s):
             self._send(peer, f.EventSettled(frame.agent, frame.stamp))
 
     def _is_settled(self, key: AgentKey, stamp: f.Stamp, now_s: float) -> bool:

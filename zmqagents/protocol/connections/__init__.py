@@ -1,1 +1,1 @@
-"""Dialling, handshakes and paths through forwarders (SPEC.md sections 1, 4 and 12)."""
+"""ConnectionManager, handshakes and paths through forwarders (SPEC.md sections 1, 4 and 12)."""

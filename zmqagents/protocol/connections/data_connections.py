@@ -92,7 +92,7 @@ class DataConnections:
         if peer.dialled is not None:  # its ROUTER has given our routing id to the newer connection (ROUTER_HANDOVER)
             self.close(peer.dialled)
         connection.node_id, connection.sought = peer.node_id, None
-        peer.dialled, peer.dialled_up, peer.spared = connection.path, connection.dial.up, False
+        peer.dialled, peer.dialled_up, peer.closed_redundant = connection.path, connection.dial.up, False
 
     def detach(self, connection: DataConnection) -> None:
         """Detach the connection from its peer; it stays open."""

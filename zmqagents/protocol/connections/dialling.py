@@ -22,7 +22,7 @@ from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import Record
 
 
-class Dialling:
+class ConnectionManager:
     """The outgoing connections of one node."""
 
     def __init__(self, state: NodeState, greeter: Greeter) -> None:
@@ -155,7 +155,7 @@ class Dialling:
         self.candidates.tick(now_s)
         self.attachments.listen(now_s)
 
-    def has_strangers(self) -> bool:
+    def has_unidentified_peers(self) -> bool:
         """Whether a connected node has yet to send its record, for example because its program is busy."""
         membership = self._state.membership
         return self.seeds.has_unidentified(connected=True) or any(

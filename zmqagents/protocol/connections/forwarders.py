@@ -35,7 +35,7 @@ ASK_AGAIN_S = 2.0  # while there is no response
 ASK_LATER_S = 10.0  # after a temporary refusal: the forwarder is full, or shutting down
 PING_AFTER_S = 1.5  # without a frame of its own; it sends keep-alives only while it relays nothing to us
 SILENT_AFTER_S = 4.0  # a program that hangs while its sockets live relays nothing
-MEET_SOME = 8  # unknown nodes to greet at a time in a large cluster: three tables suffice, and some may be silent
+MAX_GREETED = 8  # unknown nodes to greet at a time in a large cluster: three tables suffice, and some may be silent
 ROSTER_DELAY_S = 1.0  # a forwarder announces a newcomer within 0.1 s (section 12.4), but may be slow or distant
 GREET_UNKNOWN_EVERY_S = 5.0  # a node that is still unknown by then is out of reach of the members' gossip
 
@@ -349,7 +349,7 @@ class Attachments:
             if state.membership.get(node_id) is None and node_id not in state.peers and node_id not in self._refusing
         ]
         unknown.sort(key=lambda node_id: int.from_bytes(node_id, "big") ^ int.from_bytes(state.node_id, "big"))
-        count = FULL_MESH_MAX if len(attachment.roster) < FULL_MESH_MAX else MEET_SOME
+        count = FULL_MESH_MAX if len(attachment.roster) < FULL_MESH_MAX else MAX_GREETED
         for node_id in unknown[:count]:
             peer = state.peer(node_id)
             peer.heard_s = now_s

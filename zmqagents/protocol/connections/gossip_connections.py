@@ -83,7 +83,7 @@ class GossipConnections:
         """The member's endpoint refused the connection: dial the next one, if any."""
         dial = self._dials[node_id]
         old = dial.endpoint
-        if dial.turned_away():
+        if dial.record_refusal():
             dial.tried_s = now_s
             self._leave(node_id, old)
             self._use(node_id, now_s)

@@ -39,7 +39,7 @@ class Greeter:
         hello = f.Hello(*own.protocol, own.cluster, known, state.membership.own_encoded)
         peer.link.path_usable()
         state.send_on_link(path, peer, hello)
-        peer.told_version = own.version
+        peer.announced_version = own.version
         self.greet_later(peer, now_s)
 
     def greet_anew(self, peer: Peer, path: PathId, now_s: float) -> None:
@@ -73,7 +73,7 @@ class Greeter:
         version = min(frame.highest, own.protocol[1])
         welcome = f.Welcome(version, own.cluster, peer.link.peer_session, state.membership.own_encoded)
         state.send_on_link(path, peer, welcome)
-        peer.told_version = own.version
+        peer.announced_version = own.version
         peer.greeting.due_s = None
         return True
 

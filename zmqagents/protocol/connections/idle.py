@@ -7,7 +7,7 @@ NAT or a firewall keeps the connections that are its only paths.
 
 from __future__ import annotations
 
-from zmqagents.protocol.connections.dialling import Dialling
+from zmqagents.protocol.connections.dialling import ConnectionManager
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.suspicion import HELPERS
 from zmqagents.protocol.members.overlay import CLIQUE_MAX
@@ -27,7 +27,7 @@ IDLE_AFTER_S = 120.0  # for the others: longer than the pauses of a conversation
 class IdleConnections:
     """The idle connections of one node."""
 
-    def __init__(self, state: NodeState, dialling: Dialling) -> None:
+    def __init__(self, state: NodeState, dialling: ConnectionManager) -> None:
         self._state = state
         self._dialling = dialling
 
@@ -57,7 +57,7 @@ class IdleConnections:
         if not peer.dialable and not self._state.membership.shares_host(record):
             self._dialling.dial(peer, record.endpoints, now_s)
             return
-        peer.accepted = peer.spared = False
+        peer.accepted = peer.closed_redundant = False
         self._state.send_on_link(path, peer, f.Pong(CLOSE_TOKEN))
 
     def agreed(self, peer: Peer, path: PathId) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from zmqagents.protocol.connections.candidates import Reason
-from zmqagents.protocol.connections.dialling import Dialling
+from zmqagents.protocol.connections.dialling import ConnectionManager
 from zmqagents.protocol.connections.greeting import Greeter
 from zmqagents.protocol.connections.idle import IdleConnections
 from zmqagents.protocol.connections.redundant import RedundantConnections
@@ -24,7 +24,11 @@ class LostConnections:
     """Handles the failures of one node's connections. ``declare_dead`` is called with the id of a dead member."""
 
     def __init__(
-        self, state: NodeState, greeter: Greeter, dialling: Dialling, declare_dead: Callable[[NodeId, float], None]
+        self,
+        state: NodeState,
+        greeter: Greeter,
+        dialling: ConnectionManager,
+        declare_dead: Callable[[NodeId, float], None],
     ) -> None:
         self._state = state
         self._greeter = greeter
@@ -54,7 +58,7 @@ class LostConnections:
         self.path_down(path, now_s)
         if connection is None:
             return
-        if connection.dial.turned_away():
+        if connection.dial.record_refusal():
             connection.dial.tried_s = now_s
             self._data.reopen(connection)
         if not connection.dial.refused:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from zmqagents.protocol.connections.dialling import Dialling
+from zmqagents.protocol.connections.dialling import ConnectionManager
 from zmqagents.protocol.connections.greeting import Greeter
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.state import NodeState
@@ -42,7 +42,7 @@ class _IdlePair:
 class RedundantConnections:
     """The redundant connections of one node."""
 
-    def __init__(self, state: NodeState, greeter: Greeter, dialling: Dialling) -> None:
+    def __init__(self, state: NodeState, greeter: Greeter, dialling: ConnectionManager) -> None:
         self._state = state
         self._greeter = greeter
         self._dialling = dialling
@@ -50,7 +50,7 @@ class RedundantConnections:
 
     def check(self, peer: Peer, now_s: float) -> None:
         """Test whether the peer's own connection suffices; if it no longer does, dial the peer again."""
-        if peer.spared:
+        if peer.closed_redundant:
             if not self._serves_alone(peer):
                 self.redial(peer, now_s)
             return
@@ -73,14 +73,14 @@ class RedundantConnections:
             return
         del self._idle[peer.node_id]
         self._dialling.data.close(own)
-        peer.spared = True
+        peer.closed_redundant = True
         self._greeter.greet(peer, path, now_s)
 
     def redial(self, peer: Peer, now_s: float) -> None:
         """Dial the peer again if our connection was closed as redundant."""
-        if not peer.spared:
+        if not peer.closed_redundant:
             return
-        peer.spared = False
+        peer.closed_redundant = False
         record = self._state.membership.get(peer.node_id)
         if record is not None:
             self._dialling.dial(peer, record.endpoints, now_s)

@@ -11,9 +11,9 @@ import math
 from collections.abc import Callable, Iterable
 
 from zmqagents.errors import RemoteProtocolError, WireCode
-from zmqagents.protocol.effects import Strayed
-from zmqagents.protocol.gossip.news import News
-from zmqagents.protocol.gossip.subscribing import GossipSubscriptions
+from zmqagents.protocol.effects import MessageRejected
+from zmqagents.protocol.gossip.deltas import DeltaBatch
+from zmqagents.protocol.gossip.subscriptions import GossipSubscriptions
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.members.membership import MemberChange
 from zmqagents.protocol.members.overlay import CLIQUE_MAX, FULL_MESH_MAX
@@ -31,7 +31,7 @@ JOINS_WITHIN = 0.5
 """If a node's own heartbeat is due within this fraction of the interval, it sends it as soon as it hears another's. So
 heartbeats synchronise after an interval or two, as fireflies do, and an idle process wakes up once for all of them.
 With less than half, two groups could persist."""
-ENOUGH_TELL = 3
+MIN_SYNCED_PEERS = 3
 """In a large cluster, a newcomer is synchronised once so many members have sent it their tables."""
 
 
@@ -53,7 +53,7 @@ class Sync:
     ) -> None:
         self._state = state
         self._subscriptions = subscriptions
-        self._deltas = News(state)
+        self._deltas = DeltaBatch(state)
         self._replaced = replaced
         self._changed = changed
         self._doubts = doubts
@@ -73,7 +73,7 @@ class Sync:
     @property
     def has_enough(self) -> bool:
         """Whether the cluster is large and enough of its members have sent their tables."""
-        return len(self._synced_with) >= ENOUGH_TELL and self._state.membership.live_count > FULL_MESH_MAX
+        return len(self._synced_with) >= MIN_SYNCED_PEERS and self._state.membership.live_count > FULL_MESH_MAX
 
     # -- our record --------------------------------------------------------------------------------------------
 
@@ -100,9 +100,9 @@ class Sync:
             peer.controls.append(f.SyncPush(0, True, [(peer.node_id, peer.accused_version)], pack_records([])))
             peer.accused_version = 0
         membership = self._state.membership
-        if peer.told_version < membership.own.version:
-            updates = membership.own_since(peer.told_version)
-            peer.told_version = membership.own.version
+        if peer.announced_version < membership.own.version:
+            updates = membership.own_since(peer.announced_version)
+            peer.announced_version = membership.own.version
             peer.controls.insert(0, f.SyncPush(0, True, [], pack_records(updates)))
 
     # -- gossip ------------------------------------------------------------------------------------------------
@@ -167,7 +167,7 @@ class Sync:
         peer.sync.is_done = True
         if self._state.membership.is_quiet(peer.node_id):
             return
-        if len(self._synced_with) < ENOUGH_TELL:
+        if len(self._synced_with) < MIN_SYNCED_PEERS:
             self._synced_with.add(peer.node_id)
 
     def delta(self, delta: Delta, now_s: float) -> None:
@@ -177,7 +177,7 @@ class Sync:
     def _merge_all(
         self, records: Iterable[bytes], deaths: Iterable[f.DeathEntry], source: NodeId, now_s: float, *, relay: bool
     ) -> None:
-        """Merge what ``source`` relays. An invalid item is reported as Strayed; the others still count."""
+        """Merge what ``source`` relays. An invalid item is reported as MessageRejected; the others still count."""
         membership = self._state.membership
         was_large = membership.is_large
         learned: list[tuple[MemberChange, bytes]] = []
@@ -222,8 +222,8 @@ class Sync:
         return moved or (activated and self._state.membership.live_count > CLIQUE_MAX)
 
     def _reject(self, source: NodeId, error: RemoteProtocolError) -> None:
-        self._state.counters.strays += 1
-        self._state.effects.append(Strayed(source, error.code, f"passed on: {error}"))
+        self._state.counters.invalid_messages += 1
+        self._state.effects.append(MessageRejected(source, error.code, f"passed on: {error}"))
 
     def merge(self, encoded: bytes, now_s: float) -> MemberChange | None:
         """Merge one record from the network. Raises RemoteProtocolError."""

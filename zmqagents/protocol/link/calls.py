@@ -37,7 +37,7 @@ TokenT = TypeVar("TokenT")
 """Any object that the caller wants back with the outcome, such as a future."""
 
 
-SPARE_DEADLINES = 1_024
+MAX_STALE_DEADLINES = 1_024
 """Deadlines of ended calls that may stay in the heap, in addition to one for each pending call."""
 
 
@@ -82,12 +82,12 @@ class CallLimits:
 
 
 @dataclass(slots=True)
-class PartsIn:
+class ReceivedParts:
     """The cumulative weights of a streamed response, at its caller."""
 
     granted_bytes: int
     """The last credit."""
-    came_bytes: int = 0
+    received_bytes: int = 0
     read_bytes: int = 0
 
 
@@ -107,7 +107,7 @@ class Pending(Struct, Generic[TokenT]):
     deadline_s: float | None
     weight_bytes: int
     load: Load
-    parts: PartsIn | None = None
+    parts: ReceivedParts | None = None
     """Set if the caller wants a streamed response."""
 
 
@@ -135,7 +135,7 @@ class PendingCalls(Generic[TokenT]):
         self._unanswered: dict[NodeId, _Unanswered] = {}
         self._deadlines: list[tuple[float, CallId]] = []
         self._last_id = 0
-        self.late_answers = 0
+        self.late_responses = 0
 
     def __len__(self) -> int:
         return len(self.calls)
@@ -145,7 +145,7 @@ class PendingCalls(Generic[TokenT]):
         self._last_id += 1
         return self._last_id
 
-    def has_room(self, peer: NodeId, window: Window = SMALL) -> bool:
+    def has_capacity(self, peer: NodeId, window: Window = SMALL) -> bool:
         """Whether that window of the peer has capacity for one more call."""
         unanswered = self._unanswered.get(peer)
         return unanswered is None or unanswered.loads[window].fits(*self._limits[window])
@@ -172,7 +172,7 @@ class PendingCalls(Generic[TokenT]):
         load.add(weight_bytes)
         self.calls[call_id] = Pending(peer, token, deadline_s, weight_bytes, load)
         if deadline_s is not None:
-            if len(self._deadlines) >= 2 * len(self.calls) + SPARE_DEADLINES:
+            if len(self._deadlines) >= 2 * len(self.calls) + MAX_STALE_DEADLINES:
                 self._drop_ended()
             heapq.heappush(self._deadlines, (deadline_s, call_id))
 
@@ -185,7 +185,7 @@ class PendingCalls(Generic[TokenT]):
         pending = self.calls.get(call_id)
         unanswered = self._unanswered.get(peer)
         if unanswered is None or pending is None or pending.peer != peer:
-            self.late_answers += 1
+            self.late_responses += 1
             abandoned = None if unanswered is None else unanswered.abandoned.pop(call_id, None)
             if abandoned is not None:
                 load, weight_bytes = abandoned

@@ -110,7 +110,7 @@ class _HopCounts:
 class EventOutbox:
     """The unfinished events of one link, by sequence number.
 
-    A publisher checks ``has_room`` first, and waits. Forwarded and redelivered events can't wait at their source,
+    A publisher checks ``has_capacity`` first, and waits. Forwarded and redelivered events can't wait at their source,
     so those beyond the window are deferred here. The windows of their sources bound them.
 
     Events may go in circles while nodes disagree. Then two nodes could fill each other's windows with events that each
@@ -138,7 +138,7 @@ class EventOutbox:
         for waiting in self._later.values():
             yield from waiting
 
-    def has_room(self, hops: int = 0, *, small: bool = False) -> bool:
+    def has_capacity(self, hops: int = 0, *, small: bool = False) -> bool:
         """Whether one more event with that hop count may be sent; always, if none is unfinished.
 
         ``small`` says that the event is small, and that the peer has the feature SMALL_EVENTS.
@@ -151,7 +151,7 @@ class EventOutbox:
             return True
         return not load.count or (hops > 0 and not self._forwarded.has_any_from(hops))
 
-    def keep(self, sent: Sent) -> None:
+    def defer(self, sent: Sent) -> None:
         """Queue the event until the window has capacity."""
         self._later.setdefault(sent.event.hops, deque()).append(sent)
 
@@ -162,12 +162,12 @@ class EventOutbox:
             return None
         waiting = self._later.pop(hops)
         small = small_events and waiting[0].weight_bytes <= SMALL_BYTES
-        sent = waiting.popleft() if self.has_room(hops, small=small) else None
+        sent = waiting.popleft() if self.has_capacity(hops, small=small) else None
         if waiting:
             self._later[hops] = waiting
         return sent
 
-    def take_kept(self) -> list[Sent]:
+    def take_deferred(self) -> list[Sent]:
         """Remove and return all that wait for the window."""
         deferred, self._later = self._later, {}
         return [sent for hops in sorted(deferred, reverse=True) for sent in deferred[hops]]
@@ -215,7 +215,7 @@ class EventOutbox:
         events = list(self._events.values())
         for sent in events:
             sent.blamed = crashed and (sent.blamed or not sent.event.crashes)
-        events += self.take_kept()
+        events += self.take_deferred()
         self._events.clear()
         self._forwarded = _HopCounts()
         self._load = Load()
@@ -240,7 +240,7 @@ class EventInbox:
     def __len__(self) -> int:
         return self.load.count
 
-    def came(self, number: int, weight: int, recipients: int = 1, hops: int = 0) -> Receipt:
+    def receive(self, number: int, weight: int, recipients: int = 1, hops: int = 0) -> Receipt:
         """Register a received event by its sequence number, weight and number of recipients.
 
         Raises RemoteProtocolError if the peer ignores its window.

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from zmqagents.errors import LocalProtocolError, MessageTooLargeError, RemoteProtocolError, WireCode
-from zmqagents.protocol.link.pieces import Dividable, Fragmenter, PieceLimits
+from zmqagents.protocol.link.fragments import Fragmentable, Fragmenter, FragmentLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import encode_envelope
 from zmqagents.protocol.wire.ids import CallId, NodeId
@@ -55,7 +55,7 @@ class LinkLimits:
     batch_frames: int = 256
     """Frames per envelope: enough to amortise the cost of a ZeroMQ message without delaying the first frame."""
     batch_bytes: int = 1 << 20
-    pieces: PieceLimits = field(default_factory=PieceLimits)
+    fragments: FragmentLimits = field(default_factory=FragmentLimits)
 
 
 class Queued(Struct, eq=False, gc=False):
@@ -120,7 +120,7 @@ class Link:
         self.own = own
         self.peer = peer
         self._limits = limits or LinkLimits()
-        self._whole_bytes = self._limits.pieces.whole_bytes
+        self._whole_bytes = self._limits.fragments.whole_bytes
         self.counters = LinkCounters()
         self._previous_peer_session = 0
         """The newest session of the peer that was adopted before the last reset."""
@@ -136,7 +136,7 @@ class Link:
         self._highest_sent = 0
         self._queued: list[Queued] = []
         self._unacked: list[Queued] = []
-        self._large = Fragmenter(self._limits.pieces)
+        self._large = Fragmenter(self._limits.fragments)
         self._inflight_bytes = 0
         self._waiting_bytes = 0  # queued or unacknowledged
         self._delivered = 0
@@ -158,7 +158,11 @@ class Link:
         """Queue a data frame of weight ``size_bytes`` in the window; returns its sequence number."""
         number = self._next_number
         self._next_number = number + 1
-        if size_bytes > self._whole_bytes and isinstance(frame, Dividable) and len(frame.payload) > self._whole_bytes:
+        if (
+            size_bytes > self._whole_bytes
+            and isinstance(frame, Fragmentable)
+            and len(frame.payload) > self._whole_bytes
+        ):
             size_bytes -= len(frame.payload)
             frame = self._large.begin(number, frame, size_bytes)
         self._queued.append(Queued(number, frame, size_bytes))
@@ -174,10 +178,10 @@ class Link:
     def _queue_fragments(self, now_s: float) -> None:
         """Queue the fragments that may be sent now, behind other frames."""
         while self._large.has_fragment:
-            fragment = self._large.next_piece(self._next_number, now_s)
+            fragment = self._large.next_fragment(self._next_number, now_s)
             self.send(fragment, len(fragment.payload))
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether a small new frame would be sent with the next ``transmit``, rather than wait for acknowledgements."""
         waiting = len(self._queued) + len(self._unacked)
         return not waiting or (waiting < self._limits.window_frames and self._waiting_bytes < self._limits.window_bytes)

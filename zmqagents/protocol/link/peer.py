@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass, field
 
 from zmqagents.protocol.link.events import EventInbox, EventOutbox
+from zmqagents.protocol.link.fragments import Reassembler
 from zmqagents.protocol.link.link import Link
-from zmqagents.protocol.link.pieces import Reassembler
 from zmqagents.protocol.wire.frames import ControlFrame, Credit
 from zmqagents.protocol.wire.ids import NodeId, PathId, short
 
@@ -57,7 +57,7 @@ class Peer:
     node_id: NodeId
     link: Link
     outbox: EventOutbox
-    joiner: Reassembler
+    reassembler: Reassembler
     """Its large frames that are incomplete."""
     label: str = ""
 
@@ -79,7 +79,7 @@ class Peer:
     dialled_up: bool = False
     dialable: bool = False
     """Whether it has responded on a connection that we dialled, since its endpoints last changed."""
-    spared: bool = False
+    closed_redundant: bool = False
     """Whether we have closed our connection to it as redundant, and use its connection to our ROUTER."""
     accepted: bool = False
     """Whether it has been heard on its own connection to our ROUTER, and that connection accepts our messages."""
@@ -99,7 +99,7 @@ class Peer:
     """When its gossip last arrived from its own PUB."""
     load: int = 0
     """The calls that it was serving at its last heartbeat."""
-    told_version: int = 0
+    announced_version: int = 0
     """The version of our record that it was last sent."""
     accused_version: int = 0
     """The version at which others report it dead, while we are connected to it; 0 if nobody does."""

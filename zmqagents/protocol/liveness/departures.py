@@ -2,7 +2,7 @@
 
 Gossip may overtake the peer's last messages: responses, and the BYE that acknowledges which calls it has received. So
 the peer is no longer a member and is sent nothing new, but its link stays until the BYE is read or the connection is
-refused, for FAREWELL_S at most.
+refused, for BYE_TIMEOUT_S at most.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId
 
-FAREWELL_S = 2.0  # messages in transit take milliseconds; the rest allows for a busy program
+BYE_TIMEOUT_S = 2.0  # messages in transit take milliseconds; the rest allows for a busy program
 
 
 class Departures:
@@ -30,8 +30,8 @@ class Departures:
         if peer is None or not peer.link.up or not self._awaits(peer):
             self._forget(node_id)
             return
-        self._until_s[node_id] = now_s + FAREWELL_S
-        self._state.wake_by(now_s + FAREWELL_S)
+        self._until_s[node_id] = now_s + BYE_TIMEOUT_S
+        self._state.wake_by(now_s + BYE_TIMEOUT_S)
 
     def _awaits(self, peer: Peer) -> bool:
         """Whether anything of ours is unanswered, unfinished or unacknowledged there."""

@@ -16,7 +16,7 @@ import math
 from dataclasses import dataclass, field
 
 TRY_S = 1.0  # per endpoint in the first round: a SYN, its retransmission, and a CURVE handshake on a slow network
-MOST_DOUBLINGS = 2  # of that timeout: few, so that a peer is found soon after a partition heals
+MAX_DOUBLINGS = 2  # of that timeout: few, so that a peer is found soon after a partition heals
 REFUSALS_EACH = 8  # some 5 s on one endpoint, with waits of 50 ms doubling to 1 s
 
 
@@ -79,7 +79,7 @@ class Dial:
         if len(self.endpoints) < 2 or (self.up and self.met):
             return False
         wait_s = silent_after_s if self.up else TRY_S
-        return now_s - self.tried_s >= wait_s * (1 << min(self.moves // len(self.endpoints), MOST_DOUBLINGS))
+        return now_s - self.tried_s >= wait_s * (1 << min(self.moves // len(self.endpoints), MAX_DOUBLINGS))
 
     def move(self, now_s: float) -> None:
         """Dial the next endpoint."""
@@ -94,7 +94,7 @@ class Dial:
         self.mistakes += 1
         self.move(now_s)
 
-    def turned_away(self) -> bool:
+    def record_refusal(self) -> bool:
         """An attempt was refused. True if another endpoint is to be dialled now."""
         self.up = False
         self.refusals = max(self.refusals + 1, len(self.endpoints) if self.proven else 0)

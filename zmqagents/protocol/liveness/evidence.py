@@ -17,7 +17,7 @@ or more. A frozen or cut-off node is thus declared dead in under 5 s: up to 1.5 
 NEVER_UP_AFTER_S = 5.0
 """How long the first connection may take: a process that has just been started may open its sockets late."""
 
-DESERTED_AFTER_S = 1.0
+DISCONNECTED_AFTER_S = 1.0
 """How long a node that nobody can dial may be without its own connection to us; a live one redials at once.
 Such a node is thus declared dead in under 5 s: about 2 s until the TTL of its last PING, or TCP, ends the connection,
 up to 1.0 s until the next PING reveals that, these 1.0 s, up to 0.25 s until the next check, and 0.4 s for the indirect

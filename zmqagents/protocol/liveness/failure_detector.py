@@ -15,14 +15,14 @@ from typing import Protocol
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.dial import Dial
 from zmqagents.protocol.liveness.evidence import (
-    DESERTED_AFTER_S,
+    DISCONNECTED_AFTER_S,
     HEARD_WITHIN_S,
     LATE_READ_S,
     is_out_of_reach,
     lost_since_s,
 )
-from zmqagents.protocol.liveness.seeking import Seeking
-from zmqagents.protocol.liveness.suspicion import ANSWER_WITHIN_S, POLL_S, Suspicions
+from zmqagents.protocol.liveness.seeking import ReverseDialler
+from zmqagents.protocol.liveness.suspicion import POLL_S, RESPOND_WITHIN_S, Suspicions
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId
@@ -38,7 +38,7 @@ VERIFY_EVERY_S = 2.0  # a call on a link that only the peer has reset ends soone
 _NO_PING = 0  # token of a PING that only tests a connection; those of a link start at 1
 
 
-class Standing(Enum):
+class MemberState(Enum):
     """The state of a member, as seen from this node."""
 
     UP = "up"
@@ -74,14 +74,14 @@ class FailureDetector:
         self._state = state
         self._dials = dials
         self.suspicions = Suspicions(state, self, dials.reach, declare_dead)
-        self.seeking = Seeking(state, self.suspicions.helpers, dials.reach)
+        self.seeking = ReverseDialler(state, self.suspicions.helpers, dials.reach)
         self._check_at_s: float | None = None
         self._checked_s = 0.0
         self._awake_at_s: float | None = None
         """After a suspension: when the messages that waited meanwhile have been read; else None."""
         self._woke_s = -math.inf
         """When this process last resumed after a suspension."""
-        self._bury = declare_dead
+        self._declare_dead = declare_dead
         self._pinged: dict[NodeId, bool] = {}
         """Members to check again in a moment, when a PING has shown whether their own connection is up. True if others
         report the member dead."""
@@ -119,7 +119,7 @@ class FailureDetector:
             return accepted
         if not dials:
             return None
-        tried = any(dial.refused for dial in dials) or now_s - lost_since_s(dials) >= ANSWER_WITHIN_S
+        tried = any(dial.refused for dial in dials) or now_s - lost_since_s(dials) >= RESPOND_WITHIN_S
         return False if tried else None
 
     def doubts_death(self, node_id: NodeId, now_s: float) -> bool:
@@ -161,19 +161,19 @@ class FailureDetector:
         peer.accepted = False
         peer.liveness.pinged_s = -math.inf
 
-    def standing(self, node_id: NodeId, now_s: float) -> Standing:
+    def standing(self, node_id: NodeId, now_s: float) -> MemberState:
         """The member's state, for display."""
         peer = self._state.peers.get(node_id)
         if peer is not None and peer.unreachable:
-            return Standing.UNREACHABLE
+            return MemberState.UNREACHABLE
         if node_id in self.suspicions:
-            return Standing.SUSPECTED
+            return MemberState.SUSPECTED
         dials = self._dials.dials_to(node_id)
         if not any(dial.up for dial in dials) and not (peer is not None and peer.accepted):
-            return Standing.KNOWN
+            return MemberState.KNOWN
         since_s = max([dial.since_s for dial in dials] + ([peer.heard_s] if peer is not None else []))
         silent = now_s - since_s >= BUSY_AFTER_BEATS * self._state.limits.heartbeat_s
-        return Standing.BUSY if silent and self._dials.listens_to(node_id) else Standing.UP
+        return MemberState.BUSY if silent and self._dials.listens_to(node_id) else MemberState.UP
 
     # -- time --------------------------------------------------------------------------------------------------
 
@@ -198,7 +198,7 @@ class FailureDetector:
             pinged, self._pinged = self._pinged, {}
             for node_id, reported_dead in pinged.items():
                 if reported_dead and not self.doubts_death(node_id, now_s):
-                    self._bury(node_id, now_s)
+                    self._declare_dead(node_id, now_s)
                 else:
                     self.check(node_id, now_s)
         due = self._check_at_s is None or self._check_at_s <= now_s
@@ -253,7 +253,9 @@ class FailureDetector:
 
     def _check_accepted(self, peer: Peer, record: Record, now_s: float) -> None:
         """Test the own connection of a peer that can't be dialled, as nothing else shows whether it is alive."""
-        if peer.dialled_up or peer.spared:  # a redundant connection is closed only while that to the PUB is up
+        if (
+            peer.dialled_up or peer.closed_redundant
+        ):  # a redundant connection is closed only while that to the PUB is up
             peer.liveness.accepted_lost_s = None
             return
         if not peer.accepted and peer.liveness.accepted_lost_s is None:
@@ -275,4 +277,4 @@ def _has_disconnected(peer: Peer, dials: list[Dial], now_s: float) -> bool:
     accepted_lost_s = peer.liveness.accepted_lost_s
     if peer.accepted or accepted_lost_s is None or not dials or any(dial.complete for dial in dials):
         return False
-    return now_s - accepted_lost_s >= DESERTED_AFTER_S and peer.heard_s <= accepted_lost_s + LATE_READ_S
+    return now_s - accepted_lost_s >= DISCONNECTED_AFTER_S and peer.heard_s <= accepted_lost_s + LATE_READ_S

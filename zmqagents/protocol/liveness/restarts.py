@@ -24,7 +24,7 @@ class Restarts:
 
     def __init__(self, state: NodeState, declare_dead: Callable[[NodeId, float], None]) -> None:
         self._state = state
-        self._bury = declare_dead
+        self._declare_dead = declare_dead
         self._incarnations: dict[str, dict[NodeId, Record]] = {}
         self._superseded: OrderedDict[tuple[NodeId, NodeId], None] = OrderedDict()
 
@@ -45,7 +45,7 @@ class Restarts:
         for record in older:
             self._state.effects.append(Superseded(record.node_id, new.node_id, new.instance_id))
             if record is not own:
-                self._bury(record.node_id, now_s)
+                self._declare_dead(record.node_id, now_s)
 
     def _drop(self, record: Record) -> None:
         incarnations = self._incarnations.get(record.instance_id, {})

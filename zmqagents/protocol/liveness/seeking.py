@@ -24,7 +24,7 @@ AGAIN_S = 1.0  # then the wait doubles
 LAST_S = 16.0
 
 
-class Seeking:
+class ReverseDialler:
     """Sends and forwards SEEK for one node."""
 
     def __init__(

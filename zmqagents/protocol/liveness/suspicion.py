@@ -22,14 +22,14 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId
 
 HELPERS = 3  # SWIM's k: that three nodes all fail to reach a live one is rare, and probes stay few
-PROBE_WAIT_S = 0.4  # for a response: the helper takes up to ANSWER_WITHIN_S, the rest is a round trip on a LAN
-ANSWER_WITHIN_S = 0.3
+PROBE_WAIT_S = 0.4  # for a response: the helper takes up to RESPOND_WITHIN_S, the rest is a round trip on a LAN
+RESPOND_WITHIN_S = 0.3
 POLL_S = 0.05  # how often pending probes are checked
 QUICK_ROUNDS = 3  # a helper that has not noticed a death yet vouches for the dead member, so ask again soon
 QUICK_S = 0.2
 SLOW_S = 1.0  # then the wait doubles
 SLOWEST_S = 8.0
-MAX_QUESTIONS = 256  # further probes get an immediate response, from the evidence at hand
+MAX_PENDING_PROBES = 256  # further probes get an immediate response, from the evidence at hand
 HELPER_HEARD_S = 3.0  # three heartbeats: a helper that was heard so recently is likely to respond
 _NO_TIME_S = float("inf")
 
@@ -88,7 +88,7 @@ class Suspicions:
         self._state = state
         self._evidence = evidence
         self._reach = reach
-        self._bury = declare_dead
+        self._declare_dead = declare_dead
         self._suspects: dict[NodeId, _Suspicion] = {}
         self._questions: list[_PendingProbe] = []
         self._token = int.from_bytes(state.node_id[-2:], "big")  # so that not every node asks the same three
@@ -123,7 +123,7 @@ class Suspicions:
             return
         suspicion.unanswered.discard(peer.node_id)
         if not suspicion.unanswered:
-            self._bury(frame.node, now_s)
+            self._declare_dead(frame.node, now_s)
 
     def tick(self, now_s: float) -> None:
         """Send the probes and responses that are due, and end rounds that have timed out."""
@@ -131,7 +131,7 @@ class Suspicions:
             if self._state.membership.get(node_id) is None or not self._evidence.is_out_of_reach(node_id, now_s):
                 self.forget(node_id)
             elif suspicion.ends_s <= now_s:
-                self._bury(node_id, now_s)
+                self._declare_dead(node_id, now_s)
             elif suspicion.again_s <= now_s:
                 self._start_round(node_id, suspicion, now_s)
             else:
@@ -148,7 +148,7 @@ class Suspicions:
         suspicion.rounds += 1
         helpers = self.helpers(node_id, now_s)
         if not helpers:
-            self._bury(node_id, now_s)
+            self._declare_dead(node_id, now_s)
             return
         suspicion.unanswered = {helper.node_id for helper in helpers}
         suspicion.unasked = set(suspicion.unanswered)
@@ -205,10 +205,10 @@ class Suspicions:
     # -- responding --------------------------------------------------------------------------------------------
 
     def asked(self, peer: Peer, frame: f.Probe, now_s: float) -> None:
-        """Respond to a PROBE, at once or, if the connection has to be tested, within ANSWER_WITHIN_S."""
+        """Respond to a PROBE, at once or, if the connection has to be tested, within RESPOND_WITHIN_S."""
         connected = self._is_connected(frame.node, now_s)
-        if connected is None and len(self._questions) < MAX_QUESTIONS:
-            self._questions.append(_PendingProbe(peer.node_id, frame.token, frame.node, now_s + ANSWER_WITHIN_S))
+        if connected is None and len(self._questions) < MAX_PENDING_PROBES:
+            self._questions.append(_PendingProbe(peer.node_id, frame.token, frame.node, now_s + RESPOND_WITHIN_S))
             self._state.wake_by(now_s + POLL_S)
         else:
             self._state.control(peer, f.Probed(frame.token, frame.node, bool(connected)))

@@ -27,7 +27,15 @@ from typing import Any
 from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol.relay.reconnections import Reconnections
 from zmqagents.protocol.relay.rosters import AttachedNode, RosterPublisher
-from zmqagents.protocol.relay.state import Attached, Detached, News, Refused, RelayCounters, RelayLimits, Stray
+from zmqagents.protocol.relay.state import (
+    Attached,
+    Detached,
+    Refused,
+    RelayCounters,
+    RelayEvent,
+    RelayLimits,
+    RuleViolated,
+)
 from zmqagents.protocol.relay.subscribers import Listeners
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, MAX_HEADER_BYTES, decode_envelope
@@ -77,7 +85,7 @@ class Relay:
         self._sends = self._rosters.sends
         self._returns = Reconnections()
         self._listeners = Listeners(max_each=self.limits.max_listened, max_total=self.limits.max_listened_in_all)
-        self._events: deque[News] = deque(maxlen=_MAX_EVENTS)
+        self._events: deque[RelayEvent] = deque(maxlen=_MAX_EVENTS)
         self._notified: dict[NodeId, float] = {}  # when each sender was last notified that it is not attached
         self._on_control: dict[type[Any], Callable[[NodeId, Any], None]] = {
             f.Attach: self._attach,
@@ -178,7 +186,7 @@ class Relay:
         self._sends = self._rosters.sends = []
         return sends
 
-    def take_news(self) -> list[News]:
+    def take_events(self) -> list[RelayEvent]:
         """Events since the last call; only the latest 1,024 if there were more."""
         events = list(self._events)
         self._events.clear()
@@ -316,7 +324,7 @@ class Relay:
             excess = self._listeners.add(sender, frame.nodes)
         if excess:
             self.counters.dropped["listens"] += excess
-            self._events.append(Stray(sender, f"it wants the gossip of {excess:,} nodes beyond the capacity"))
+            self._events.append(RuleViolated(sender, f"it wants the gossip of {excess:,} nodes beyond the capacity"))
 
     def _ping(self, sender: NodeId, frame: f.Ping) -> None:
         self._send_control(sender, [f.Pong(frame.token)])
@@ -325,8 +333,8 @@ class Relay:
         self._detach(sender, f"it said BYE {frame.code}: {frame.text:.200}" if frame.code else "it left")
 
     def _reject(self, sender: NodeId, text: str) -> None:
-        self.counters.strays += 1
-        self._events.append(Stray(sender, text))
+        self.counters.invalid_messages += 1
+        self._events.append(RuleViolated(sender, text))
 
     def _send_control(self, node_id: NodeId, frames: list[f.Frame]) -> None:
         if len(self._sends) < self.limits.max_sends or node_id in self._nodes:

@@ -16,13 +16,13 @@ from zmqagents.protocol.wire.ids import NodeId
 COALESCE_S = 0.1
 """Roster changes within this time are sent together, so that a cluster that starts at once costs few messages."""
 
-KEEP_S = 1.0
+KEEP_ALIVE_S = 1.0
 """The keep-alive interval: every attached node is sent something at least so often, to test its connection."""
 
 PROBE_AGAIN_S = 0.1
 """The delay of a second probe: the end of a connection is reported before the socket itself has noticed it."""
 
-SWEEP_S = KEEP_S / 4
+SWEEP_S = KEEP_ALIVE_S / 4
 """How often to scan for nodes that are due for a keep-alive."""
 
 _DESTINATION = slice(22, 38)  # in a header
@@ -94,7 +94,7 @@ class RosterPublisher:
             self._probes_s = [at_s for at_s in self._probes_s if at_s > now_s]
             self._keep_alive(now_s, now_s)
         elif self._sweep_s <= now_s:
-            self._keep_alive(now_s - KEEP_S + SWEEP_S, now_s)
+            self._keep_alive(now_s - KEEP_ALIVE_S + SWEEP_S, now_s)
 
     @property
     def wake_s(self) -> float:

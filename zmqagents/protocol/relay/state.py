@@ -35,7 +35,7 @@ class RelayCounters:
     relayed_bytes: int = 0
     attached: int = 0
     """Successful ATTACHes by nodes that were not attached yet."""
-    strays: int = 0
+    invalid_messages: int = 0
     """Messages that broke a rule."""
     refused: Counter[str] = field(default_factory=Counter)
     """Refused ATTACHes, by the name of the error code."""
@@ -64,11 +64,11 @@ class Refused(NamedTuple):
     text: str
 
 
-class Stray(NamedTuple):
+class RuleViolated(NamedTuple):
     """A peer broke a rule."""
 
     node_id: NodeId
     text: str
 
 
-News: TypeAlias = Attached | Detached | Refused | Stray
+RelayEvent: TypeAlias = Attached | Detached | Refused | RuleViolated

@@ -31,7 +31,7 @@ DEFAULT_MAX_PAYLOAD_BYTES = 128 << 20
 GOSSIP_PREFIX = b"zmqagents/1"
 
 
-class Heartbeat(f.Wired, frozen=True, tag=1):
+class Heartbeat(f.WireStruct, frozen=True, tag=1):
     """Gossip kind 1: the sender's version and load, and the digest of its table."""
 
     source: f.Node
@@ -41,7 +41,7 @@ class Heartbeat(f.Wired, frozen=True, tag=1):
     load: f.Uint
 
 
-class _Deaths(f.Wired, frozen=True, tag=2):
+class _Deaths(f.WireStruct, frozen=True, tag=2):
     """The body of a DELTA."""
 
     source: f.Node
@@ -63,7 +63,7 @@ class _AnyFrame(msgspec.Struct, array_like=True):
     kind: int
 
 
-class _EnvelopeKind(f.Wired, frozen=True, tag=f.LAYOUT):
+class _EnvelopeKind(f.WireStruct, frozen=True, tag=f.LAYOUT):
     """An envelope with one frame, of which only the kind is decoded."""
 
     source: f.Node
@@ -251,7 +251,7 @@ def decode_gossip(parts: Sequence[f.Part]) -> Gossip:
 
 
 def pack_records(records: Sequence[bytes]) -> bytes:
-    """Pack encoded records into one payload part."""
+    """SaveForMigration encoded records into one payload part."""
     return _write(records)
 
 

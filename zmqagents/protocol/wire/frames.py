@@ -115,18 +115,18 @@ class Operation(IntEnum):
     UNSUBSCRIBE = 41
 
 
-class Wired(Struct, frozen=True, array_like=True, gc=False):
+class WireStruct(Struct, frozen=True, array_like=True, gc=False):
     """Encoded as an array of tag and fields; fields that a later version appends are ignored.
 
     Instances can't be part of a reference cycle, hence ``gc=False``.
     """
 
 
-class ControlFrame(Wired, frozen=True):
+class ControlFrame(WireStruct, frozen=True):
     """A frame without a sequence number."""
 
 
-class DataFrame(Wired, frozen=True):
+class DataFrame(WireStruct, frozen=True):
     """A frame that the link delivers once and in order."""
 
 
@@ -468,7 +468,7 @@ else:
     Frames = Annotated[list[reduce(or_, KINDS)], Meta(max_length=MAX_FRAMES)]
 
 
-class Envelope(Wired, frozen=True, tag=LAYOUT):
+class Envelope(WireStruct, frozen=True, tag=LAYOUT):
     """One decoded multipart message (SPEC.md section 3). ``first`` is 0 for control frames."""
 
     source: Node

@@ -50,7 +50,7 @@ class SubscriptionKind(IntEnum):
 
 IN_MEMORY = "memory"
 LINEAGE = "lineage"  # it passes on the lineage of calls, and reports its waits (SPEC.md section 8.2)
-ANSWERS_IN_PARTS = "parts"
+STREAMS_RESPONSES = "parts"
 CHUNKED_STATES = "chunked-states"
 RUNS_JOBS = "jobs"
 CAUSALITY = "causality"
@@ -157,7 +157,7 @@ class Record(Struct, frozen=True, array_like=True):
     guest: Uint = 0
     """Not 0 for a process that only inspects the cluster, such as the command line."""
     features: frozenset[str] = frozenset()
-    """What the node can do beyond the first version of the protocol, such as ANSWERS_IN_PARTS."""
+    """What the node can do beyond the first version of the protocol, such as STREAMS_RESPONSES."""
     censuses: Mapping[AgentType, CensusReport] = {}
 
     def __post_init__(self) -> None:

@@ -25,11 +25,11 @@ from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
 from zmqagents.errors import CallTimeoutError, RuntimeNotStartedError, SerializationError
 from zmqagents.protocol.causality.ancestry import DETACHED
-from zmqagents.protocol.effects import Fate
+from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.link.calls import NESTED, SMALL, Window, window_of
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, CallId, ChainId, NodeId, agent_type_of, short
-from zmqagents.protocol.wire.records import ANSWERS_IN_PARTS, Record
+from zmqagents.protocol.wire.records import STREAMS_RESPONSES, Record
 from zmqagents.runtime.calls.routes import Clues, Route
 from zmqagents.runtime.calls.streaming import LocalPartSender, PartQueue, StreamedResponse
 from zmqagents.runtime.context import RunningHandler, current_chain, set_deadline
@@ -102,7 +102,7 @@ class OperationCall:
     token: ClassVar[None] = None
 
 
-Outcome: TypeAlias = f.Reply | f.Error | Fate
+Outcome: TypeAlias = f.Reply | f.Error | CallFailure
 
 
 class RpcClient:
@@ -217,7 +217,7 @@ class RpcClient:
             record = self._node.membership.get(node_id)
             if record is not None:
                 return record
-            route.should_retry(node_id, Fate.UNDELIVERABLE)
+            route.should_retry(node_id, CallFailure.UNDELIVERABLE)
         return None
 
     def _may_run_twice(self, record: Record, call: Call) -> bool:
@@ -356,7 +356,7 @@ class RpcClient:
         return answer
 
     def _begin_in_parts(self, record: Record, call: Call, inbox: PartQueue) -> StreamedResponse:
-        if ANSWERS_IN_PARTS not in record.features:
+        if STREAMS_RESPONSES not in record.features:
             text = "It can't stream responses: update zmqagents there, or use send_message."
             raise undeliverable(text, call.key, _label(record))
         return StreamedResponse(inbox, self._driver, partial(self._read_reply, peer=record, asked=call.message))
@@ -365,7 +365,7 @@ class RpcClient:
         """Send a call once its receiver has room, if that is before its deadline."""
         self.queues.wait(node_id, self._kinds[call.window], call, answer)
         if call.deadline_s is not None:
-            timer = asyncio.get_running_loop().call_at(call.deadline_s, _end, answer, Fate.DEADLINE)
+            timer = asyncio.get_running_loop().call_at(call.deadline_s, _end, answer, CallFailure.DEADLINE)
             answer.add_done_callback(lambda _: timer.cancel())
 
     def _give_up(self, call: Call | OperationCall) -> None:
@@ -390,7 +390,7 @@ class RpcClient:
             if self._node.call(node_id, frame, answer, call.deadline_s, self._driver.now_s, in_parts=in_parts):
                 self._driver.message_queued(urgent=True)
                 return
-        answer.set_result(Fate.UNDELIVERABLE)
+        answer.set_result(CallFailure.UNDELIVERABLE)
 
     def _read_reply(self, reply: f.Reply | f.AnswerPart, peer: Record, asked: Any) -> Any:
         """Decode the answer to ``asked``. Only who has sent an UnknownPayload may get one back."""
@@ -402,7 +402,7 @@ class RpcClient:
             )
         return message
 
-    def failure(self, outcome: f.Error | Fate, key: AgentKey, peer: Record) -> BaseException:
+    def failure(self, outcome: f.Error | CallFailure, key: AgentKey, peer: Record) -> BaseException:
         """The exception for a call that ``peer`` did not respond to with a result."""
         label = _label(peer)
         if isinstance(outcome, f.Error):
@@ -412,9 +412,9 @@ class RpcClient:
             elif isinstance(error, UndeliverableException):  # raised by an older host, a factory or an intervention
                 vars(error).setdefault("executed", None)
             return error
-        if outcome is Fate.DEADLINE:
+        if outcome is CallFailure.DEADLINE:
             return CallTimeoutError(f"{key} on {label} did not respond before the call's deadline", peer=label)
-        if outcome is Fate.UNDELIVERABLE:
+        if outcome is CallFailure.UNDELIVERABLE:
             return undeliverable("It went away.", key, label)
         return peer_lost(key, label)
 
@@ -424,13 +424,13 @@ def _label(record: Record) -> str:
     return f"{record.instance_id} ({short(record.node_id)})" if record.instance_id else short(record.node_id)
 
 
-def _is_unknown(outcome: f.Error | Fate) -> bool:
+def _is_unknown(outcome: f.Error | CallFailure) -> bool:
     """Whether the handler may have been in vain: its process was lost, or stopped it, or could not keep its state."""
     if isinstance(outcome, f.Error):
         return outcome.code == f.ErrorCode.CANCELLED or outcome.exception == NOT_KEPT
-    return outcome is Fate.PEER_LOST
+    return outcome is CallFailure.PEER_LOST
 
 
-def _end(future: asyncio.Future[Any], outcome: Fate) -> None:
+def _end(future: asyncio.Future[Any], outcome: CallFailure) -> None:
     if not future.done():
         future.set_result(outcome)

@@ -13,7 +13,7 @@ from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
 from zmqagents.errors import CallTimeoutError, PolicyConflictError, RuntimeNotStartedError
 from zmqagents.protocol.agents.call_route import CallRoute, End
-from zmqagents.protocol.effects import Fate
+from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.members.directory import PolicyConflict
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId, agent_type_of
@@ -108,7 +108,7 @@ class Route:
         if self._token is not None and self._token.is_cancelled():
             raise asyncio.CancelledError
 
-    def should_retry(self, node_id: NodeId, outcome: f.Reply | f.Error | Fate) -> bool:
+    def should_retry(self, node_id: NodeId, outcome: f.Reply | f.Error | CallFailure) -> bool:
         """Whether the call has certainly not run, and should be sent again. ``next`` says where."""
         return self._route.should_retry(node_id, outcome, self._driver.now_s)
 

@@ -17,7 +17,7 @@ from zmqagents._tasks import raise_if_interrupted
 from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
 from zmqagents.errors import SerializationError
-from zmqagents.protocol.effects import Fate
+from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.link.events import Receipt
 from zmqagents.protocol.members.membership import Change, MemberChange
 from zmqagents.protocol.wire import frames as f
@@ -118,7 +118,7 @@ class RpcServer:
         else:
             self._operate(peer, frame)  # type: ignore[arg-type]  # it is an f.Agent
 
-    def on_call_ended(self, token: Any, peer: NodeId, outcome: f.Reply | f.Error | Fate) -> None:
+    def on_call_ended(self, token: Any, peer: NodeId, outcome: f.Reply | f.Error | CallFailure) -> None:
         """See Application. ``token`` is the future that the caller awaits."""
         del peer
         if not token.done():
@@ -281,7 +281,7 @@ class RpcServer:
         return self._exceptions.encode(call_id, f.ErrorCode.RAISED, error, limit)
 
     def _answer(self, peer: NodeId, frame: f.Reply | f.Error) -> None:
-        self._node.answer(peer, frame)
+        self._node.respond(peer, frame)
         self._driver.message_queued(urgent=True)
 
     def _cancel(self, peer: NodeId, frame: f.Cancel) -> None:

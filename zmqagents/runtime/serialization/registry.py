@@ -36,7 +36,7 @@ from pydantic_core import to_json
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents._text import check_text
 from zmqagents.errors import SerializationError
-from zmqagents.protocol.link.pieces import Dividable, Gathering, in_memory
+from zmqagents.protocol.link.fragments import Fragmentable, PayloadBuffer, in_memory
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.frames import MessagePayload, Part
 from zmqagents.runtime.autogen_compat import extra_handled_types
@@ -207,7 +207,7 @@ class PayloadRegistry:
         name, content_type, payload = self.encode(message, {})
         return name, simplified(content_type, bytes(payload))[1]
 
-    def gather(self, frame: Dividable, size_bytes: int) -> Gathering:
+    def gather(self, frame: Fragmentable, size_bytes: int) -> PayloadBuffer:
         """Returns an assembler for a payload that arrives in fragments. ``decode`` accepts its result."""
         if (
             not isinstance(frame, f.Agent)

@@ -10,7 +10,7 @@ from tests.unit.protocol.agents.wiring import Site, Wiring, key_that_goes, keys_
 from tests.unit.protocol.builders import request
 from zmqagents.protocol.agents.activations import ActivationState
 from zmqagents.protocol.agents.arrivals import HOLD
-from zmqagents.protocol.effects import Fate
+from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.records import Phase
 
@@ -18,7 +18,7 @@ from zmqagents.protocol.wire.records import Phase
 class Answers(list[Any]):
     """The token of a call made by hand: takes its outcome."""
 
-    def ended(self, peer: bytes, outcome: f.Reply | f.Error | Fate) -> None:
+    def ended(self, peer: bytes, outcome: f.Reply | f.Error | CallFailure) -> None:
         self.append(outcome)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.protocol.agents.wiring import Site, Wiring, keys_at, node_id
 from zmqagents.protocol.agents.call_route import MAX_HOPS, RETRY_S, CallRoute, End, Step, Wait
-from zmqagents.protocol.effects import Fate
+from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 
 PATIENCE_S = 5.0
@@ -43,10 +43,10 @@ def test_call_follows_a_redirection(wiring: Wiring, caller: Site) -> None:
 
 
 @pytest.mark.parametrize(
-    "answer", [moved_to(2), moved_to(9), Error(1, ErrorCode.MOVED, "", "", b"?"), Fate.UNDELIVERABLE]
+    "answer", [moved_to(2), moved_to(9), Error(1, ErrorCode.MOVED, "", "", b"?"), CallFailure.UNDELIVERABLE]
 )
 def test_call_looks_up_the_agent_again_when_a_node_names_itself_or_nobody(
-    wiring: Wiring, caller: Site, answer: Error | Fate
+    wiring: Wiring, caller: Site, answer: Error | CallFailure
 ) -> None:
     [key] = keys_at(wiring.sites[node_id(1)])
     caller.node.agents.locations.learn(key, node_id(2))
@@ -91,7 +91,7 @@ def test_wait_for_a_host_excludes_time_spent_awaiting_responses(caller: Site) ->
 def test_call_keeps_waiting_for_a_connected_peer_whose_record_is_missing(
     caller: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(caller.node.agents, "has_strangers", lambda: True)
+    monkeypatch.setattr(caller.node.agents, "has_unidentified_peers", lambda: True)
     way = way_from(caller, "clerk/a")
     assert way.next(0.0) == Wait(PATIENCE_S)
     assert way.next(PATIENCE_S) == Wait(PATIENCE_S + RETRY_S)

@@ -172,7 +172,7 @@ class TestLeaving:
         one.become(Phase.LEAVING)
         queued = caller.call(key, "queued")
         wiring.settle()
-        one.node.answer(
+        one.node.respond(
             caller.node_id, f.Error(one.running.pop().frame.call_id, f.ErrorCode.UNDELIVERABLE, "", "", b"")
         )
         wiring.pass_time(20 * PATIENCE_S)

@@ -58,7 +58,7 @@ def test_caller_ends_the_link_with_a_node_that_ignores_its_credit(scene: Scene) 
         scene.send()
     for parts in scene.host.node.transmit(scene.wiring.now_s):
         scene.caller.node.receive(scene.host.node_id, parts[1], scene.wiring.now_s)
-    strays = [effect.code for effect in scene.caller.node.take_effects() if isinstance(effect, e.Strayed)]
+    strays = [effect.code for effect in scene.caller.node.take_effects() if isinstance(effect, e.MessageRejected)]
     assert strays == [WireCode.TOO_LARGE]
 
 

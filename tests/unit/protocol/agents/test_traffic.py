@@ -42,7 +42,7 @@ def test_call_ends_once_with_its_response(pair: tuple[Wiring, Site, Site]) -> No
     [running] = host.running
     assert running.frame is not None
     host.finish("worker/a")
-    host.node.answer(caller.node_id, reply(call.sent_as, "again"))
+    host.node.respond(caller.node_id, reply(call.sent_as, "again"))
     wiring.settle()
     assert call.outcomes == ["1:x"]
 

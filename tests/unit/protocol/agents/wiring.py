@@ -100,10 +100,10 @@ class Call:
         )
         self.sent_as = frame.call_id
         if not node.call(target, frame, self, self.deadline_s, now_s, in_parts=self.in_parts):
-            self._way.should_retry(target, e.Fate.UNDELIVERABLE, now_s)
+            self._way.should_retry(target, e.CallFailure.UNDELIVERABLE, now_s)
             self.pauses = True
 
-    def ended(self, peer: NodeId, outcome: f.Reply | f.Error | e.Fate) -> None:
+    def ended(self, peer: NodeId, outcome: f.Reply | f.Error | e.CallFailure) -> None:
         """It was answered, or lost."""
         if self._way.should_retry(peer, outcome, self.site.wiring.now_s):
             self.go()
@@ -163,7 +163,7 @@ class Site:
         self.cancelled: list[int] = []
         self.packing: list[AgentKey] = []
         self.calls: list[Call] = []
-        self.silences: list[e.HostsSilent] = []
+        self.silences: list[e.CensusDelayed] = []
 
     # -- what a test asks of it ----------------------------------------------------------------------------------
 
@@ -274,7 +274,7 @@ class Site:
             self.node.event_done(running.peer, running.receipt, running.key)
         elif running.frame is not None:
             text = f"{self.name}:{bytes(running.frame.payload).decode()}"
-            self.node.answer(running.peer, f.Reply(running.frame.call_id, "Text", "text", text.encode()))
+            self.node.respond(running.peer, f.Reply(running.frame.call_id, "Text", "text", text.encode()))
 
     def _incoming(self, peer: NodeId, receipt: Receipt | None, frame: f.Request | f.Event | f.Agent | f.Cancel) -> None:
         if isinstance(frame, f.Cancel):
@@ -285,7 +285,7 @@ class Site:
         elif isinstance(frame, f.Agent) and frame.operation == f.Operation.ADOPT:
             self._adopt(peer, frame)
         elif frame.timeout_ms == 0:
-            self.node.answer(peer, f.Error(frame.call_id, f.ErrorCode.DEADLINE, "", "", b""))
+            self.node.respond(peer, f.Error(frame.call_id, f.ErrorCode.DEADLINE, "", "", b""))
         else:
             self.begin(Running(frame.agent, peer, receipt, frame, None), bytes(frame.payload).decode())
 
@@ -295,11 +295,11 @@ class Site:
             return
         self.agents.pop(frame.agent, None)
         if frame.agent in self.refusing:
-            self.node.answer(peer, f.Error(frame.call_id, f.ErrorCode.RAISED, "ValueError", "no such state", b""))
+            self.node.respond(peer, f.Error(frame.call_id, f.ErrorCode.RAISED, "ValueError", "no such state", b""))
             return
         if frame.payload:
             self.agents[frame.agent] = Agent(json.loads(frame.payload))
-        self.node.answer(peer, f.Reply(frame.call_id, "", "", b""))
+        self.node.respond(peer, f.Reply(frame.call_id, "", "", b""))
 
     def work(self) -> None:
         """Do what the node asks for, and hand what it sends to the wires."""
@@ -316,18 +316,18 @@ class Site:
             self._incoming(effect.peer, effect.receipt, effect.frame)
         elif isinstance(effect, e.CallEnded):
             effect.token.ended(effect.peer, effect.outcome)
-        elif isinstance(effect, e.PartCame):
+        elif isinstance(effect, e.PartReceived):
             effect.token.parts.append(effect.frame)
-        elif isinstance(effect, e.EventDead):
+        elif isinstance(effect, e.EventDeadLettered):
             self.dead.append((effect.event.message_id, effect.reason))
-        elif isinstance(effect, e.Pack):
+        elif isinstance(effect, e.SaveForMigration):
             self.packing.append(effect.agent)
             if effect.agent not in self.stuck_packing:
                 self.pack(effect.agent)
         elif isinstance(effect, e.Evicted):
             self.agents.pop(effect.agent, None)
             self.evicted.append(effect)
-        elif isinstance(effect, e.HostsSilent):
+        elif isinstance(effect, e.CensusDelayed):
             self.silences.append(effect)
         elif isinstance(effect, e.Publish):
             self.wiring.gossip(self.node_id, effect.parts)
@@ -475,7 +475,7 @@ class Wiring:
         peer = one.node._state.peers.get(other.node_id)
         if peer is not None:
             peer.accepted = False
-        one.node._bury(other.node_id, self.now_s)
+        one.node._declare_dead(other.node_id, self.now_s)
         one.work()
 
     def kill(self, site: Site) -> None:

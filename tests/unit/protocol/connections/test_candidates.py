@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.protocol.builders import make_record, node_id
 from zmqagents.protocol.connections.candidates import RULES, SOON_S, Reason
-from zmqagents.protocol.connections.dialling import Dialling
+from zmqagents.protocol.connections.dialling import ConnectionManager
 from zmqagents.protocol.connections.greeting import Greeter
 from zmqagents.protocol.connections.seeds import MAX_SEEDS
 from zmqagents.protocol.effects import ClosePath, OpenPath
@@ -25,7 +25,7 @@ class Bench:
     def __init__(self) -> None:
         self.now_s = 100.0
         self.state = NodeState(make_record("own", endpoints=("own",)), NodeLimits(), self.now_s)
-        self.dialling = Dialling(self.state, Greeter(self.state))
+        self.dialling = ConnectionManager(self.state, Greeter(self.state))
         self.candidates = self.dialling.candidates
         self.open: dict[int, str] = {}
 
@@ -164,7 +164,7 @@ class TestTheDead:
         assert bench.wait(TOMBSTONE_LIFE_S - 1) == ["x"]
         bench.state.membership.expire(bench.now_s + 1)
         assert [bench.wait(seconds) for seconds in (1, 16, 5, 16)] == [[], ["x"], [], ["x"]]
-        bench.dialling.data.get(bench.path()).dial.turned_away()
+        bench.dialling.data.get(bench.path()).dial.record_refusal()
         bench.refuse()
         assert not any(bench.wait(1) for _ in range(60))
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.protocol.builders import make_record, node_id
 from zmqagents.protocol.connections.data_connections import MISTAKEN_RETRY_S
-from zmqagents.protocol.connections.dialling import Dialling
+from zmqagents.protocol.connections.dialling import ConnectionManager
 from zmqagents.protocol.connections.gossip_connections import SILENT_BEATS
 from zmqagents.protocol.connections.greeting import Greeter
 from zmqagents.protocol.connections.lost import LostConnections
@@ -27,7 +27,7 @@ class Bench:
         self.state = NodeState(make_record("own", endpoints=own), NodeLimits(), self.now_s)
         self.buried: list[NodeId] = []
         greeter = Greeter(self.state)
-        self.dialling = Dialling(self.state, greeter)
+        self.dialling = ConnectionManager(self.state, greeter)
         self.lost = LostConnections(
             self.state, greeter, self.dialling, lambda node_id, _now_s: self.buried.append(node_id)
         )

@@ -11,8 +11,8 @@ from zmqagents.protocol.connections.forwarders import (
     ASK_AGAIN_S,
     ASK_LATER_S,
     MAX_FORWARDERS,
+    MAX_GREETED,
     MAX_ROSTER,
-    MEET_SOME,
     SILENT_AFTER_S,
 )
 from zmqagents.protocol.link.link import Status
@@ -87,7 +87,7 @@ class Wire:
         self.said()
 
     def strays(self) -> list[str]:
-        return [effect.text for effect in self.effects if isinstance(effect, e.Strayed)]
+        return [effect.text for effect in self.effects if isinstance(effect, e.MessageRejected)]
 
     @property
     def attached(self) -> bool:
@@ -202,7 +202,7 @@ class TestRoster:
     def test_a_few_are_greeted_in_a_large_cluster_and_newcomers_are_left_to_gossip(self, wire: Wire) -> None:
         wire.up()
         wire.listing(*(node_id(number) for number in range(500)))
-        assert greeted(wire.said()) == MEET_SOME
+        assert greeted(wire.said()) == MAX_GREETED
         wire.change([PEER], [])
         assert greeted(wire.said()) == 0
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tests.unit.protocol.builders import make_record, node_id, request
 from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol.connections.greeting import GREET_AGAIN_MAX_S, GREET_AGAIN_S, Greeter
-from zmqagents.protocol.effects import CallEnded, Fate, PeerRefused
+from zmqagents.protocol.effects import CallEnded, CallFailure, PeerRefused
 from zmqagents.protocol.link.link import Status
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.state import NodeLimits, NodeState
@@ -136,7 +136,7 @@ def test_hello_of_a_newer_session_resets_the_link_first(side: Side) -> None:
     side.state.pending.begin(1, PEER, "token", None)
     side.peer.link.send(request(1))
     assert side.greeter.hello(side.peer, PATH, 2, hello(old_session), NOW_S)
-    assert side.state.effects == [CallEnded("token", PEER, Fate.UNDELIVERABLE)]
+    assert side.state.effects == [CallEnded("token", PEER, CallFailure.UNDELIVERABLE)]
     assert side.peer.link.session > old_session
     assert (side.peer.link.status, side.peer.link.peer_session) == (Status.UP, 2)
 

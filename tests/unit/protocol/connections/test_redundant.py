@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.protocol.builders import make_record, node_id, request
-from zmqagents.protocol.connections.dialling import Dialling
+from zmqagents.protocol.connections.dialling import ConnectionManager
 from zmqagents.protocol.connections.greeting import Greeter
 from zmqagents.protocol.connections.lost import LostConnections
 from zmqagents.protocol.connections.redundant import CALM_S
@@ -28,7 +28,7 @@ class Bench:
         self.now_s = 100.0
         self.state = NodeState(make_record(OWN), NodeLimits(), self.now_s)
         greeter = Greeter(self.state)
-        self.dialling = Dialling(self.state, greeter)
+        self.dialling = ConnectionManager(self.state, greeter)
         self.lost = LostConnections(self.state, greeter, self.dialling, lambda _node_id, _now_s: None)
         record = make_record(other, endpoints=(DATA,), gossip_endpoints=(GOSSIP,))
         self.node_id: NodeId = node_id(other)
@@ -66,7 +66,7 @@ class Bench:
         """Let the pair come to rest, and the dialled connection be closed."""
         self.wait(CALM_S + 0.5)
         self.answer()
-        assert self.peer.spared
+        assert self.peer.closed_redundant
         self.take()
         self.done()
 
@@ -143,7 +143,7 @@ def test_connection_is_kept_unless_it_is_redundant(bench: Bench, lack: str) -> N
     bench.wait(4 * CALM_S)
     bench.answer()
 
-    assert not bench.peer.spared
+    assert not bench.peer.closed_redundant
     assert bench.peer.dialled == bench.dialled
 
 
@@ -198,4 +198,4 @@ def test_idle_member_is_not_redialled_when_rediscovered(bench: Bench) -> None:
     bench.wait(60.0)
 
     assert bench.done() == []
-    assert bench.peer.spared
+    assert bench.peer.closed_redundant

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from tests.unit.protocol.builders import make_record, node_id
 from zmqagents.protocol import effects as e
 from zmqagents.protocol.connections.discovered import UNKNOWN_EVERY_S
-from zmqagents.protocol.gossip.news import DELTA_EVERY_S, GATHER_S
-from zmqagents.protocol.gossip.subscribing import SHED_ABOVE
-from zmqagents.protocol.gossip.sync import ENOUGH_TELL
+from zmqagents.protocol.gossip.deltas import DELTA_EVERY_S, GATHER_S
+from zmqagents.protocol.gossip.subscriptions import SHED_ABOVE
+from zmqagents.protocol.gossip.sync import MIN_SYNCED_PEERS
 from zmqagents.protocol.members.membership import MAX_PUSH_BYTES
 from zmqagents.protocol.members.overlay import FULL_MESH_MAX
 from zmqagents.protocol.node import Node
@@ -183,7 +183,7 @@ class TestRelaying:
         listener.node.receive_gossip(encode_gossip(Delta(SOURCE, [b"\xff", news])), listener.now_s)
         effects = listener.pass_time(1.0)
         assert told(effects) == [news]
-        assert [stray.peer for stray in effects if isinstance(stray, e.Strayed)] == [SOURCE]
+        assert [stray.peer for stray in effects if isinstance(stray, e.MessageRejected)] == [SOURCE]
 
     def test_newcomer_that_greets_is_published(self) -> None:
         for size in (5, LARGE):
@@ -218,7 +218,7 @@ class TestJoining:
         for count, name in enumerate("abc", 1):
             assert not newcomer.node.is_synchronised()
             newcomer.say(name, f.SyncPush(1, True, [], pack_records(table)))
-            assert newcomer.node.is_synchronised() is (count >= ENOUGH_TELL)
+            assert newcomer.node.is_synchronised() is (count >= MIN_SYNCED_PEERS)
 
     def test_member_of_a_large_cluster_does_not_pull_from_a_newcomer(self) -> None:
         member_of_it = Listener(1)
@@ -303,7 +303,7 @@ class TestDeaths:
     def test_death_is_published_by_the_node_that_detects_it(self) -> None:
         judge = Listener(2)
         judge.pass_time(1.0)
-        judge.node._bury(node_id(0), judge.now_s)
+        judge.node._declare_dead(node_id(0), judge.now_s)
         assert [delta.dead for delta in deltas(judge.node.take_effects())] == [[(node_id(0), 1)]]
 
     def test_reported_death_is_not_relayed_in_a_small_cluster(self) -> None:

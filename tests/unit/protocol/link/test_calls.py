@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.protocol.builders import node_id
 from zmqagents.errors import RemoteProtocolError, WireCode
-from zmqagents.protocol.link.calls import SPARE_DEADLINES, CallLimits, PendingCalls, ServedCalls, Window, window_of
+from zmqagents.protocol.link.calls import MAX_STALE_DEADLINES, CallLimits, PendingCalls, ServedCalls, Window, window_of
 
 A, B = node_id("a"), node_id("b")
 LIMITS = CallLimits(window_calls=3, window_bytes=1_000)
@@ -32,12 +32,12 @@ class TestPendingCalls:
         assert ended is not None
         assert ended.token == "call 1"
         assert calls.end(1, A) is None
-        assert (len(calls), calls.late_answers) == (0, 1)
+        assert (len(calls), calls.late_responses) == (0, 1)
 
     def test_response_of_another_peer_is_ignored(self) -> None:
         calls = pending_calls(None)
         assert calls.end(1, B) is None
-        assert (len(calls), calls.late_answers) == (1, 1)
+        assert (len(calls), calls.late_responses) == (1, 1)
 
     def test_abandoned_call_has_no_other_outcome(self) -> None:
         calls = pending_calls(5.0)
@@ -74,11 +74,11 @@ class TestPendingCalls:
 
     def test_ended_calls_leave_no_deadlines_behind(self) -> None:
         calls = pending_calls(1.0)
-        for _ in range(10 * SPARE_DEADLINES):
+        for _ in range(10 * MAX_STALE_DEADLINES):
             call_id = calls.next_id()
             calls.begin(call_id, A, "", 3_600.0)
             calls.end(call_id, A)
-        assert len(calls._deadlines) <= SPARE_DEADLINES + 2
+        assert len(calls._deadlines) <= MAX_STALE_DEADLINES + 2
         assert [call_id for call_id, _ in calls.expire(2.0)] == [1]
 
 
@@ -95,30 +95,30 @@ class TestCallWindow:
     @pytest.mark.parametrize("weights", [(0, 0, 0), (600, 400), (9_999,)])
     def test_window_fills_by_calls_or_by_bytes(self, weights: tuple[int, ...]) -> None:
         calls = self.calls_of(*weights)
-        assert not calls.has_room(A)
-        assert calls.has_room(B), "each peer has a window of its own"
+        assert not calls.has_capacity(A)
+        assert calls.has_capacity(B), "each peer has a window of its own"
 
     @pytest.mark.parametrize("weights", [(), (0, 0), (600, 399)])
     def test_window_has_capacity_below_both_bounds(self, weights: tuple[int, ...]) -> None:
-        assert self.calls_of(*weights).has_room(A)
+        assert self.calls_of(*weights).has_capacity(A)
 
     def test_full_window_does_not_block_calls_of_other_windows(self) -> None:
         calls = self.calls_of(0, 0, 0)
         calls.begin(calls.next_id(), A, "", None, 9_999, Window.LARGE)
-        has_room = {window: calls.has_room(A, window) for window in Window}
-        assert has_room == {Window.SMALL: False, Window.MEDIUM: True, Window.LARGE: False, Window.NESTED: True}
+        has_capacity = {window: calls.has_capacity(A, window) for window in Window}
+        assert has_capacity == {Window.SMALL: False, Window.MEDIUM: True, Window.LARGE: False, Window.NESTED: True}
         assert calls.unanswered(A) == 4
 
     def test_nested_call_window_is_several_times_larger(self) -> None:
         calls = self.calls_of()
-        while calls.has_room(A, Window.NESTED):
+        while calls.has_capacity(A, Window.NESTED):
             calls.begin(calls.next_id(), A, "", None, 0, Window.NESTED)
         assert calls.unanswered(A) == LIMITS.nested * LIMITS.window_calls
 
     def test_response_frees_capacity(self) -> None:
         calls = self.calls_of(400, 600)
         assert calls.end(1, A) is not None
-        assert calls.has_room(A)
+        assert calls.has_capacity(A)
         assert calls.unanswered(A) == 1
 
     @pytest.mark.parametrize("give_up", ["abandon", "expire", "abandon_all"])
@@ -130,18 +130,18 @@ class TestCallWindow:
             assert len(calls.expire(5.0)) == 3
         else:
             calls.abandon_all()
-        assert not calls.has_room(A), "its handler may still run"
+        assert not calls.has_capacity(A), "its handler may still run"
         assert calls.end(2, B) is None
-        assert not calls.has_room(A), "another peer has no say in it"
+        assert not calls.has_capacity(A), "another peer has no say in it"
         assert calls.end(2, A) is None
         assert calls.end(2, A) is None
-        assert (calls.has_room(A), calls.unanswered(A), calls.late_answers) == (True, 2, 3)
+        assert (calls.has_capacity(A), calls.unanswered(A), calls.late_responses) == (True, 2, 3)
 
     def test_loss_of_the_peer_empties_the_window(self) -> None:
         calls = self.calls_of(0, 0, 0)
         calls.abandon(2)
         assert [call_id for call_id, _ in calls.lose_peer(A)] == [1, 3]
-        assert (calls.has_room(A), calls.unanswered(A)) == (True, 0)
+        assert (calls.has_capacity(A), calls.unanswered(A)) == (True, 0)
 
 
 @pytest.mark.parametrize(

@@ -40,59 +40,59 @@ def test_outbox_takes_a_finish_once() -> None:
     outbox = outbox_with(60, 60)
     assert len(outbox.done([1, 1, 9])) == 1
     assert outbox.done([1]) == []
-    assert outbox.has_room(), "the bytes were given back once"
+    assert outbox.has_capacity(), "the bytes were given back once"
 
 
 def test_outbox_is_full_at_its_event_limit() -> None:
     outbox = outbox_with(0, 0, 0, payload_bytes=10_000)
-    assert not outbox.has_room()
+    assert not outbox.has_capacity()
     outbox.done([2])
-    assert outbox.has_room()
+    assert outbox.has_capacity()
 
 
 def test_outbox_is_full_at_its_byte_limit() -> None:
     outbox = outbox_with(60, 60)
-    assert not outbox.has_room()
+    assert not outbox.has_capacity()
     outbox.done([1])
-    assert outbox.has_room()
+    assert outbox.has_capacity()
 
 
 def test_empty_outbox_accepts_an_event_of_any_size() -> None:
-    assert outbox_with(window_events=1, payload_bytes=-2 * EMPTY_WEIGHT).has_room()
+    assert outbox_with(window_events=1, payload_bytes=-2 * EMPTY_WEIGHT).has_capacity()
 
 
 def test_events_of_no_size_fill_a_window_too() -> None:
-    assert not outbox_with(0, 0, window_events=9, payload_bytes=0).has_room()
+    assert not outbox_with(0, 0, window_events=9, payload_bytes=0).has_capacity()
 
 
 def test_drained_outbox_returns_its_events_in_order_and_resets() -> None:
     outbox = outbox_with(50, 50, 50)
     assert [kept.event.message_id for kept in outbox.drain()] == ["e1", "e2", "e3"]
-    assert (len(outbox), outbox.has_room(), outbox.drain()) == (0, True, [])
+    assert (len(outbox), outbox.has_capacity(), outbox.drain()) == (0, True, [])
 
 
 def test_one_event_per_hop_count_exceeds_the_window_if_none_has_more_hops() -> None:
     outbox = outbox_with(0, 0, 0, payload_bytes=10_000)
     rooms = []
     for number, hops in enumerate((3, 1, 2, 5, 4), 4):
-        rooms.append([hops for hops in range(7) if outbox.has_room(hops)])
+        rooms.append([hops for hops in range(7) if outbox.has_capacity(hops)])
         outbox.sent(number, sent(replace(event(f"e{number}"), hops=hops)))
     assert rooms == [[1, 2, 3, 4, 5, 6], [4, 5, 6], [4, 5, 6], [4, 5, 6], [6]]
     outbox.done([4, 7])
-    assert [hops for hops in range(7) if outbox.has_room(hops)] == [5, 6]
+    assert [hops for hops in range(7) if outbox.has_capacity(hops)] == [5, 6]
 
 
 def test_event_that_may_exceed_the_window_can_have_any_size() -> None:
     outbox = outbox_with(10_000)
     outbox.sent(2, sent(replace(event("e2", text="x" * 10_000), hops=1)))
-    assert (outbox.has_room(1), outbox.has_room(2)) == (False, True)
+    assert (outbox.has_capacity(1), outbox.has_capacity(2)) == (False, True)
 
 
 def test_waiting_events_with_the_most_hops_go_first() -> None:
     outbox = outbox_with(0, 0, 0, payload_bytes=10_000)
     for hops in (0, 1, 2, 1):
-        outbox.keep(Sent(replace(event(f"hops {hops}"), hops=hops), 1))
-    assert not outbox.has_room(1), "it would overtake"
+        outbox.defer(Sent(replace(event(f"hops {hops}"), hops=hops), 1))
+    assert not outbox.has_capacity(1), "it would overtake"
     taken = []
     while (kept := outbox.take()) is not None:
         taken.append(kept.event.message_id)
@@ -109,22 +109,22 @@ def test_waiting_events_with_the_most_hops_go_first() -> None:
 def test_inbox_accepts_exactly_what_the_outbox_may_send() -> None:
     inbox = EventInbox(EventLimits(window_events=3))
     for number in range(6):
-        inbox.came(number, 1)
-    farthest = [inbox.came(6 + hops, 1, hops=hops) for hops in (1, 2, MAX_EVENT_HOPS)][-1]
+        inbox.receive(number, 1)
+    farthest = [inbox.receive(6 + hops, 1, hops=hops) for hops in (1, 2, MAX_EVENT_HOPS)][-1]
     for hops in (0, 1, 2, MAX_EVENT_HOPS, MAX_EVENT_HOPS + 1):
         with pytest.raises(RemoteProtocolError, match="the window is 3"):
-            inbox.came(9, 1, hops=hops)
+            inbox.receive(9, 1, hops=hops)
     assert farthest.finish()
-    inbox.came(9, 1, hops=3)
+    inbox.receive(9, 1, hops=3)
 
 
 def test_waiting_event_is_sent_in_order_when_there_is_capacity() -> None:
     outbox = outbox_with(0, 0, 0, payload_bytes=10_000)
     for message_id in ("e4", "e5"):
-        outbox.keep(Sent(event(message_id), 1))
+        outbox.defer(Sent(event(message_id), 1))
     assert (outbox.take(), len(outbox)) == (None, 5)
     outbox.done([1, 2])
-    assert not outbox.has_room(), "it would overtake"
+    assert not outbox.has_capacity(), "it would overtake"
     for number in (4, 5):
         kept = outbox.take()
         assert kept is not None
@@ -136,14 +136,14 @@ def test_waiting_event_is_sent_in_order_when_there_is_capacity() -> None:
 
 def test_drained_outbox_returns_waiting_events_after_sent_ones() -> None:
     outbox = outbox_with(0, 0, 0)
-    outbox.keep(Sent(event("e4"), 1))
+    outbox.defer(Sent(event("e4"), 1))
     assert [one.event.message_id for one in outbox.drain()] == ["e1", "e2", "e3", "e4"]
-    assert (len(outbox), outbox.take(), outbox.has_room()) == (0, None, True)
+    assert (len(outbox), outbox.take(), outbox.has_capacity()) == (0, None, True)
 
 
 def inbox_with(count: int, *, weight: int = 0) -> tuple[EventInbox, list[Receipt]]:
     inbox = EventInbox(EventLimits(window_events=3, window_bytes=1_000))
-    return inbox, [inbox.came(number, weight) for number in range(1, count + 1)]
+    return inbox, [inbox.receive(number, weight) for number in range(1, count + 1)]
 
 
 def test_inbox_reports_the_number_of_an_event_once() -> None:
@@ -153,40 +153,40 @@ def test_inbox_reports_the_number_of_an_event_once() -> None:
 
 def test_event_is_finished_by_its_last_recipient() -> None:
     inbox, _ = inbox_with(0)
-    receipt = inbox.came(1, 0, recipients=3)
+    receipt = inbox.receive(1, 0, recipients=3)
     assert (receipt.finish(2), receipt.finish(), inbox.done) == (False, True, [1])
 
 
 def test_inbox_accepts_a_sender_that_respects_its_window() -> None:
-    inbox_with(3)[0].came(1, 0)
-    inbox_with(1, weight=1_500)[0].came(1, 0)
+    inbox_with(3)[0].receive(1, 0)
+    inbox_with(1, weight=1_500)[0].receive(1, 0)
 
 
 @pytest.mark.parametrize(("count", "weight"), [(6, 0), (2, 1_000)])
 def test_inbox_refuses_a_sender_that_ignores_its_window(count: int, weight: int) -> None:
     inbox, [first, *_] = inbox_with(count, weight=weight)
     with pytest.raises(RemoteProtocolError, match="unfinished events") as caught:
-        inbox.came(1, 0)
+        inbox.receive(1, 0)
     assert caught.value.code is WireCode.TOO_LARGE
     first.finish()
-    inbox.came(1, 0)
+    inbox.receive(1, 0)
 
 
 def test_large_event_leaves_small_ones_a_window_until_they_fill_it() -> None:
     outbox = EventOutbox(EventLimits(window_bytes=1_000))
     outbox.sent(1, Sent(event("large"), 100 << 20))
-    assert (outbox.has_room(), outbox.has_room(small=True)) == (False, True)
+    assert (outbox.has_capacity(), outbox.has_capacity(small=True)) == (False, True)
     outbox.sent(2, Sent(event("small"), 1_000))
-    assert not outbox.has_room(small=True)
+    assert not outbox.has_capacity(small=True)
     outbox.done([1])
-    assert not outbox.has_room(small=True)
+    assert not outbox.has_capacity(small=True)
 
 
 def test_inbox_admits_only_small_events_beside_one_of_twice_the_window() -> None:
     inbox = EventInbox()
-    large = inbox.came(1, 100 << 20)
-    inbox.came(2, 300)
+    large = inbox.receive(1, 100 << 20)
+    inbox.receive(2, 300)
     with pytest.raises(RemoteProtocolError):
-        inbox.came(3, 2 << 20)
+        inbox.receive(3, 2 << 20)
     large.finish()
     assert (inbox.load.weight_bytes, inbox.large_bytes) == (300, 0)

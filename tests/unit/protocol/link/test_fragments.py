@@ -10,14 +10,21 @@ from msgspec.structs import replace
 from tests.unit.protocol.agents.wiring import QUIET, Site, Wiring
 from tests.unit.protocol.builders import event, reply, request
 from zmqagents.errors import RemoteProtocolError, WireCode
+from zmqagents.protocol.link.fragments import (
+    MAX_ANNOUNCED,
+    QUEUE_S,
+    CongestionWindow,
+    Fragmenter,
+    FragmentLimits,
+    Reassembler,
+)
 from zmqagents.protocol.link.link import LinkLimits
-from zmqagents.protocol.link.pieces import MAX_ANNOUNCED, QUEUE_S, Fragmenter, Pace, PieceLimits, Reassembler
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import encode_envelope
 
-SIZES = PieceLimits(whole_bytes=20, least_piece_bytes=10, most_piece_bytes=10, shared_bytes=500, most_bytes=40)
-LIMITS = NodeLimits(heartbeat_s=QUIET.heartbeat_s, link=LinkLimits(pieces=SIZES))
+SIZES = FragmentLimits(whole_bytes=20, min_fragment_bytes=10, max_fragment_bytes=10, shared_bytes=500, most_bytes=40)
+LIMITS = NodeLimits(heartbeat_s=QUIET.heartbeat_s, link=LinkLimits(fragments=SIZES))
 LARGE, SMALL = "L" * 200, "s"
 MAX_BYTES = 1_000
 
@@ -76,19 +83,19 @@ class TestOrder:
         cutter = Fragmenter(SIZES)
         for number in (1, 2, 3):
             cutter.begin(number, reply(number, LARGE), 0)
-        numbers = [cutter.next_piece(number, 0.0).number for number in range(4, 44)]
+        numbers = [cutter.next_fragment(number, 0.0).number for number in range(4, 44)]
         assert numbers == [1, 2] * 20, "600 bytes would be too many"
-        assert cutter.next_piece(44, 0.0).number == 3
+        assert cutter.next_fragment(44, 0.0).number == 3
 
     def test_cancelled_call_leaves_its_share_to_others(self) -> None:
         cutter = Fragmenter(SIZES)
         for number in (1, 2):
             cutter.begin(number, request(number, text=LARGE), 0)
-            cutter.next_piece(10, 0.0)
+            cutter.next_fragment(10, 0.0)
             cutter.give_up(number)
         for number in (3, 4):
             cutter.begin(number, reply(number, LARGE), 0)
-        assert [cutter.next_piece(number, 0.0).number for number in range(11, 15)] == [3, 4, 3, 4]
+        assert [cutter.next_fragment(number, 0.0).number for number in range(11, 15)] == [3, 4, 3, 4]
 
 
 class TestEnds:
@@ -100,7 +107,7 @@ class TestEnds:
         wiring.settle(lambda: wiring.sent["Piece"] >= 8)
         caller.cancel(call)
         wiring.settle()
-        assert wiring.sent["Piece"] < len(LARGE) / SIZES.most_piece_bytes
+        assert wiring.sent["Piece"] < len(LARGE) / SIZES.max_fragment_bytes
         assert (host.handled, len(host.node.served), caller.node.pending.unanswered(host.node_id)) == ([], 0, 0)
         assert caller.node.is_quiet()
 
@@ -148,36 +155,36 @@ class TestHostilePeer:
         ],
     )
     def test_fragment_that_does_not_fit_is_refused(self, pieces: list[tuple[int, int]]) -> None:
-        joiner = joiner_of(25)
+        reassembler = reassembler_of(25)
         with pytest.raises(RemoteProtocolError) as caught:
             for number, size in pieces:
-                joiner.take(f.Piece(number, bytes(size)))
+                reassembler.take(f.Piece(number, bytes(size)))
         assert caught.value.code is WireCode.BAD_FIELD
 
     def test_payload_over_the_limit_is_refused_when_announced(self) -> None:
         with pytest.raises(RemoteProtocolError) as caught:
-            joiner_of(MAX_BYTES + 1)
+            reassembler_of(MAX_BYTES + 1)
         assert caught.value.code is WireCode.TOO_LARGE
 
     def test_total_size_of_incomplete_payloads_is_bounded(self) -> None:
-        joiner = joiner_of(300, 200, 10)
+        reassembler = reassembler_of(300, 200, 10)
         for number in (1, 2):
-            joiner.take(f.Piece(number, bytes(10)))
+            reassembler.take(f.Piece(number, bytes(10)))
         with pytest.raises(RemoteProtocolError) as caught:
-            joiner.take(f.Piece(3, bytes(10)))
+            reassembler.take(f.Piece(3, bytes(10)))
         assert caught.value.code is WireCode.TOO_LARGE
 
     def test_complete_payloads_no_longer_count(self) -> None:
-        joiner = Reassembler(SIZES)
+        reassembler = Reassembler(SIZES)
         for number in range(1, 5):
-            joiner.announced(number, 0, f.Large(300, reply(number)), MAX_BYTES, 0.0)
-            assert joiner.take(f.Piece(number, bytes(200))) is None
-            assert joiner.take(f.Piece(number, bytes(100))) is not None
+            reassembler.announced(number, 0, f.Large(300, reply(number)), MAX_BYTES, 0.0)
+            assert reassembler.take(f.Piece(number, bytes(200))) is None
+            assert reassembler.take(f.Piece(number, bytes(100))) is not None
 
     def test_number_of_announced_payloads_is_bounded(self) -> None:
-        joiner = joiner_of(*[30] * MAX_ANNOUNCED)
+        reassembler = reassembler_of(*[30] * MAX_ANNOUNCED)
         with pytest.raises(RemoteProtocolError) as caught:
-            joiner.announced(0, 0, f.Large(30, reply(1)), MAX_BYTES, 0.0)
+            reassembler.announced(0, 0, f.Large(30, reply(1)), MAX_BYTES, 0.0)
         assert caught.value.code is WireCode.TOO_LARGE
 
     def test_illegal_fragment_resets_the_link_and_it_comes_back(self, pair: tuple[Wiring, Site, Site]) -> None:
@@ -208,30 +215,30 @@ class TestPace:
 
 
 def test_fragment_on_a_fast_network_is_a_single_part() -> None:
-    piece = f.Piece(1, bytes(PieceLimits().most_piece_bytes))
+    piece = f.Piece(1, bytes(FragmentLimits().max_fragment_bytes))
     wire = encode_envelope(f.Envelope(b"s" * 16, b"d" * 16, 1, 1, 1, 0, [piece]))
     assert len(wire) == 2, "the header and the payload"
 
 
 def window_of_line(bytes_per_s: float, way_s: float) -> int:
     """The window after 1,000 pieces over a line that takes ``way_s`` there and back, and queues what is too much."""
-    pace = Pace(PieceLimits())
+    pace = CongestionWindow(FragmentLimits())
     flying: deque[tuple[int, int, float, float]] = deque()
     flying_bytes, now_s, free_at_s = 0, 0.0, 0.0
     for number in range(1, 1_001):
-        while flying and flying_bytes + pace.piece_bytes > pace.window_bytes:
+        while flying and flying_bytes + pace.fragment_bytes > pace.window_bytes:
             acked, size, sent_s, now_s = flying.popleft()
             pace.acknowledged(acked, now_s - sent_s, flying_bytes, number - 1)
             flying_bytes -= size
-        free_at_s = max(free_at_s, now_s) + pace.piece_bytes / bytes_per_s
-        flying.append((number, pace.piece_bytes, now_s, free_at_s + way_s))
-        flying_bytes += pace.piece_bytes
+        free_at_s = max(free_at_s, now_s) + pace.fragment_bytes / bytes_per_s
+        flying.append((number, pace.fragment_bytes, now_s, free_at_s + way_s))
+        flying_bytes += pace.fragment_bytes
     return pace.window_bytes
 
 
-def joiner_of(*sizes: int) -> Reassembler:
+def reassembler_of(*sizes: int) -> Reassembler:
     """One that was told of payloads of these sizes, numbered from 1."""
-    joiner = Reassembler(SIZES)
+    reassembler = Reassembler(SIZES)
     for number, size in enumerate(sizes, 1):
-        joiner.announced(number, 0, f.Large(size, request(number)), MAX_BYTES, 0.0)
-    return joiner
+        reassembler.announced(number, 0, f.Large(size, request(number)), MAX_BYTES, 0.0)
+    return reassembler

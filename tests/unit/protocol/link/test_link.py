@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from zmqagents.errors import LocalProtocolError, MessageTooLargeError, RemoteProtocolError, WireCode
+from zmqagents.protocol.link.fragments import CongestionWindow, FragmentLimits
 from zmqagents.protocol.link.link import Greeting, Link, LinkLimits, Status
-from zmqagents.protocol.link.pieces import Pace, PieceLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import MAX_HEADER_BYTES, decode_envelope
 
@@ -408,7 +408,7 @@ class TestWindow:
         link = make_link(window_frames=4)
         send(link, 6)
         assert numbers_in(transmit(link)) == [1, 2, 3, 4]
-        assert not link.has_room()
+        assert not link.has_capacity()
         receive(link, ack=3)
         assert numbers_in(transmit(link)) == [5, 6]
 
@@ -416,7 +416,7 @@ class TestWindow:
         link = make_link(window_bytes=100)
         send(link, 3, size_bytes=40)
         assert numbers_in(transmit(link)) == [1, 2]
-        assert not link.has_room()
+        assert not link.has_capacity()
         receive(link, ack=1)
         assert numbers_in(transmit(link)) == [3]
 
@@ -430,25 +430,27 @@ class TestWindow:
     def test_link_has_capacity_until_a_window_of_frames_is_queued(self) -> None:
         link = make_link(window_frames=2)
         send(link, 1)
-        assert link.has_room()
+        assert link.has_capacity()
         send(link, 1)
-        assert not link.has_room()
+        assert not link.has_capacity()
         transmit(link)
-        assert not link.has_room()
+        assert not link.has_capacity()
         receive(link, ack=1)
-        assert link.has_room()
+        assert link.has_capacity()
 
     def test_link_has_capacity_until_a_window_of_bytes_is_queued(self) -> None:
         link = make_link(window_bytes=100)
         send(link, 1, size_bytes=100)
-        assert not link.has_room()
+        assert not link.has_capacity()
         transmit(link)
         receive(link, ack=1)
-        assert link.has_room()
+        assert link.has_capacity()
 
 
 def test_bandwidth_is_measured_again_after_a_retransmission() -> None:
-    link = make_link(pieces=PieceLimits(whole_bytes=10, least_piece_bytes=10, most_piece_bytes=10, most_bytes=1_000))
+    link = make_link(
+        fragments=FragmentLimits(whole_bytes=10, min_fragment_bytes=10, max_fragment_bytes=10, most_bytes=1_000)
+    )
     link.send(f.Reply(1, "", "", bytes(10_000)), 10_000)
     rounds = []
     for _ in range(4):
@@ -457,7 +459,7 @@ def test_bandwidth_is_measured_again_after_a_retransmission() -> None:
         receive(link, ack=numbers[-1])
     assert rounds[-1] > 2 * rounds[0]
     link.resend()
-    assert len(numbers_in(transmit(link))) == Pace.ROUND_PIECES
+    assert len(numbers_in(transmit(link))) == CongestionWindow.ROUND_FRAGMENTS
 
 
 class TestBatches:

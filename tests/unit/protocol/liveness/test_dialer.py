@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zmqagents.protocol.liveness.dial import MOST_DOUBLINGS, REFUSALS_EACH, TRY_S, Dial
+from zmqagents.protocol.liveness.dial import MAX_DOUBLINGS, REFUSALS_EACH, TRY_S, Dial
 
 NOW_S = 10.0
 
@@ -17,13 +17,13 @@ def test_dial_starts_with_the_best_endpoint() -> None:
 
 def test_single_endpoint_is_kept_and_refused_at_once() -> None:
     dial = make_dial(1)
-    assert not dial.turned_away()
+    assert not dial.record_refusal()
     assert (dial.endpoint, dial.refused) == ("a", True)
 
 
 def test_refused_endpoint_falls_back_to_the_next_until_all_were_refused() -> None:
     dial = make_dial(3)
-    assert [(dial.turned_away(), dial.endpoint, dial.refused) for _ in range(3)] == [
+    assert [(dial.record_refusal(), dial.endpoint, dial.refused) for _ in range(3)] == [
         (True, "b", False),
         (True, "c", False),
         (False, "c", True),
@@ -32,32 +32,32 @@ def test_refused_endpoint_falls_back_to_the_next_until_all_were_refused() -> Non
 
 def test_endpoint_is_left_after_several_refusals_once_all_were_refused() -> None:
     dial = make_dial(2)
-    turns = [dial.turned_away() for _ in range(4 * REFUSALS_EACH)]
+    turns = [dial.record_refusal() for _ in range(4 * REFUSALS_EACH)]
     assert turns.count(True) == 1 + 4
     assert dial.refused
 
 
 def test_success_forgets_refusals() -> None:
     dial = make_dial(2)
-    dial.turned_away()
-    dial.turned_away()
+    dial.record_refusal()
+    dial.record_refusal()
     dial.succeeded()
     assert (dial.up, dial.refused) == (True, False)
 
 
 def test_endpoint_that_had_been_connected_is_refused_for_all_of_them() -> None:
     dial = make_dial(3)
-    dial.turned_away()
+    dial.record_refusal()
     dial.succeeded()
     dial.lost(NOW_S + 1)
-    dial.turned_away()
+    dial.record_refusal()
     assert dial.refused
 
 
 def test_success_proves_the_endpoint_that_was_connected_and_no_other() -> None:
     dial = make_dial(12)
     dial.succeeded()
-    while not dial.turned_away():
+    while not dial.record_refusal():
         assert dial.refused
     assert (dial.endpoint, dial.proven) == ("b", False)
 
@@ -74,10 +74,10 @@ def test_restarted_dial_is_down_since_then_and_needs_a_fresh_refusal() -> None:
     dial = make_dial(2)
     dial.succeeded()
     dial.lost(NOW_S + 1)
-    dial.turned_away()
+    dial.record_refusal()
     dial.restart(NOW_S + 5)
     assert (dial.since_s, dial.refused) == (NOW_S + 5, False)
-    dial.turned_away()
+    dial.record_refusal()
     assert dial.refused
 
 
@@ -86,7 +86,7 @@ def test_dial_has_been_complete_once_it_was_connected_at_any_endpoint() -> None:
     assert not dial.complete
     dial.succeeded()
     for _ in range(REFUSALS_EACH):
-        dial.turned_away()
+        dial.record_refusal()
     assert (dial.proven, dial.complete) == (False, True)
 
 
@@ -94,7 +94,7 @@ def test_silent_endpoint_is_overdue_after_a_while_and_later_in_each_round() -> N
     dial = make_dial(2)
     now_s = NOW_S
     waits_s = []
-    for _ in range(2 * (MOST_DOUBLINGS + 2)):
+    for _ in range(2 * (MAX_DOUBLINGS + 2)):
         wait_s = TRY_S
         while not dial.is_overdue(now_s + wait_s):
             wait_s *= 2

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.protocol.builders import make_record, node_id, request
-from zmqagents.protocol.connections.dialling import Dialling
+from zmqagents.protocol.connections.dialling import ConnectionManager
 from zmqagents.protocol.connections.greeting import Greeter
 from zmqagents.protocol.connections.lost import LostConnections
-from zmqagents.protocol.effects import CallEnded, Fate
+from zmqagents.protocol.effects import CallEnded, CallFailure
 from zmqagents.protocol.link.peer import Peer
-from zmqagents.protocol.liveness.failure_detector import STUCK_AFTER_S, Standing
+from zmqagents.protocol.liveness.failure_detector import STUCK_AFTER_S, MemberState
 from zmqagents.protocol.state import NodeLimits, NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import decode_envelope
@@ -29,7 +29,7 @@ class Bench:
         self.state = NodeState(make_record("own"), NodeLimits(), self.now_s)
         self.buried: list[NodeId] = []
         greeter = Greeter(self.state)
-        self.dialling = Dialling(self.state, greeter)
+        self.dialling = ConnectionManager(self.state, greeter)
         self.lost = LostConnections(
             self.state, greeter, self.dialling, lambda node_id, _now_s: self.buried.append(node_id)
         )
@@ -56,7 +56,7 @@ class Bench:
             self.now_s += step_s
             self.lost.tick(self.now_s)
 
-    def standing(self) -> Standing:
+    def standing(self) -> MemberState:
         return self.detector.standing(PEER, self.now_s)
 
 
@@ -139,25 +139,25 @@ class TestDeathsThatOthersTellOf:
 
 class TestStanding:
     def test_member_without_a_connection_is_known(self, bench: Bench) -> None:
-        assert bench.standing() is Standing.KNOWN
+        assert bench.standing() is MemberState.KNOWN
         bench.dialling.gossip.subscribe(bench.record, bench.now_s)
-        assert bench.standing() is Standing.KNOWN
+        assert bench.standing() is MemberState.KNOWN
 
     def test_member_that_is_silent_for_three_heartbeats_is_busy(self, bench: Bench) -> None:
         bench.dialling.gossip.subscribe(bench.record, bench.now_s)
         bench.dialling.gossip_up(GOSSIP, bench.now_s)
         bench.state.peer(PEER).heard_s = bench.now_s
         bench.pass_time(2.9)
-        assert bench.standing() is Standing.UP
+        assert bench.standing() is MemberState.UP
         bench.pass_time(0.2)
-        assert bench.standing() is Standing.BUSY
+        assert bench.standing() is MemberState.BUSY
         bench.state.peer(PEER).heard_s = bench.now_s
-        assert bench.standing() is Standing.UP
+        assert bench.standing() is MemberState.UP
 
     def test_member_whose_heartbeats_are_not_listened_to_is_up_however_silent(self, bench: Bench) -> None:
         bench.accept()
         bench.pass_time(30.0)
-        assert bench.standing() is Standing.UP
+        assert bench.standing() is MemberState.UP
 
     def test_member_being_probed_by_others_is_suspected(self, bench: Bench) -> None:
         bench.state.membership.merge(encode_record(make_record("helper")), bench.now_s)
@@ -165,7 +165,7 @@ class TestStanding:
         helper.accepted = True
         bench.dialling.gossip.subscribe(bench.record, bench.now_s)
         bench.lost.gossip_refused(GOSSIP, bench.now_s)
-        assert bench.standing() is Standing.SUSPECTED
+        assert bench.standing() is MemberState.SUSPECTED
 
 
 class TestAsleep:
@@ -200,10 +200,10 @@ class TestAsleep:
         bench.state.membership.merge(encode_record(make_record("helper")), bench.now_s)
         bench.state.peer(node_id("helper")).accepted = True
         bench.lost.gossip_refused(GOSSIP, bench.now_s)
-        assert bench.standing() is Standing.SUSPECTED
+        assert bench.standing() is MemberState.SUSPECTED
         bench.now_s += 5.0
         bench.lost.tick(bench.now_s)
-        assert bench.standing() is Standing.KNOWN
+        assert bench.standing() is MemberState.KNOWN
         assert bench.buried == []
 
     def test_process_that_is_a_little_late_has_not_been_asleep(self, bench: Bench) -> None:
@@ -233,5 +233,5 @@ class TestStuck:
         assert not [effect for effect in bench.state.effects if isinstance(effect, CallEnded)]
         bench.pass_time(0.5)
         assert [effect.outcome for effect in bench.state.effects if isinstance(effect, CallEnded)] == [
-            Fate.UNDELIVERABLE
+            CallFailure.UNDELIVERABLE
         ]

@@ -7,7 +7,7 @@ import pytest
 from tests.unit.protocol.builders import make_record, node_id
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.dial import Dial
-from zmqagents.protocol.liveness.seeking import AGAIN_S, LAST_S, SEEK_AFTER_S, Seeking
+from zmqagents.protocol.liveness.seeking import AGAIN_S, LAST_S, SEEK_AFTER_S, ReverseDialler
 from zmqagents.protocol.state import NodeLimits, NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId
@@ -23,7 +23,7 @@ class Bench:
         self.now_s = 100.0
         self.state = NodeState(make_record("own"), NodeLimits(), self.now_s)
         self.dialled: list[NodeId] = []
-        self.seeking = Seeking(
+        self.seeking = ReverseDialler(
             self.state, self.helpers, lambda peer, _endpoints, _now_s: self.dialled.append(peer.node_id)
         )
         for name in ("sought", "helper", "asker"):

@@ -10,11 +10,11 @@ from zmqagents.protocol import effects as e
 from zmqagents.protocol.link.link import Greeting
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.suspicion import (
-    ANSWER_WITHIN_S,
     HELPERS,
-    MAX_QUESTIONS,
+    MAX_PENDING_PROBES,
     PROBE_WAIT_S,
     QUICK_S,
+    RESPOND_WITHIN_S,
     Suspicions,
 )
 from zmqagents.protocol.state import NodeLimits, NodeState
@@ -36,7 +36,7 @@ class Bench:
         self.stalled = False
         self.buried: list[NodeId] = []
         self.dialled: list[NodeId] = []
-        self.suspicions = Suspicions(self.state, self, self._dial, self._bury)
+        self.suspicions = Suspicions(self.state, self, self._dial, self._declare_dead)
         for name in ("suspect", *range(helpers)):
             self.add(name)
 
@@ -51,7 +51,7 @@ class Bench:
     def _dial(self, peer: Peer, endpoints: tuple[str, ...], now_s: float) -> None:
         self.dialled.append(peer.node_id)
 
-    def _bury(self, node_id: NodeId, now_s: float) -> None:
+    def _declare_dead(self, node_id: NodeId, now_s: float) -> None:
         self.buried.append(node_id)
         self.suspicions.forget(node_id)
 
@@ -193,7 +193,7 @@ class TestSupport:
         self.support(bench)
         assert peer.unreachable
         assert [effect.outcome for effect in bench.state.effects if isinstance(effect, e.CallEnded)] == [
-            e.Fate.UNDELIVERABLE
+            e.CallFailure.UNDELIVERABLE
         ]
         bench.pass_time(PROBE_WAIT_S)
         assert bench.buried == []
@@ -259,7 +259,7 @@ class TestAnswering:
     def test_probe_is_denied_when_the_dial_takes_too_long(self, bench: Bench) -> None:
         bench.reached[SUSPECT] = None
         self.asked(bench)
-        bench.pass_time(ANSWER_WITHIN_S - 0.01)
+        bench.pass_time(RESPOND_WITHIN_S - 0.01)
         assert bench.controls() == []
         bench.pass_time(0.01)
         assert bench.controls() == [(node_id(0), f.Probed(7, SUSPECT, False))]
@@ -268,6 +268,8 @@ class TestAnswering:
 
     def test_probes_beyond_the_bound_are_answered_at_once(self, bench: Bench) -> None:
         bench.reached[SUSPECT] = None
-        for token in range(MAX_QUESTIONS):
+        for token in range(MAX_PENDING_PROBES):
             assert self.asked(bench, token=token) == []
-        assert self.asked(bench, token=MAX_QUESTIONS) == [(node_id(0), f.Probed(MAX_QUESTIONS, SUSPECT, False))]
+        assert self.asked(bench, token=MAX_PENDING_PROBES) == [
+            (node_id(0), f.Probed(MAX_PENDING_PROBES, SUSPECT, False))
+        ]

@@ -9,8 +9,8 @@ import pytest
 from zmqagents.errors import WireCode
 from zmqagents.protocol.relay.reconnections import RETURN_WITHIN_S, TRY_S
 from zmqagents.protocol.relay.relay import Relay
-from zmqagents.protocol.relay.rosters import COALESCE_S, KEEP_S, PROBE_AGAIN_S
-from zmqagents.protocol.relay.state import Attached, Detached, Refused, RelayLimits, Stray
+from zmqagents.protocol.relay.rosters import COALESCE_S, KEEP_ALIVE_S, PROBE_AGAIN_S
+from zmqagents.protocol.relay.state import Attached, Detached, Refused, RelayLimits, RuleViolated
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import Delta, Heartbeat, decode_envelope, encode_envelope, encode_gossip
 from zmqagents.protocol.wire.ids import ANYONE, NodeId
@@ -152,7 +152,7 @@ class TestAttaching:
         assert (receiver, bye.code) == (A, code)
         assert not bench.relay.attached
         assert bench.relay.counters.refused == {code.name: 1}
-        assert [type(news) for news in bench.relay.take_news()] == [Refused]
+        assert [type(news) for news in bench.relay.take_events()] == [Refused]
 
     def test_node_beyond_the_bound_is_refused_until_another_leaves(self) -> None:
         bench = Bench(max_nodes=2)
@@ -173,7 +173,7 @@ class TestAttaching:
         assert bench.receive(A, request(A, B)) == bench.receive(A, [b"garbage"]) == bench.receive(A, []) == []
         bench.wait(1.0)
         assert len(bench.receive(A, request(A, B))) == 1
-        assert bench.relay.counters.strays == 5
+        assert bench.relay.counters.invalid_messages == 5
 
     def test_attach_with_a_forged_source_is_ignored(self, bench: Bench) -> None:
         bench.receive(A, envelope(B, ANYONE, f.Attach(1, 1, CLUSTER, 1)))
@@ -212,10 +212,10 @@ class TestRelaying:
     )
     def test_illegal_header_is_not_relayed(self, bench: Bench, damage: Any) -> None:
         bench.attach(A, B)
-        bench.relay.take_news()
+        bench.relay.take_events()
         assert bench.receive(A, [damage(request(A, B)[0])]) == []
-        assert bench.relay.counters.strays == 1
-        assert [type(news) for news in bench.relay.take_news()] == [Stray]
+        assert bench.relay.counters.invalid_messages == 1
+        assert [type(news) for news in bench.relay.take_events()] == [RuleViolated]
 
     def test_sender_learns_in_one_message_which_destinations_are_not_attached(self, bench: Bench) -> None:
         bench.attach(A)
@@ -242,7 +242,7 @@ class TestRelaying:
         bench.attach(A)
         assert bench.say(A, f.Hello(1, 1, CLUSTER, 0, b"")) == []
         assert bench.receive(A, envelope(A, FORWARDER)) == []
-        assert bench.relay.counters.strays == 2
+        assert bench.relay.counters.invalid_messages == 2
 
 
 class TestGossip:
@@ -279,7 +279,7 @@ class TestGossip:
         bench.attach(A, B, C)
         bench.say(C, f.Listen(True, [A, B], []))
         assert bench.receive(A, parts) == []
-        assert bench.relay.counters.strays == 1
+        assert bench.relay.counters.invalid_messages == 1
 
     def test_gossip_subscriptions_are_bounded(self) -> None:
         bench = Bench(max_listened=2, max_listened_in_all=3)
@@ -295,11 +295,11 @@ class TestGossip:
 class TestLosing:
     def test_unreachable_node_is_announced_as_gone(self, bench: Bench) -> None:
         bench.attach(A, B)
-        bench.relay.take_news()
+        bench.relay.take_events()
         bench.lose(A)
         bench.relay.unreachable(A, bench.now_s)
         assert bench.settle() == [(B, change(gone=[A]))]
-        assert bench.relay.take_news() == [Detached(A, "its connection has ended")]
+        assert bench.relay.take_events() == [Detached(A, "its connection has ended")]
 
     def test_leaving_node_is_announced_as_gone(self, bench: Bench) -> None:
         bench.attach(A, B)
@@ -311,19 +311,19 @@ class TestLosing:
         bench.relay.unreachable(A, bench.now_s)
         bench.say(A, f.Attach(1, 1, CLUSTER, 2), to=ANYONE)
         assert bench.settle() == [(B, change(A)), (A, change(A))]
-        assert [type(news) for news in bench.relay.take_news()] == [Attached, Attached, Detached, Attached]
+        assert [type(news) for news in bench.relay.take_events()] == [Attached, Attached, Detached, Attached]
 
     def test_reconnected_node_is_attached_again_without_attach(self, bench: Bench) -> None:
         bench.attach(A, B)
         bench.lose(A)
         bench.wait(0.5)
-        bench.relay.take_news()
+        bench.relay.take_events()
         bench.away.clear()
         heard = bench.wait(2 * TRY_S + COALESCE_S)
         assert [frame for receiver, frame in heard if receiver == B] == [change(A)]
         to_a = [frame for receiver, frame in heard if receiver == A]
         assert to_a[:2] == [change(), f.Roster(0, True, True, [B, A], [])], "ahead of what is relayed to it"
-        assert bench.relay.take_news() == [Attached(A)]
+        assert bench.relay.take_events() == [Attached(A)]
 
     def test_node_that_reconnects_late_has_to_attach(self, bench: Bench) -> None:
         bench.attach(A, B)
@@ -399,15 +399,15 @@ class TestLosing:
     def test_idle_node_is_sent_a_keep_alive_within_a_second(self, bench: Bench) -> None:
         bench.attach(A, B, node("\x01\xff"))
         for _ in range(5):
-            assert {receiver for receiver, _ in bench.wait(KEEP_S)} == set(bench.relay.attached)
+            assert {receiver for receiver, _ in bench.wait(KEEP_ALIVE_S)} == set(bench.relay.attached)
         bench.lose(A)
         bench.settle()
-        assert len(bench.wait(10 * KEEP_S)) < 2 * 16
+        assert len(bench.wait(10 * KEEP_ALIVE_S)) < 2 * 16
 
     def test_node_that_may_have_missed_an_update_is_sent_the_whole_roster_once(self, bench: Bench) -> None:
         bench.attach(A)
         bench.relay.overflowed(A, bench.now_s)
-        heard = [frame for _, frame in bench.wait(5 * KEEP_S)]
+        heard = [frame for _, frame in bench.wait(5 * KEEP_ALIVE_S)]
         assert heard[0] == f.Roster(0, True, True, [A], [])
         assert set(map(str, heard[1:])) == {str(change())}
 

@@ -57,7 +57,7 @@ async def test_call_waiting_for_capacity_ends_at_its_deadline(wired: WiredCluste
     running = caller._lifecycle.running
     assert running is not None
     outbound = running.client
-    outbound._kinds = tuple(kind._replace(has_room=lambda _: False) for kind in outbound._kinds)
+    outbound._kinds = tuple(kind._replace(has_capacity=lambda _: False) for kind in outbound._kinds)
     with pytest.raises(CallTimeoutError):
         await within(caller.send_message(Text("hi"), agent("echo"), timeout_s=0.05))
 

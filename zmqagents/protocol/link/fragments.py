@@ -9,7 +9,7 @@ announces the size before any memory is allocated, and gives EVENT_DONE a number
 which get their sequence numbers just before they leave. They are data frames of the link, which handles losses.
 
 The bytes in flight decide how long a small frame waits behind them, and whether the path is ever idle. No
-fixed window suits both a LAN and a slow network, so ``Pace`` controls it by delay, as TCP Vegas and LEDBAT
+fixed window suits both a LAN and a slow network, so ``CongestionWindow`` controls it by delay, as TCP Vegas and LEDBAT
 (RFC 6817) do: whatever exceeds the shortest round trip seen was spent in queues.
 
 Rejected: a separate connection for large messages, which doubles the sockets and heartbeats of each pair, and needs an
@@ -33,11 +33,11 @@ from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, CallId
 
-Dividable: TypeAlias = f.Request | f.Reply | f.AnswerPart | f.Event | f.Agent
+Fragmentable: TypeAlias = f.Request | f.Reply | f.AnswerPart | f.Event | f.Agent
 """Frames whose payload may travel in fragments."""
 
 
-class Gathering(Protocol):
+class PayloadBuffer(Protocol):
     """A buffer for the fragments of one payload."""
 
     def write(self, fragment: f.Part, /) -> object:
@@ -47,11 +47,11 @@ class Gathering(Protocol):
         """The whole payload, after the last fragment."""
 
 
-Gather: TypeAlias = Callable[[Dividable, int], Gathering]
+BufferFactory: TypeAlias = Callable[[Fragmentable, int], PayloadBuffer]
 """Creates the buffer for a frame's payload of that many bytes."""
 
 
-def in_memory(_frame: Dividable, size_bytes: int) -> Gathering:
+def in_memory(_frame: Fragmentable, size_bytes: int) -> PayloadBuffer:
     """Collect the payload in one buffer and return it uncopied: joining 100 MiB at the end would block for 70 ms."""
     return BytesIO(bytes(size_bytes))  # the kernel allocates the pages when they are written
 
@@ -63,14 +63,14 @@ QUEUE_S = 0.02
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PieceLimits:
+class FragmentLimits:
     """The sizes of SPEC.md section 5.1, which must be the same on all nodes of a cluster."""
 
     whole_bytes: int = 5 << 18
     """The largest payload to send in one frame: fragmentation costs CPU time."""
-    least_piece_bytes: int = 1 << 16
+    min_fragment_bytes: int = 1 << 16
     """The smallest fragment, except for the last: lets other frames through on a slow network."""
-    most_piece_bytes: int = 1 << 18
+    max_fragment_bytes: int = 1 << 18
     """The largest fragment, for fast networks: a single ZeroMQ part, which needs no joining."""
     shared_bytes: int = 256 << 20
     """Total size of the payloads in flight at the same time: two of the largest. A receiver accepts no more."""
@@ -78,14 +78,14 @@ class PieceLimits:
     """The most bytes of unacknowledged fragments: keeps 1 GB/s busy while either program is busy for 8 ms."""
 
 
-class Pace:
+class CongestionWindow:
     """Congestion window for fragments: what the path carries in its shortest round trip plus ``QUEUE_S``.
 
     It is updated once per round, that is, for the fragments that were in flight together. Only a round's shortest round
-    trip counts, so that jitter isn't mistaken for a queue. That needs at least ``ROUND_PIECES`` in flight.
+    trip counts, so that jitter isn't mistaken for a queue. That needs at least ``ROUND_FRAGMENTS`` in flight.
     """
 
-    ROUND_PIECES = 4
+    ROUND_FRAGMENTS = 4
 
     __slots__ = (
         "_limits",
@@ -93,13 +93,13 @@ class Pace:
         "_round_ends",
         "_round_min_s",
         "_shortest_s",
-        "piece_bytes",
+        "fragment_bytes",
         "window_bytes",
     )
 
-    def __init__(self, limits: PieceLimits) -> None:
+    def __init__(self, limits: FragmentLimits) -> None:
         self._limits = limits
-        self._set_window(self.ROUND_PIECES * limits.least_piece_bytes)
+        self._set_window(self.ROUND_FRAGMENTS * limits.min_fragment_bytes)
         self._shortest_s = math.inf
         self._round_ends = 0
         """The sequence number of this round's last fragment."""
@@ -120,17 +120,17 @@ class Pace:
 
     def _set_window(self, window_bytes: int) -> None:
         limits = self._limits
-        self.piece_bytes = min(
-            max(window_bytes // self.ROUND_PIECES, limits.least_piece_bytes), limits.most_piece_bytes
+        self.fragment_bytes = min(
+            max(window_bytes // self.ROUND_FRAGMENTS, limits.min_fragment_bytes), limits.max_fragment_bytes
         )
-        self.window_bytes = min(max(window_bytes, self.ROUND_PIECES * self.piece_bytes), limits.most_bytes)
+        self.window_bytes = min(max(window_bytes, self.ROUND_FRAGMENTS * self.fragment_bytes), limits.most_bytes)
 
 
 class _Outgoing(Struct, eq=False):
     """A large frame that is being sent."""
 
     number: int
-    frame: Dividable
+    frame: Fragmentable
     payload: memoryview | f.Slices
     weight_bytes: int
     sent_bytes: int = 0
@@ -152,7 +152,7 @@ class Fragmenter:
 
     __slots__ = ("_in_flight_bytes", "_limits", "_pace", "_shared_bytes", "_sharing", "_waiting", "frames", "in_flight")
 
-    def __init__(self, limits: PieceLimits) -> None:
+    def __init__(self, limits: FragmentLimits) -> None:
         self._limits = limits
         self.frames: dict[int, _Outgoing] = {}
         self._waiting: deque[_Outgoing] = deque()
@@ -162,13 +162,13 @@ class Fragmenter:
         self._shared_bytes = 0
         self.in_flight: deque[_InFlight] = deque()
         self._in_flight_bytes = 0
-        self._pace = Pace(self._limits)
+        self._pace = CongestionWindow(self._limits)
 
     def __bool__(self) -> bool:
         return bool(self.frames or self.in_flight)
 
-    def begin(self, number: int, frame: Dividable, weight_bytes: int) -> f.Large:
-        """The LARGE to send instead of the frame; ``next_piece`` returns its payload."""
+    def begin(self, number: int, frame: Fragmentable, weight_bytes: int) -> f.Large:
+        """The LARGE to send instead of the frame; ``next_fragment`` returns its payload."""
         payload = memoryview(frame.payload) if isinstance(frame.payload, bytes | memoryview) else frame.payload
         outgoing = self.frames[number] = _Outgoing(number, frame, payload, weight_bytes)
         self._waiting.append(outgoing)
@@ -177,7 +177,7 @@ class Fragmenter:
     @property
     def envelope_bytes(self) -> int:
         """The largest envelope to send now: it is delivered only as a whole, so it should hold few fragments."""
-        return min(2 * self._pace.piece_bytes, self._pace.window_bytes // Pace.ROUND_PIECES)
+        return min(2 * self._pace.fragment_bytes, self._pace.window_bytes // CongestionWindow.ROUND_FRAGMENTS)
 
     @property
     def has_fragment(self) -> bool:
@@ -185,14 +185,14 @@ class Fragmenter:
         if not (self._sharing or self._waiting):
             return False
         in_flight_bytes = self._in_flight_bytes
-        return not in_flight_bytes or in_flight_bytes + self._pace.piece_bytes <= self._pace.window_bytes
+        return not in_flight_bytes or in_flight_bytes + self._pace.fragment_bytes <= self._pace.window_bytes
 
-    def next_piece(self, number: int, now_s: float) -> f.Piece:
+    def next_fragment(self, number: int, now_s: float) -> f.Piece:
         """The next fragment, to be sent with that sequence number. Requires ``has_fragment``."""
         self._admit()
         outgoing = self._sharing[0]
         start = outgoing.sent_bytes
-        part = outgoing.payload[start : start + self._pace.piece_bytes]
+        part = outgoing.payload[start : start + self._pace.fragment_bytes]
         outgoing.sent_bytes += len(part)
         if outgoing.sent_bytes == len(outgoing.payload):
             outgoing.last = number
@@ -226,7 +226,7 @@ class Fragmenter:
 
     def path_changed(self) -> None:
         """Forget what was measured on the old path."""
-        self._pace = Pace(self._limits)
+        self._pace = CongestionWindow(self._limits)
 
     def give_up(self, call_id: CallId) -> None:
         """Stop sending a call's payload, because its CANCEL follows."""
@@ -244,7 +244,7 @@ class Fragmenter:
             self._sharing.remove(outgoing)
             self._shared_bytes -= len(outgoing.payload)
 
-    def unfinished(self) -> Iterator[tuple[float, int, Dividable, int]]:
+    def unfinished(self) -> Iterator[tuple[float, int, Fragmentable, int]]:
         """For each frame: number of its last fragment (infinite if never sent), own number, frame, and weight."""
         for outgoing in self.frames.values():
             yield outgoing.last or math.inf, outgoing.number, outgoing.frame, outgoing.weight_bytes
@@ -264,24 +264,24 @@ class PartialFrame(Struct, eq=False):
 
     number: int
     receipt: Any
-    frame: Dividable
+    frame: Fragmentable
     size_bytes: int
     began_s: float
     missing_bytes: int
-    payload: Gathering | None = None
+    payload: PayloadBuffer | None = None
     """None until the first fragment arrives."""
 
 
 class Reassembler:
     """Reassembles the large frames of one peer, and holds what has to stay in order behind an incomplete one."""
 
-    __slots__ = ("_begun_bytes", "_gather", "_incoming", "_limits", "held")
+    __slots__ = ("_gather", "_incoming", "_limits", "_started_bytes", "held")
 
-    def __init__(self, limits: PieceLimits, gather: Gather = in_memory) -> None:
+    def __init__(self, limits: FragmentLimits, gather: BufferFactory = in_memory) -> None:
         self._limits = limits
         self._gather = gather
         self._incoming: dict[int, PartialFrame] = {}
-        self._begun_bytes = 0
+        self._started_bytes = 0
         """Total size of the payloads that have started to arrive."""
         self.held: dict[AgentKey | CallId | None, deque[tuple[Any, Ordered, PartialFrame | None]]] = {}
         """Held frames, events with their receipts, by what they have in common; the first one is incomplete."""
@@ -306,7 +306,7 @@ class Reassembler:
         if incoming is None:
             raise RemoteProtocolError(WireCode.BAD_FIELD, f"a PIECE of {fragment.number}, of which none is missing")
         if (
-            not min(self._limits.least_piece_bytes, incoming.missing_bytes)
+            not min(self._limits.min_fragment_bytes, incoming.missing_bytes)
             <= len(fragment.payload)
             <= incoming.missing_bytes
         ):
@@ -323,20 +323,20 @@ class Reassembler:
         force_setattr(incoming.frame, "payload", payload.getvalue())
         return incoming
 
-    def _start_buffer(self, incoming: PartialFrame) -> Gathering:
-        if self._begun_bytes and self._begun_bytes + incoming.size_bytes > self._limits.shared_bytes:
+    def _start_buffer(self, incoming: PartialFrame) -> PayloadBuffer:
+        if self._started_bytes and self._started_bytes + incoming.size_bytes > self._limits.shared_bytes:
             raise RemoteProtocolError(
                 WireCode.TOO_LARGE,
                 f"payloads of over {self._limits.shared_bytes:,} bytes at the same time, in fragments",
             )
-        self._begun_bytes += incoming.size_bytes
+        self._started_bytes += incoming.size_bytes
         payload = incoming.payload = self._gather(incoming.frame, incoming.size_bytes)
         return payload
 
     def _forget(self, incoming: PartialFrame) -> None:
         del self._incoming[incoming.number]
         if incoming.missing_bytes < incoming.size_bytes:
-            self._begun_bytes -= incoming.size_bytes
+            self._started_bytes -= incoming.size_bytes
 
     def holds(self, receipt: Any, frame: Ordered) -> bool:
         """Hold the frame if one that it has to follow is incomplete; ``release`` returns it then."""

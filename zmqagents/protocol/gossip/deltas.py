@@ -18,7 +18,7 @@ MAX_CHANGES = 32  # to one record in one DELTA; beyond that, the whole record is
 MAX_DEATHS = 4_096  # in one DELTA: 110 kB; anti-entropy spreads the rest
 
 
-class News:
+class DeltaBatch:
     """Records and deaths to publish once: batched in large clusters, and during bursts of joins."""
 
     def __init__(self, state: NodeState) -> None:
