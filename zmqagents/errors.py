@@ -21,6 +21,7 @@
         │   ├── BackpressureError    the peer's window stayed full; certainly not sent
         │   ├── DeadlockError        handlers waited for each other's turns; not executed
         │   ├── StateError           an agent's state was not loaded or persisted; says whether the handler ran
+        │   │   └── StateVersionError  no host can load the state's version, or ``migrate`` failed; not executed
         │   ├── PolicyConflictError  the target's hosts name different placement policies; nothing was sent
         │   └── RemoteCallError      the remote handler raised a class that this process doesn't know
         ├── LocalProtocolError       this process asked the protocol for something illegal: our own bug

@@ -54,6 +54,7 @@ class RoutedCall(Hashable, Protocol):
     type_name: str
     chain: ChainId | None
     cause: f.Cause | None
+    is_ordered: bool
 
 
 class Arrivals:
@@ -97,10 +98,12 @@ class Arrivals:
         activation = self._find(key, call.type_name, now_s)
         if not isinstance(activation, ActivationEntry):
             return activation
-        cause = None if isinstance(call, f.Agent) else call.cause
-        return (
-            self._state.node_id if self._migrations.admits_call(activation, call.type_name, call.chain, cause) else HOLD
-        )
+        if isinstance(call, f.Agent):
+            cause, is_ordered = None, call.operation == f.Operation.RUN_MESSAGE
+        else:
+            cause, is_ordered = call.cause, not isinstance(call, f.Request) and call.is_ordered
+        admits = self._migrations.admits_call(activation, call.type_name, call.chain, cause, is_ordered=is_ordered)
+        return self._state.node_id if admits else HOLD
 
     def _place_event(
         self, key: AgentKey, type_name: str, peer: NodeId, cause: f.Cause | None, now_s: float
@@ -174,9 +177,11 @@ class Arrivals:
         return True
 
     def enter_active(self, key: AgentKey, type_name: str = "") -> bool:
-        """The fast path of ``enter``: False unless the agent is active here, and need not migrate for the class."""
+        """The fast path of ``enter``: False unless the agent is active here, and can stay for that class."""
         activation = self._activations.get(key)
-        if activation is None or activation.state is not ACTIVE or (self._mixed and self._lacks(key, type_name)):
+        if activation is None or activation.state is not ACTIVE:
+            return False
+        if type_name and (self._migrations.leaving or (self._mixed and self._lacks(key, type_name))):
             return False
         activation.running += 1
         return True
@@ -208,7 +213,7 @@ class Arrivals:
         """Serve, hold or refuse an incoming call, which is already registered in ``served``."""
         key = frame.agent
         activation = self._activations.get(key)
-        is_plain = type(frame) is f.Request and not self._mixed and self._state.membership.own.phase is not LEAVING
+        is_plain = type(frame) is f.Request and not (self._mixed or self._migrations.leaving)
         if activation is not None and activation.state is ACTIVE and is_plain:
             activation.running += 1  # the fast path
             self._serving[peer, frame.call_id] = key
@@ -329,7 +334,7 @@ class Arrivals:
         if self._refuses_events:
             return
         is_plain = not (frame.hops or frame.losses or self._mixed or self.routes.flows or self.duplicates.resent)
-        if is_plain and len(frame.recipients) == 1:  # the fast path
+        if is_plain and len(frame.recipients) == 1 and not self._migrations.leaving:  # the fast path
             activation = self._activations.get(frame.recipients[0])
             if activation is not None and activation.state is ACTIVE:
                 activation.running += 1

@@ -56,6 +56,7 @@ class CallRoute:
         "chain",
         "deadline_s",
         "hops",
+        "is_ordered",
         "key",
         "type_name",
     )
@@ -70,10 +71,15 @@ class CallRoute:
         *,
         type_name: str = "",
         cause: Cause | None = None,
+        is_ordered: bool = False,
     ) -> None:
-        """``type_name`` is the class of the message, by which the call is routed; empty for an operation."""
+        """``type_name`` is the class of the message, by which the call is routed; empty for an operation.
+
+        ``is_ordered`` is for the attempt at a job or reminder, which must not overtake earlier ones.
+        """
         self.type_name = type_name
         self.cause = cause
+        self.is_ordered = is_ordered
         self._router = router
         self.key = key
         self.chain = chain

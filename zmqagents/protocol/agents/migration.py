@@ -13,7 +13,8 @@ keep the agent here for ever. So a draining agent admits
 - other calls while a slow handler runs anyway, until one of their class proves slow itself;
 - everything during a periodic window, since a handler may wait in ways that no chain shows. The intervals double.
 
-At most AT_ONCE agents are packed and sent at a time; the others keep working until their turn.
+At most AT_ONCE agents are packed and sent at a time; the others keep working until their turn. On a leaving node, an
+agent's turn comes with its next message.
 """
 
 from __future__ import annotations
@@ -69,6 +70,8 @@ class _Migration:
     """Classes of calls that the application has refused to start, and would refuse again."""
     has_deferred: bool = False
     """Whether a call is held only because no slow handler was running."""
+    holds_ordered: bool = False
+    """Whether an ordered call waits for the next host."""
     requires: f.Requirement | None = None
     newer_than: NodeId | None = None
     """The next host's release must be newer than this node's."""
@@ -113,7 +116,7 @@ class MigrationManager:
         """Total size of the saved states whose handoff is pending."""
         self.gone = 0
         """Number of agents that have left this node so far."""
-        self._leaving = False
+        self.leaving = False
         self._now_s = 0.0
         """The time of the last tick, which is accurate enough here."""
 
@@ -121,6 +124,11 @@ class MigrationManager:
     def under_way(self) -> bool:
         """Whether any agent is migrating or queued to migrate."""
         return bool(self._migrations or self._queue)
+
+    @property
+    def has_idle(self) -> bool:
+        """Whether any of those agents doesn't wait for a handler."""
+        return bool(self._packed or self._drained or self._queue)
 
     @property
     def keys(self) -> list[AgentKey]:
@@ -131,7 +139,7 @@ class MigrationManager:
 
     def leave(self) -> None:
         """This node is leaving: migrate every agent."""
-        self._leaving = True
+        self.leaving = True
         self._queue.extend(self._activations)
         self._start_next()
 
@@ -143,7 +151,7 @@ class MigrationManager:
                 continue
             if self._destination(key, migration) is None:  # its messages need not wait for a host that is gone
                 self._cancel(activation)
-        if self._leaving or self._directory.policy(agent_type) is Policy.REBALANCE:
+        if self.leaving or self._directory.policy(agent_type) is Policy.REBALANCE:
             self._queue.extend(self._activations.of_type(agent_type))
             self._start_next()
 
@@ -175,7 +183,7 @@ class MigrationManager:
                 self._require(activation, requires, newer_than)
                 return
         self._release(activation)
-        if self._leaving:
+        if self.leaving:
             self._queue.append(activation)
             self._start_next()
 
@@ -198,7 +206,7 @@ class MigrationManager:
         hosted = own.types.get(agent_type) if agent_type in self._directory.mixed else None
         if hosted is None or hosted.release is None or hosted.handles(type_name):
             return False
-        is_free = activation.is_new or self._leaving  # it has not run here, or can't stay: any release will do
+        is_free = activation.is_new or self.leaving  # it has not run here, or can't stay: any release will do
         if not is_free and (activation.is_stuck or not hosted.release.movable):
             return False
         requires, newer_than = f.Requirement(type_name, hosted.release.state_version), None if is_free else own.node_id
@@ -229,7 +237,7 @@ class MigrationManager:
         """The node to which to send the agent now; None if it stays."""
         if migration.requires is not None:
             next_hop = self._next_hop(key, migration.requires, migration.newer_than)
-            if next_hop is not None or not self._leaving:
+            if next_hop is not None or not self.leaving:
                 return next_hop
         home = self._directory.home(key)
         return None if home == self._state.node_id else home
@@ -239,7 +247,7 @@ class MigrationManager:
         own, home = self._state.node_id, self._directory.home(key)
         if home is None or home == own:
             return False
-        return self._leaving or not self._directory.is_older(agent_type_of(key), home, than=own)
+        return self.leaving or not self._directory.is_older(agent_type_of(key), home, than=own)
 
     def _start_next(self) -> None:
         """Start the next migrations: idle agents are packed, busy ones drain."""
@@ -265,22 +273,31 @@ class MigrationManager:
     # -- admission ---------------------------------------------------------------------------------------------
 
     def admits_call(
-        self, activation: ActivationEntry, type_name: str, chain: ChainId | None, cause: f.Cause | None
+        self,
+        activation: ActivationEntry,
+        type_name: str,
+        chain: ChainId | None,
+        cause: f.Cause | None,
+        *,
+        is_ordered: bool,
     ) -> bool:
-        """Whether a call may start now; otherwise it must be held. This may start a migration."""
+        """Whether a call may start now; otherwise it must be held. This may start a migration.
+
+        An ordered call, such as the attempt at a job, must not overtake earlier ones.
+        """
         key = activation.key
-        if activation.state is ACTIVE:
-            return self.chains.is_at(key, chain) or not self._needs_other_host(activation, type_name)
-        migration = self._draining(activation)
-        if migration is None:
-            return False
         if self.chains.is_at(key, chain):
-            return True
-        if self._needs_other_host(activation, type_name) or type_name in migration.handed_back:
+            return activation.state is ACTIVE or self._draining(activation) is not None
+        is_blocked = self._is_blocked(activation, type_name)
+        if is_blocked and is_ordered:
+            self._migrations[key].holds_ordered = True
+        migration = self._draining(activation)
+        if is_blocked or migration is None:
+            return activation.state is ACTIVE
+        is_behind = (is_ordered and migration.holds_ordered) or self._activations.holds_cause(key, cause)
+        if type_name in migration.handed_back or (is_behind and self._keeps_order(migration)):
             return False
-        if self._keeps_order(migration) and self._activations.holds_cause(key, cause):
-            return False
-        if migration.calls or type_name in migration.slow:
+        if migration.calls or is_ordered or type_name in migration.slow:
             return migration.calls
         is_busy = activation.running > len(migration.recent)
         migration.has_deferred |= not is_busy
@@ -288,13 +305,27 @@ class MigrationManager:
 
     def admits_event(self, activation: ActivationEntry, type_name: str, peer: NodeId, cause: f.Cause | None) -> bool:
         """As ``admits_call``, for an event whose previous hop is ``peer``."""
-        if activation.state is ACTIVE:
-            return not self._needs_other_host(activation, type_name)
+        is_blocked = self._is_blocked(activation, type_name)
         migration, held = self._draining(activation), self._activations
-        if migration is None or self._needs_other_host(activation, type_name) or not migration.events:
-            return False
+        if is_blocked or migration is None or not migration.events:
+            return activation.state is ACTIVE
         is_behind = held.holds_event(activation.key, peer) or held.holds_cause(activation.key, cause)
         return not (is_behind and self._keeps_order(migration))
+
+    def _is_blocked(self, activation: ActivationEntry, type_name: str) -> bool:
+        """Start the migration that a message calls for. Returns whether only the next host can handle the message."""
+        if activation.state is not ACTIVE and activation.state is not DRAINING:
+            return False
+        if self.leaving and activation.state is ACTIVE and self._should_go_home(activation.key):
+            self._start(activation, None)  # ahead of its turn: a handler that starts here now might not end in time
+        return self._needs_other_host(activation, type_name)
+
+    def delays_cause(self, key: AgentKey, after: tuple[f.Stamp, ...]) -> bool:
+        """Whether one of these events waits for the agent's next host, so that an admitted message has to follow it."""
+        migration = self._migrations.get(key)
+        if migration is None or migration.requires is None or not self._keeps_order(migration):
+            return False
+        return self._activations.holds_cause(key, f.Cause(b"", after))
 
     def _draining(self, activation: ActivationEntry) -> _Migration | None:
         """The migration of an agent that still runs handlers, and could start more."""
@@ -385,7 +416,7 @@ class MigrationManager:
         activation, migration = self._activations.get(key), self._migrations.get(key)
         if activation is None or migration is None or migration.requires is None:
             return False
-        if self._leaving or migration.is_unloadable or self._yields(migration):
+        if self.leaving or migration.is_unloadable or self._yields(migration):
             return False
         activation.is_stuck = True
         self._cancel(activation)

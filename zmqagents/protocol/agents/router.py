@@ -147,6 +147,11 @@ class AgentRouter:
         return self.migrations.under_way
 
     @property
+    def is_handing_over(self) -> bool:
+        """Whether idle agents are being handed over, or wait for their turn."""
+        return self.migrations.has_idle
+
+    @property
     def state_bytes(self) -> int:
         """Total size of the saved states whose handoff is pending."""
         return self.migrations.state_bytes

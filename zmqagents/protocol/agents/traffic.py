@@ -49,7 +49,7 @@ class Traffic:
             state, self._send_frame, self._send_event, self._start_adoption, self._finished, has_unidentified_peers
         )
         self.parts = Parts(state)
-        self.order = CausalOrder(state, self._send_frame, self._unfinished)
+        self.order = CausalOrder(state, self._send_frame, self._unfinished, self.router.migrations.delays_cause)
         self.activity = Activity(state, self._send_frame, self._unfinished)
         self._on_frame: dict[type[Any], Callable[[Peer, int, Any], None]] = {
             f.Request: self._on_call,

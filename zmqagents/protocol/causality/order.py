@@ -48,7 +48,11 @@ class Waiter:
     stamp: f.Stamp | None
     since_s: float
     wake: Callable[[], None]
+    movable: bool = False
+    """Whether the shell can hand it back, for the agent's next host."""
     woken: bool = False
+    redirected: bool = False
+    """Whether it must be handed back instead of started: an event that it waits for needs the next host."""
     overdue: f.Stamp | None = None
     """The event that had still not come after MAX_WAIT_S."""
 
@@ -80,7 +84,10 @@ class CausalOrder:
         state: NodeState,
         send: Callable[[NodeId, f.DataFrame], bool],
         unfinished: Callable[[], Iterable[f.Event]],
+        needs_next_host: Callable[[AgentKey, tuple[f.Stamp, ...]], bool],
     ) -> None:
+        """``needs_next_host`` returns whether one of these events is held until its agent has migrated."""
+        self._needs_next_host = needs_next_host
         self._state = state
         self._send = send
         self._unfinished = unfinished
@@ -193,6 +200,8 @@ class CausalOrder:
             self._state.wake_by(max(lane.query_at_s, now_s + FIRST_QUERY_S))
 
     def _review(self, lane: _Lane, now_s: float) -> None:
+        if lane.waiting and self._needs_next_host(lane.waiting[0].key, lane.waiting[0].after):
+            self._redirect(lane)
         self._release(lane)
         while lane.waiting:
             first = lane.waiting[0]
@@ -202,6 +211,15 @@ class CausalOrder:
                     self._query_missing(lane.waiting[-1], now_s)
                 lane.query_at_s = now_s + min(now_s - first.since_s, MAX_QUERY_INTERVAL_S)
                 return
+
+    def _redirect(self, lane: _Lane) -> None:
+        """The waiters count as running handlers, so the migration would wait for them, and they for it."""
+        waiting, lane.waiting = lane.waiting, deque(one for one in lane.waiting if not one.movable)
+        for waiter in waiting:
+            if waiter.movable:
+                lane.woken += 1
+                waiter.woken = waiter.redirected = True
+                waiter.wake()
 
     def _query_missing(self, waiter: Waiter, now_s: float) -> None:
         key, waited_s = waiter.key, now_s - waiter.since_s

@@ -164,6 +164,14 @@ class TestLeaving:
         wiring.pass_time(PATIENCE_S + 0.1)
         assert one.seen(key)[-1] == "status"
 
+    def test_agent_that_waits_for_its_turn_migrates_before_it_handles_a_message(self, wiring: Wiring, meeting) -> None:
+        caller, one, _, key = meeting
+        with mock.patch.object(migration, "SCAN_BATCH", 0):
+            one.become(Phase.LEAVING)
+            call = caller.call(key, "second")
+            wiring.settle()
+        assert call.outcomes == ["2:second"]
+
     def test_call_that_was_handed_back_is_held_until_the_agent_has_migrated(self, wiring: Wiring, meeting) -> None:
         caller, one, _, key = meeting
         one.slow.add(key)

@@ -8,6 +8,8 @@ from msgspec.structs import replace
 from tests.unit.protocol.agents.wiring import Site, Wiring, active_at, keys_at
 from tests.unit.protocol.builders import event, request
 from zmqagents.protocol.agents.migration import MAX_ORDERED_S
+from zmqagents.protocol.causality.ancestry import fingerprint
+from zmqagents.protocol.causality.order import Waiter
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.records import Phase, Release
 
@@ -174,6 +176,24 @@ class TestBusyAgent:
         caller.node.deliver(replace(event("new", [key]), type_name="New", stamp=stamp), wiring.now_s)
         frame = replace(request(caller.node.pending.next_id(), key), cause=f.Cause(b"", (stamp,)))
         caller.node.call(old.node_id, frame, None, None, wiring.now_s)
+        wiring.pass_time(10)
+        assert old.seen(key) == ["Text"]
+
+    def test_message_that_arrived_before_its_cause_is_handed_back(self, wiring, caller, busy):
+        old, _, key = busy
+        stamp = caller.node.order.stamp(None, fingerprint(key))
+        waiter = Waiter(key, (stamp,), None, wiring.now_s, lambda: None, movable=True)
+        old.node.order.hold(waiter)
+        caller.node.deliver(replace(event("new", [key]), type_name="New", stamp=stamp), wiring.now_s)
+        wiring.pass_time(1)
+        assert waiter.redirected
+
+    def test_job_stays_behind_one_that_needs_the_new_host(self, wiring, caller, busy):
+        old, _, key = busy
+        for type_name in ("New", "Text"):
+            call_id, requires = caller.node.pending.next_id(), f.Requirement(type_name)
+            frame = f.Agent(call_id, f.Operation.RUN_MESSAGE, key, None, b"job", None, requires)
+            caller.node.call(old.node_id, frame, None, None, wiring.now_s)
         wiring.pass_time(10)
         assert old.seen(key) == ["Text"]
 
