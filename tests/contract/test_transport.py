@@ -62,6 +62,12 @@ async def b(node: MakeNode) -> Node:
     return node("b")
 
 
+async def test_endpoint_refuses_once_its_node_has_closed(a, b):
+    assert not await a.transport.refuses(b.endpoint)
+    await b.close()
+    assert await a.transport.refuses(b.endpoint)
+
+
 # Messages
 
 

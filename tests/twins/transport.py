@@ -350,6 +350,9 @@ class MemoryTransport:
             for wire in self._subscribers:
                 wire.back.put(parts)
 
+    async def refuses(self, endpoint):
+        return self.hub.listener(endpoint) is None
+
     async def close(self) -> None:
         """Send what is queued, then end every connection. No callback follows. Idempotent."""
         self.close_now()

@@ -127,6 +127,9 @@ class Transport(Protocol):
     def publish(self, parts: Sequence[bytes]) -> None:
         """Send gossip to all subscribers."""
 
+    async def refuses(self, endpoint: str) -> bool:
+        """Whether a connection to this numeric endpoint is refused now. Any other outcome says nothing."""
+
     async def close(self) -> None:
         """Send queued messages for at most ``linger_ms``, then close all sockets. No callback follows."""
 

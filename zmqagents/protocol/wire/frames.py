@@ -113,6 +113,7 @@ class Operation(IntEnum):
     LEASE_SLOTS = 33
     SUBSCRIBE = 40
     UNSUBSCRIBE = 41
+    CHECK_STORE = 46
 
 
 class WireStruct(Struct, frozen=True, array_like=True, gc=False):

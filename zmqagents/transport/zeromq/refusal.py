@@ -15,11 +15,26 @@ import sys
 from collections.abc import Callable
 
 from zmqagents._platform.readiness import SocketWatch
-from zmqagents.endpoints import Endpoint
+from zmqagents.endpoints import Endpoint, parse_numeric
 
 # A refusal takes one round trip, but Windows retries before it reports one. A timeout is no refusal.
 _WAIT_S = 3.0 if sys.platform == "win32" else 1.0
 _CONNECTING = errno.EWOULDBLOCK if sys.platform == "win32" else errno.EINPROGRESS
+
+
+async def is_refused(endpoint: str) -> bool:
+    """Connect once, and return whether the kernel says that nobody listens there."""
+    refusals: list[None] = []
+    try:
+        probe = RefusalProbe(asyncio.get_running_loop(), parse_numeric(endpoint), lambda: refusals.append(None))
+    except ValueError:
+        return False
+    probe.start()
+    try:
+        await probe.idle.wait()
+    finally:
+        probe.cancel()
+    return bool(refusals)
 
 
 class RefusalProbe:
@@ -32,6 +47,9 @@ class RefusalProbe:
         self._socket: socket.socket | None = None
         self._watch: SocketWatch | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self.idle = asyncio.Event()
+        """Set while no attempt is under way."""
+        self.idle.set()
 
     def start(self) -> None:
         """Connect, unless an attempt is under way."""
@@ -48,6 +66,7 @@ class RefusalProbe:
         code = probe.connect_ex(address)
         if code == _CONNECTING:
             self._socket = probe
+            self.idle.clear()
             self._watch = SocketWatch(self._loop, probe.fileno(), self._finish, writable=True)
             self._timer = self._loop.call_later(_WAIT_S, self.cancel)
             return
@@ -56,6 +75,7 @@ class RefusalProbe:
 
     def cancel(self) -> None:
         """Abort the attempt; ``refused`` isn't called for it."""
+        self.idle.set()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

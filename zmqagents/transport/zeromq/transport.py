@@ -23,6 +23,7 @@ from zmqagents.transport.zeromq.malloc import set_thresholds
 from zmqagents.transport.zeromq.options import create_context, prepare
 from zmqagents.transport.zeromq.paths import DialledPath, Dialler, sender
 from zmqagents.transport.zeromq.reading import Reader, RouterReader
+from zmqagents.transport.zeromq.refusal import is_refused
 from zmqagents.transport.zeromq.shutdown import ContextShutdown
 
 _NOBLOCK = int(zmq.NOBLOCK)
@@ -192,6 +193,10 @@ class ZeroMqTransport:
             # Sending notices new subscriptions only now and then; asking for the events always does.
             sockets.publisher.get(zmq.EVENTS)
             sockets.publisher.send_multipart(parts, _NOBLOCK)
+
+    async def refuses(self, endpoint: str) -> bool:
+        """See ``Transport``."""
+        return await is_refused(endpoint)
 
     async def close(self) -> None:
         """Send queued messages for at most the linger time, then close all sockets. No callback follows."""
