@@ -39,7 +39,8 @@ if TYPE_CHECKING:
     from zmqagents.runtime.activations.placement import idempotent, placement
     from zmqagents.runtime.calls.streaming import Stream, send_part
     from zmqagents.runtime.context import call_timeout
-    from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus, Retry
+    from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
+    from zmqagents.runtime.durable.jobs.options import Retry
     from zmqagents.runtime.durable.reminders.service import Reminder
     from zmqagents.runtime.events.dead_letters import DeadLetter
     from zmqagents.runtime.limits.concurrency import concurrency, interleave
@@ -59,6 +60,7 @@ _MODULES = (
     "runtime.activations.persistence",
     "runtime.activations.placement",
     "runtime.limits.concurrency",
+    "runtime.durable.jobs.options",
     "runtime.durable.jobs.handle",
     "runtime.durable.reminders.service",
     "runtime.telemetry.stats",

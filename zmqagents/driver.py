@@ -73,6 +73,12 @@ class Application(Protocol):
     def on_member_changed(self, change: MemberChange) -> None:
         """A member has joined, changed, left or died."""
 
+    def on_cluster_changed(self) -> None:
+        """Our registrations or the hosts have changed. A flush follows, so a new record leaves first."""
+
+    def on_tick(self, late_s: float) -> None:
+        """Called at least four times a second, with the delay of the event loop's timer."""
+
 
 class Driver:
     """Runs one ``Node`` over one transport."""
@@ -93,12 +99,10 @@ class Driver:
         self._wake_timer: asyncio.TimerHandle | None = None
         self.closed = False
         """Whether ``close`` was called; nothing is sent any more."""
-        self.before_flush: Callable[[], None] | None = None
-        """Called before a flush if our record or the hosts have changed, so that the record leaves first."""
+        self._application: Application | None = None
         self.record_stale = True
+        """Set it to have ``on_cluster_changed`` called before the next flush."""
         self._hosts_version = -1
-        self.on_tick: Callable[[float], None] | None = None
-        """Called, at least four times a second, with how many seconds late the event loop has called the timer."""
         self.on_change: Callable[[], None] | None = None
         """Called when something has arrived or left, so that messages that wait for capacity can be sent."""
         self.node = open_node(self)
@@ -107,6 +111,7 @@ class Driver:
 
     def attach(self, application: Application) -> None:
         """Start to serve ``application``."""
+        self._application = application
         self._handlers = {
             e.Incoming: application.on_incoming,
             e.PartReceived: application.on_part,
@@ -363,10 +368,9 @@ class Driver:
         if self.closed:
             return
         node = self.node
-        if self.record_stale or self._hosts_version != node.directory.version:
+        if (self.record_stale or self._hosts_version != node.directory.version) and self._application is not None:
             self.record_stale, self._hosts_version = False, node.directory.version
-            if self.before_flush is not None:
-                self.before_flush()
+            self._application.on_cluster_changed()
         if node.effects:
             self.perform()
         if node.has_output:  # else everything has left before the end of the turn
@@ -393,8 +397,8 @@ class Driver:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-            if self.on_tick is not None:
-                self.on_tick(self._loop.time() - self._timer_at_s)
+            if self._application is not None:
+                self._application.on_tick(self._loop.time() - self._timer_at_s)
         if self.closed:
             return
         self.node.tick(self._loop.time())

@@ -166,6 +166,10 @@ class StateError(DeliveryError):
         self.committed = False if executed is False else committed
 
 
+class StateStoreError(StateError, StoreError):
+    """The state store failed during a request for a job or a reminder. It matches both ``except`` clauses."""
+
+
 class StateVersionError(StateError):
     """An agent's state can't be brought to its host's version. The state is untouched.
 

@@ -215,8 +215,8 @@ async def test_response_must_be_read_inside_the_stream_block(scene: Scene) -> No
 async def test_part_that_the_reader_cannot_read_is_no_error_if_only_the_response_is_wanted(cluster: Cluster) -> None:
     _, caller = await cluster.pair(Teller)
     async with caller.stream(Number(3), agent("teller")) as parts:
-        await eventually(lambda: parts._inbox.waiting)
-        parts._inbox.read = fails
+        await eventually(lambda: parts._queue.waiting)
+        parts._queue.read = fails
         assert await within(parts.answer()) == Number(3)
 
 

@@ -202,7 +202,7 @@ def simulate(seed, faults=FAULTS, make_run=Run):
     wall_clock = SimpleNamespace(time_ns=lambda: int((1e6 + selector.now_s) * 1e9))
     with (
         mock.patch("zmqagents.runtime.cluster.ZeroMqTransport", run.hub.transport),
-        mock.patch("zmqagents.runtime.durable.storage.time", wall_clock),
+        mock.patch("zmqagents.state.clock.time", wall_clock),
         mock.patch("random._urandom", entropy),
         mock.patch("os.urandom", entropy),
     ):

@@ -301,7 +301,7 @@ take_lost_answers_for_kept = misreport(lambda result: result.exception() is not 
 
 
 def know_no_outcome(original: Function) -> Function:
-    async def kept(self: Deduplicator, key: str, identity: str) -> None:
+    async def kept(self: Deduplicator, activation: Any, identity: str) -> None:
         return None
 
     return kept

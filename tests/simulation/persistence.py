@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 from unittest import mock
 
@@ -28,16 +29,22 @@ from zmqagents.protocol.link.events import Receipt
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.activations.factories import Factories
 from zmqagents.runtime.activations.migration import Handoff
 from zmqagents.runtime.activations.placement import idempotent
+from zmqagents.runtime.context import RunningHandler
+from zmqagents.runtime.dispatch.causality import Causality
 from zmqagents.runtime.dispatch.deduplication import Deduplicator
+from zmqagents.runtime.dispatch.delivery import Delivery
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
-from zmqagents.runtime.dispatch.inbox import EventIdentity, Inbox, Receipts
+from zmqagents.runtime.dispatch.inbox import Inbox, Receipts
 from zmqagents.runtime.dispatch.interventions import Interventions
 from zmqagents.runtime.identities import is_generated_id
+from zmqagents.runtime.limits.turns import Turns
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.tasks import Tasks
+from zmqagents.runtime.telemetry.counters import Counts
 from zmqagents.runtime.telemetry.event_log import EventLog
 from zmqagents.runtime.telemetry.tracing import Telemetry
 from zmqagents.state.group_commit import GroupCommit
@@ -126,27 +133,36 @@ class PersistentProcess(Process):
         log, telemetry = EventLog(payloads), Telemetry(None)
         with self.loop.running():
             kept = GroupCommit(connection, "the store", timeout_s=STORE_TIMEOUT_S)
-            self._agents = Catalog(mock.Mock(spec=AgentRuntime), log, kept, MAX_STATE_BYTES)
+            self._agents = Catalog(Factories(mock.Mock(spec=AgentRuntime), log), kept, MAX_STATE_BYTES)
             for agent_type in self.node.record.types:
                 self._agents.add_factory(agent_type, lambda: Chronicler(self), Chronicler, keyed=agent_type != "any")
-            assert self._agents.state_manager is not None
-            outcomes = Deduplicator(self._agents.state_manager, kept, payloads, ExceptionRegistry())
-            inbox = Inbox(self._agents, Receipts(self._agents.state_manager, kept, 86_400))
-            interventions = Interventions(None, telemetry)
-            self._handling = Dispatcher(
-                self._agents, log, telemetry, interventions, self._unhandled, outcomes, inbox=inbox
+            states, driver = self._agents.states, cast("Driver", _Driver(self))
+            self._dispatcher = Dispatcher(
+                self._agents,
+                Causality(driver),
+                Turns(self.node, {}),
+                deduplicator=Deduplicator(states, payloads, ExceptionRegistry()),
+                inbox=Inbox(self._agents, Receipts(states, 86_400)),
+                interventions=Interventions(None, telemetry, log, intervene_incoming=False),
+                payloads=payloads,
+                counts=Counts(),
+                log=log,
+                telemetry=telemetry,
             )
             self._background = Tasks(lambda: None)
-            driver = cast("Driver", _Driver(self))
             self._states = Handoff(self._agents, driver, self._background, MAX_STATE_BYTES)
             # It is open: a start that fails is no matter here.
-            self._agents.state_manager.identity = kept._identity = store.data.identity
-            kept._is_open = True
+            states.store_identity = kept._identity = store.data.identity
+            states.is_open = kept._is_open = True
             if idle_s is not None:
                 self._states.retire_idle(idle_s)
 
-    def _unhandled(self, error: BaseException) -> None:
-        raise error
+    async def _dispatch(self, key: AgentKey, delivery: Delivery) -> Any:
+        """The response. Chains are the simulated application's business, so this handler is never counted."""
+        outcome = await self._dispatcher.dispatch(_Uncounted(self.node.agents.chains, key, None), delivery)
+        if outcome.error is not None:
+            raise outcome.error
+        return outcome.response
 
     @property
     def instances(self) -> Collection[AgentKey]:
@@ -182,7 +198,7 @@ class PersistentProcess(Process):
         context = MessageContext(None, None, True, CancellationToken(), handler.message_id)
         answer: f.Reply | f.Error
         try:
-            text = await self._handling.call(handler.key, message, context, None, None, handler.losses)
+            text = await self._dispatch(handler.key, Delivery(context, message, redelivered=handler.losses > 0))
             answer = reply(handler.call_id, text.text)
         except StateError as error:
             answer = f.Error(handler.call_id, f.ErrorCode.RAISED, "StateError", str(error), b"")
@@ -223,8 +239,10 @@ class PersistentProcess(Process):
         key, message_id, _ = hearing
         context = MessageContext(None, _TOPIC, False, CancellationToken(), message_id)
         try:
-            identity = EventIdentity(message_id, is_token=False, is_first=not (event.hops or event.losses))
-            await self._handling.event(key, News(""), context, None, identity)
+            stamp: Any = SimpleNamespace(node=message_id.encode(), number=0)
+            await self._dispatch(
+                key, Delivery(context, News(""), stamp=stamp, redelivered=bool(event.hops or event.losses))
+            )
         except StateError:
             self.dead.append((key, message_id))
         del self._listeners[hearing]
@@ -257,11 +275,20 @@ class PersistentProcess(Process):
     def leave(self) -> None:
         """See Process."""
         super().leave()
-        self._background.spawn(self._agents.close_store())
+        self._background.spawn(self._close_store())
+
+    async def _close_store(self) -> None:
+        self._agents.abandon_activations()
+        await self._agents.states.close()
 
     def close(self) -> None:
         """See Application."""
         self.loop.close()
+
+
+class _Uncounted(RunningHandler, eq=False):
+    def begin(self, *_: Any) -> None:
+        """Statistics would start the watchdog's thread."""
 
 
 class _Driver:

@@ -8,8 +8,8 @@ import pytest
 from tests.effort import soak
 from tests.simulation.events import PipelineRun, PoisonRun
 from tests.simulation.jobs import FAULTS, simulate
+from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.dispatch.inbox import Receipts
-from zmqagents.runtime.durable.events.outbox import Outbox
 
 
 @pytest.mark.parametrize("seed", [0, *soak(*range(1, 30))])
@@ -30,7 +30,7 @@ def test_poison_event_is_the_only_dead_letter(seed, how):
 
 
 def test_missing_outbox_is_noticed(monkeypatch):
-    monkeypatch.setattr(Outbox, "writes_for", lambda *_: [])
+    monkeypatch.setattr(StateManager, "attach", lambda *_: None)
     assert "the event of a committed handler is only in memory" in simulate(0, (), PipelineRun).violations
 
 

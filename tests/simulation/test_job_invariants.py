@@ -20,5 +20,5 @@ def test_poison_job_is_the_only_dead_letter(seed):
 
 
 def test_missing_rollback_is_noticed(monkeypatch):
-    monkeypatch.setattr(Attempt, "_roll_back", lambda _: None)
+    monkeypatch.setattr(Attempt, "_roll_back", lambda _, activation: activation)
     assert "effects differ from outcomes" in simulate(0, faults=()).violations

@@ -22,7 +22,7 @@ from tools.chaos_program.stages import INTAKE, KEYS, STAGES, Item, enter, wrong_
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.agents.event_order import POISON
 from zmqagents.runtime.durable.message import PREFIX, DurableMessage
-from zmqagents.runtime.durable.storage import MessageStore, now_ms
+from zmqagents.runtime.durable.storage import MessageStore
 from zmqagents.state import open_store
 
 WORKERS = 3
@@ -134,7 +134,11 @@ class Pipeline:
         for one in messages:
             if self._retried * ITEMS_PER_RETRY >= len(self._items):
                 return
-            if one.dead and one.error == POISON and await store.swap_with_notice(one, one.requeued(now_ms())):
+            if (
+                one.dead
+                and one.error == POISON
+                and await store.swap_with_notice(one, one.requeued(store.clock.now_ms()))
+            ):
                 self._retried += 1
                 print(f"RETRIED: {one.label} was a dead letter, as {POISON}")
 

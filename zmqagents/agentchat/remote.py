@@ -27,7 +27,7 @@ from zmqagents.hosting.checks import check_runtime
 from zmqagents.hosting.jobs import TurnJob
 from zmqagents.hosting.objects import copied
 from zmqagents.hosting.recent import check_turn_id
-from zmqagents.runtime.durable.jobs.handle import Retry
+from zmqagents.runtime.durable.jobs.options import Retry
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 

@@ -76,4 +76,4 @@ class OpaqueRuntime(ZmqAgentRuntime):
     async def leave(self, drain_s: float, delivery_s: float = 0.0) -> None:
         """As ``stop``, with time limits for handlers and for delivery. Does nothing if it is stopped."""
         if self._lifecycle.started:
-            await self._lifecycle.give_way(drain_s, delivery_s)
+            await self._lifecycle.stop_quickly(drain_s, delivery_s)

@@ -1,4 +1,4 @@
-"""Every patch of AutoGen and every use of its private names: the one module to check when AutoGen changes.
+"""Every patch of AutoGen Core and every use of its private names: check this module when AutoGen changes.
 
 Each patch wraps whatever is installed at that moment and calls it first, so an application's own patches stay in
 effect. Patches are used instead of subclasses because agents must not have to change their base class. Those that
@@ -80,7 +80,7 @@ def extend_serializer_lookup(fallback: _Lookup) -> None:
 
 
 def warn_of_unhandled_calls(runtime: AgentRuntime) -> None:
-    """Warn once per agent type and message class of calls without a handler, which AutoGen answers with None.
+    """Warn once per agent type and message class of calls without a handler, to which AutoGen responds with None.
 
     Events are exempt: a subscriber may handle only some of a topic's messages.
     """

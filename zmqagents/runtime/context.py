@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from time import monotonic
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias
 
 from autogen_core import MessageContext
 from msgspec import Struct
@@ -29,18 +29,38 @@ from zmqagents.protocol.causality.ancestry import Ancestry
 from zmqagents.protocol.causality.idle import Activity
 from zmqagents.protocol.wire.frames import Cause, Stamp
 from zmqagents.protocol.wire.ids import AgentKey, ChainId
-from zmqagents.runtime.limits.pool import Lineage, Turn
 from zmqagents.runtime.telemetry.counters import Counts, Tally
 from zmqagents.runtime.telemetry.runs import Runs
 
 DEADLINE_SKEW_S = 0.1  # a remote caller's deadline is earlier than ours by the request's time in transit
 
 
+Lineage: TypeAlias = tuple[int, ...]
+"""The ids of the turns that wait for a call; see ``limits/pool.py``."""
+
+
 class PartSender(Protocol):
-    """Where the parts of one answer go."""
+    """The receiver of the parts of one streamed response."""
 
     async def send(self, part: Any) -> None:
         """Send one; waits while the reader is slow."""
+
+
+class HeldTurn(Protocol):
+    """A handler's place under concurrency limits; see ``limits/pool.py``."""
+
+    id: int
+    chain: ChainId | None
+    exclusive: bool
+
+    def suspend(self, *, give_up_slot: bool) -> bool:
+        """The handler starts to await a call or a job. If this returns True, ``resume`` must follow."""
+
+    async def resume(self, *, at_once: bool) -> None:
+        """The handler continues."""
+
+    def end(self) -> None:
+        """The handler has ended."""
 
 
 class RunningHandler(Struct, eq=False):
@@ -52,8 +72,8 @@ class RunningHandler(Struct, eq=False):
     """That of the call it handles: None for an event, or if that call is not nested."""
     task: asyncio.Task[Any] | None = None
     """The task that it runs in, until it ends."""
-    parts: Any = None
-    """A ``PartSender`` for the parts of its answer; None if its caller wants none."""
+    parts: PartSender | None = None
+    """None unless its caller streams the response."""
     joined: bool = False
     has_ended: bool = False
     error: BaseException | None = None
@@ -64,8 +84,8 @@ class RunningHandler(Struct, eq=False):
     """Where it is recorded for viewers."""
     began_s: float = 0.0
     lineage: Lineage = ()
-    """The turns that wait for this handler, and its own; see ``pool.py``."""
-    turn: Turn | None = None
+    """The turns that wait for this handler, and its own; see ``limits/pool.py``."""
+    turn: HeldTurn | None = None
     """Set, until it ends, if its agent type has concurrency limits."""
     cause: Cause | None = None
     stamp: Stamp | None = None
@@ -109,6 +129,11 @@ class RunningHandler(Struct, eq=False):
         return self.own_chain
 
     @property
+    def is_exclusive(self) -> bool:
+        """Whether it has its agent to itself (``per_agent=1``)."""
+        return self.turn is not None and self.turn.exclusive
+
+    @property
     def chain(self) -> ChainId | None:
         """The chain of the calls it has made; None if it has made none."""
         return self.own_chain if self.joined else None
@@ -122,7 +147,7 @@ class RunningHandler(Struct, eq=False):
             self.activity.end(self, None)
         self.lineage = ()
         if self.turn is not None:
-            self.turn.pool.remove(self.turn)
+            self.turn.end()
             self.turn = None
         tally = self.tally
         if tally is not None:

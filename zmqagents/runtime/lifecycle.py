@@ -14,9 +14,10 @@ from zmqagents._tasks import create_task
 from zmqagents.config import RuntimeConfig
 from zmqagents.discovery.addresses import resolved
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
-from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.context import caller_of, until
 from zmqagents.runtime.events.dead_letters import DeadLetters
+from zmqagents.runtime.legacy.chunks import hosts_read_chunks
 from zmqagents.runtime.process.host import require_native_threads, this_process
 from zmqagents.runtime.process.loop_end import LoopEnd
 from zmqagents.runtime.process.neighbours import enter, stop_conflicting
@@ -32,7 +33,7 @@ logger = logging.getLogger("zmqagents")
 
 ENDING_S = 0.25  # for agents to move if the event loop ends and nobody has called ``stop``
 LAST_MOVES_S = 1.0  # for agents whose handlers were cancelled to move: they still have a state
-GIVE_WAY_S = 1.0  # for the handlers of a notebook cell that runs again: its user is waiting
+QUICK_STOP_S = 1.0  # for the handlers of a notebook cell that runs again: its user is waiting
 
 
 class _Starting(Awaitable[None]):
@@ -75,7 +76,7 @@ class Lifecycle:
         self._has_left = False
         self._loop_end: LoopEnd | None = None
         self._watch: asyncio.Task[None] | None = None
-        self._told_of_waiting = False
+        self._has_warned_of_waiting = False
         self._delivery_s = 0.0
         """What was sent has at least so long to arrive when this stops."""
         self.running: Services | None = None
@@ -98,7 +99,7 @@ class Lifecycle:
     @property
     def hosted_types(self) -> set[str]:
         """The agent types that are registered."""
-        return {*self._registry.catalog.factory_classes, *map(agent_type_of, self._registry.catalog.pinned)}
+        return {*self._registry.catalog.factories.classes, *map(agent_type_of, self._registry.catalog.pinned)}
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
@@ -140,7 +141,7 @@ class Lifecycle:
     def check_caller(self) -> None:
         """As ``check_process``, and raises RuntimeError in the event loop of another thread.
 
-        Nothing would wake that loop when the answer comes.
+        Nothing would wake that loop when the response arrives.
         """
         if self.process_id != this_process.id:
             self.check_process()
@@ -166,8 +167,8 @@ class Lifecycle:
             raise RuntimeNotStartedError("the runtime is closed: make a new one, or start this one again")
         if is_call and self._has_left:
             raise RuntimeNotStartedError("the runtime is stopped: call runtime.start() again before you call an agent")
-        if not self._told_of_waiting:
-            self._told_of_waiting = True
+        if not self._has_warned_of_waiting:
+            self._has_warned_of_waiting = True
             logger.warning("a message waits for the runtime to be started: call runtime.start()")
 
     async def close(self) -> None:
@@ -202,7 +203,7 @@ class Lifecycle:
         self.process_id, self._thread_id = this_process.id, get_ident()
         enter(self)
         self._failure = None
-        self._closed = self._has_left = self._told_of_waiting = False
+        self._closed = self._has_left = self._has_warned_of_waiting = False
         self._stopped = asyncio.Event()  # the old one may belong to another event loop
         with until(None), outside_of_spans():  # incoming messages are handled in the context of this task
             self._starting = create_task(self._start())
@@ -213,15 +214,16 @@ class Lifecycle:
         try:
             await stop_conflicting(self)
             config = replace(self.config, advertise=await resolved(self.config.advertise))
-            await self._registry.catalog.open_store(config.cluster)
+            await self._registry.catalog.states.open(config.cluster, self._hosts_read_chunks)
+            self._registry.catalog.invalidate()
             running = self.running = Services(config, self._registry, self.startup_queue)
-            self.dead_letters, self.stats = running.pubsub.dead_letters, running.stats
+            self.dead_letters, self.stats = running.dead_letters, running.stats
             if config.metrics:
                 self._page = PrometheusPage(config.metrics, running.stats.take_elsewhere)
             self._loop_end = LoopEnd(asyncio.get_running_loop(), self._loop_closed)
-            running.refresh_record()
+            running.record.refresh()
             await running.durable.start()
-            await running.cluster.join(running.server)
+            await running.cluster.join(running.application)
         except BaseException as error:
             await self._abort(error)
             raise
@@ -240,11 +242,18 @@ class Lifecycle:
             await running.durable.stop()
             await running.cluster.leave(0.0)
             await running.durable.events.close()
-        await self._registry.catalog.close_store()
+        await self._close_store()
         if self._loop_end is not None:
             self._loop_end.dismiss()
         await self.startup_queue.close(RuntimeNotStartedError(f"the runtime could not be started: {error}"))
         self._stopped.set()
+
+    def _hosts_read_chunks(self, key: AgentKey) -> bool:
+        return self.running is not None and hosts_read_chunks(self.running.node, key)
+
+    async def _close_store(self) -> None:
+        self._registry.catalog.abandon_activations()
+        await self._registry.catalog.states.close()
 
     def _close_watchers(self) -> None:
         self._registry.counts.held.close()
@@ -253,10 +262,10 @@ class Lifecycle:
             self._page = None
 
     def record_changed(self) -> None:
-        """Something was registered or unregistered: tell the cluster."""
+        """Something was registered or unregistered: announce it."""
         self.check_process()
         if self.running is not None:
-            self.running.record_changed()
+            self.running.record.invalidate()
 
     async def types_changed(self) -> None:
         """An agent type was registered, maybe after the start: older runtimes of a notebook may host it, too."""
@@ -330,14 +339,14 @@ class Lifecycle:
         running.tasks.spare(caller)
         return True
 
-    async def give_way(self, patience_s: float = GIVE_WAY_S, delivery_s: float = 0.0) -> None:
+    async def stop_quickly(self, drain_s: float = QUICK_STOP_S, delivery_s: float = 0.0) -> None:
         """Stop in favour of another runtime, or because the event loop ends; handlers get little time.
 
         What was sent has ``delivery_s`` to arrive, if that is longer.
         """
         self._delivery_s = delivery_s
         usual_s = self.config.drain_timeout_s
-        self.config = replace(self.config, drain_timeout_s=min(usual_s, patience_s))
+        self.config = replace(self.config, drain_timeout_s=min(usual_s, drain_s))
         try:
             await self.stop()
         except Exception:
@@ -352,7 +361,7 @@ class Lifecycle:
             running = self.running
             if running is not None:
                 await self._drain(running)
-                await self._registry.catalog.close_store()
+                await self._close_store()
         except asyncio.CancelledError:  # the event loop ends meanwhile
             if self.running is not None:
                 self.running.cluster.close_now()
@@ -378,7 +387,7 @@ class Lifecycle:
         except asyncio.CancelledError:
             if self.joined is running and self._stopping is None and not self.inherited:
                 self._warn_of_loop_end()
-                await self.give_way(ENDING_S)
+                await self.stop_quickly(ENDING_S)
             raise
 
     def _loop_closed(self) -> None:
@@ -423,7 +432,7 @@ class Lifecycle:
         await running.durable.stop()
         self.joined, self._has_left = None, True
         _abandon_calls(running)
-        running.server.handoff.log_lost_states()
+        running.handoff.log_lost_states()
         running.subscriptions.log_lost()
         await running.cluster.leave(max(timeout_s, self._delivery_s))
         _abandon_calls(running)  # calls that were made while this process left

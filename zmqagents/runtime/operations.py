@@ -1,124 +1,177 @@
-"""Operations: requests to a runtime about an agent or about itself, with JSON arguments (SPEC.md section 8.4).
+"""Operations: typed requests from one runtime to another, with JSON arguments and results (SPEC.md section 8.4).
 
-Both ends are here. They travel like calls, so ``RpcClient`` and ``RpcServer`` carry them.
+A feature declares an ``OperationSpec``, serves it with a handler, and asks any node, including this one::
+
+    WAITS = OperationSpec[None, list[Wait]](Operation.WAITS, NoneType, list[Wait])
+    operations.serve(WAITS, report_waits)
+    waits = await operations.ask(node_id, WAITS, None, timeout_s=2)
+
+Operations travel like calls: ``calls/client.py`` sends them, and ``calls/server.py`` runs their handlers.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeAlias
+from dataclasses import dataclass
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
-from autogen_core import TopicId
+import msgspec
+from autogen_core.exceptions import UndeliverableException
 
-from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
-from zmqagents.errors import SerializationError
+from zmqagents.errors import PeerLost
+from zmqagents.protocol.effects import CallFailure
+from zmqagents.protocol.link.calls import SMALL, Window
 from zmqagents.protocol.wire import frames as f
-from zmqagents.protocol.wire.ids import AgentKey, NodeId, short
+from zmqagents.protocol.wire.ids import AgentKey, CallId, ChainId, NodeId, short
 from zmqagents.protocol.wire.records import Record
-from zmqagents.runtime.calls.client import OperationCall, Outcome, RpcClient
-from zmqagents.runtime.calls.schemas import message_schemas
 from zmqagents.runtime.context import current_chain
 from zmqagents.runtime.flow_control import check_size
-from zmqagents.runtime.registry import Registry
 from zmqagents.runtime.serialization.exceptions import undeliverable
-from zmqagents.runtime.serialization.state import decode_state, encode_state
-from zmqagents.runtime.tasks import Tasks
 
-Handler: TypeAlias = Callable[[Any], Awaitable[Any]]
-"""Serves an operation on this node. It gets the decoded argument, and returns a JSON value, or JSON as bytes."""
+ArgumentT = TypeVar("ArgumentT")
+ResultT = TypeVar("ResultT")
+
+UNREACHABLE = (PeerLost, UndeliverableException)
+"""What asking a node raises if it is gone, is stopping, or doesn't know the operation."""
+
+CallResult: TypeAlias = f.Reply | f.Error | CallFailure
+RawHandler: TypeAlias = Callable[[AgentKey, bytes], Awaitable[bytes]]
+
+
+@dataclass(frozen=True)
+class OperationSpec(Generic[ArgumentT, ResultT]):
+    """An operation's wire code, and the types of its argument and its result."""
+
+    code: f.Operation
+    argument: Any
+    result: Any
+    background: bool = False
+    """Whether its handler may run while the receiver counts as idle, and doesn't delay its drain."""
+    detached: bool = False
+    """Whether the sender, too, counts as idle while it waits."""
+
+    def decode(self, reply: f.Reply) -> ResultT:
+        """The result in a response. Raises ValueError if it is malformed."""
+        return cast("ResultT", _decode(bytes(reply.payload), self.result))
+
+
+@dataclass(slots=True)
+class OperationCall:
+    """An outgoing operation on an agent or a node."""
+
+    operation: f.Operation
+    key: AgentKey
+    payload: bytes
+    deadline_s: float | None
+    chain: ChainId | None
+    call_id: CallId = 0
+    window: Window = SMALL
+    parts: ClassVar[None] = None
+    token: ClassVar[None] = None
+
+
+class Requester(Protocol):
+    """Sends a request to another node; see ``RpcClient``."""
+
+    async def exchange(self, node_id: NodeId, call: OperationCall) -> CallResult:
+        """Send a request, and wait for its result."""
+
+    def failure(self, result: f.Error | CallFailure, key: AgentKey, peer: Record) -> BaseException:
+        """The exception for a request that failed."""
+
+
+class Service(NamedTuple):
+    """How this node performs an operation that has arrived."""
+
+    perform: RawHandler
+    background: bool = False
 
 
 class Operations:
-    """Sends operations to other processes, and performs those that arrive."""
+    """The operations that one started runtime serves and sends."""
 
-    def __init__(self, config: RuntimeConfig, driver: Driver, registry: Registry, client: RpcClient) -> None:
-        self._config = config
+    def __init__(self, driver: Driver, requester: Requester, max_message_bytes: int) -> None:
         self._driver = driver
-        self._registry = registry
-        self._catalog = registry.catalog
-        self._client = client
-        self.handlers: dict[f.Operation, Handler] = {f.Operation.MATCH: self._match}
-        self.background_tasks = Tasks(driver.changed)
-        """Tasks that don't keep the runtime from being idle, or from stopping."""
-        self.background: set[f.Operation] = set()
-        """The operations that run in those tasks."""
+        self._node = driver.node
+        self._requester = requester
+        self._max_message_bytes = max_message_bytes
+        self._handlers: dict[f.Operation, Callable[[Any], Awaitable[Any]]] = {}
+        self.services: dict[int, Service] = {}
+        """By wire code."""
+        self.detached_calls = 0
+        """How many of the node's pending calls are ``detached``."""
+        self.is_closed = False
+        """Set once the runtime has drained; background operations are then refused."""
 
-    # -- sending -----------------------------------------------------------------------------------------------
+    def serve(
+        self, spec: OperationSpec[ArgumentT, ResultT], handler: Callable[[ArgumentT], Awaitable[ResultT]]
+    ) -> None:
+        """Let ``handler`` perform the operation on this node."""
 
-    async def ask_agent(self, operation: f.Operation, key: AgentKey, argument: Any = None) -> Any:
-        """Perform an operation on an agent, wherever it is. Raises what it raises there."""
-        deadline_s = None
-        if self._config.call_timeout_s is not None:
-            deadline_s = self._driver.now_s + self._config.call_timeout_s
-        route = self._client.route_to(key, deadline_s)
-        while (record := await self._client.next_host(route)) is not None:
-            outcome = await self._ask(record, operation, key, argument, deadline_s)
-            if isinstance(outcome, f.Reply):
-                is_state = operation is f.Operation.SAVE_STATE and outcome.payload
-                return decode_state(bytes(outcome.payload)) if is_state else _from_json(outcome)
-            if not route.should_retry(record.node_id, outcome):
-                raise self._client.failure(outcome, key, record)
-        try:
-            return await self._catalog.operate(operation, key, argument)
-        finally:
-            self._client.left(key)
+        async def perform(_agent: AgentKey, payload: bytes) -> bytes:
+            if self.is_closed and spec.background:
+                raise UndeliverableException(f"{self._node.record.instance_id} has stopped")
+            return _encode(await handler(_decode(payload, spec.argument)))
 
-    async def ask_node(self, node_id: NodeId, operation: f.Operation, argument: Any, timeout_s: float) -> Any:
-        """Perform an operation on another node. Returns its result, or raises the error that it ended with."""
-        record = self._driver.node.membership.get(node_id)
+        self._handlers[spec.code] = handler
+        self.services[spec.code] = Service(perform, spec.background)
+
+    async def ask(
+        self,
+        node_id: NodeId,
+        spec: OperationSpec[ArgumentT, ResultT],
+        argument: ArgumentT,
+        *,
+        timeout_s: float | None = None,
+    ) -> ResultT:
+        """Perform an operation on a node. On this one it is a plain call, without a timeout.
+
+        Raises what the handler raises, one of ``UNREACHABLE``, CallTimeoutError, or ValueError for a malformed result.
+        """
+        if node_id == self._node.node_id:
+            return cast("ResultT", await self._handlers[spec.code](argument))
+        record = self._node.membership.get(node_id)
         if record is None:
             raise undeliverable("It went away.", "", short(node_id))
-        outcome = await self._ask(record, operation, "", argument, self._driver.now_s + timeout_s)
-        if isinstance(outcome, f.Reply):
-            return _from_json(outcome)
-        raise self._client.failure(outcome, "", record)
+        result = await self.send(record, spec, argument, timeout_s=timeout_s)
+        if isinstance(result, f.Reply):
+            return spec.decode(result)
+        raise self._requester.failure(result, "", record)
 
-    async def _ask(
-        self, record: Record, operation: f.Operation, key: AgentKey, argument: Any, deadline_s: float | None
-    ) -> Outcome:
-        encode = encode_state if operation is f.Operation.LOAD_STATE else _to_json
-        payload = b"" if argument is None else encode(argument)
-        check_size(payload, self._config.max_message_bytes, record)
-        call = OperationCall(operation, key, payload, deadline_s, current_chain())
-        return await self._client.exchange(record.node_id, call)
-
-    # -- serving -----------------------------------------------------------------------------------------------
-
-    def serve(self, operation: f.Operation, handler: Handler, *, background: bool = False) -> None:
-        """Let ``handler`` perform an operation on this node."""
-        self.handlers[operation] = handler
-        if background:
-            self.background.add(operation)
-
-    async def perform(self, operation: f.Operation, key: AgentKey, argument: bytes) -> Any:
-        """Perform an operation that has arrived. Returns a JSON value, or JSON as bytes."""
-        handler = self.handlers.get(operation)
-        if handler is not None:
-            return await handler(json.loads(argument) if argument else None)
-        state = decode_state(argument) if operation is f.Operation.LOAD_STATE else None
-        result = await self._catalog.operate(operation, key, state)
-        if operation is f.Operation.SAVE_STATE and result is not None:
-            try:
-                return encode_state(result)
-            except SerializationError as error:
-                raise SerializationError(f"the state of {key} can't be sent: {error}") from None
-        if operation is f.Operation.MESSAGES:
-            return message_schemas(type(self._catalog.instances[key]), self._registry.payloads)
-        return None if result is None else dict(result)
-
-    async def _match(self, topic: list[str]) -> Any:
-        topic_type, topic_source = topic
-        return self._registry.subscriptions.match(TopicId(topic_type, topic_source))
+    async def send(
+        self,
+        peer: Record,
+        spec: OperationSpec[ArgumentT, Any],
+        argument: ArgumentT,
+        *,
+        agent: AgentKey = "",
+        timeout_s: float | None = None,
+    ) -> CallResult:
+        """As ``ask``, for a caller that follows redirects itself. With ``agent``, it is admitted like a call to it."""
+        payload = b"" if argument is None else _encode(argument)
+        check_size(payload, self._max_message_bytes, peer)
+        deadline_s = None if timeout_s is None else self._driver.now_s + timeout_s
+        call = OperationCall(spec.code, agent, payload, deadline_s, None if spec.background else current_chain())
+        self.detached_calls += spec.detached
+        try:
+            return await self._requester.exchange(peer.node_id, call)
+        finally:
+            self.detached_calls -= spec.detached
 
 
-def _from_json(reply: f.Reply) -> Any:
-    return json.loads(bytes(reply.payload)) if reply.payload else None
-
-
-def _to_json(value: Any) -> bytes:
+def _encode(value: object) -> bytes:
     try:
-        return json.dumps(value).encode()
-    except (TypeError, ValueError, RecursionError) as error:
-        raise SerializationError(f"the argument of an operation has to be JSON: {error}") from error
+        return msgspec.json.encode(value)
+    except UnicodeEncodeError:  # a lone surrogate, which only the standard library escapes
+        return json.dumps(msgspec.to_builtins(value)).encode()
+
+
+def _decode(payload: bytes, kind: Any) -> Any:
+    try:
+        return msgspec.json.decode(payload or b"null", type=kind)
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from error
+    except msgspec.DecodeError:  # see _encode
+        return msgspec.convert(json.loads(payload), kind)

@@ -1,4 +1,4 @@
-"""What has been registered with a runtime. It is kept when the runtime stops, and used again when it starts."""
+"""What has been registered with a runtime. It outlives a stop. ``wiring.py`` passes its parts to their users."""
 
 from __future__ import annotations
 
@@ -9,10 +9,8 @@ from opentelemetry.trace import TracerProvider
 
 from zmqagents.config import RuntimeConfig
 from zmqagents.runtime.activations.catalog import Catalog
-from zmqagents.runtime.dispatch.deduplication import Deduplicator
-from zmqagents.runtime.dispatch.dispatcher import Dispatcher
-from zmqagents.runtime.dispatch.inbox import Inbox, Receipts
-from zmqagents.runtime.dispatch.interventions import IncomingInterventions, Interventions
+from zmqagents.runtime.activations.factories import Factories
+from zmqagents.runtime.dispatch.interventions import Interventions
 from zmqagents.runtime.events.dead_letters import DeadLetter
 from zmqagents.runtime.events.subscriptions import Subscriptions
 from zmqagents.runtime.limits.concurrency import TypeLimits
@@ -25,7 +23,7 @@ from zmqagents.state import open_store
 
 
 class Registry:
-    """The agents, subscriptions, serializers, exceptions and hooks of one runtime, and what calls its handlers."""
+    """The agents, subscriptions, serializers, exceptions and hooks of one runtime."""
 
     def __init__(
         self,
@@ -42,24 +40,15 @@ class Registry:
         self.payloads = payloads
         self.log = EventLog(self.payloads)
         self.telemetry = Telemetry(tracer_provider, config.traces)
-        self.interventions = Interventions(intervention_handlers, self.telemetry)
-        self.incoming: IncomingInterventions | None = None
-        """Sees the messages from other processes, if there are intervention handlers that may want them."""
-        if self.interventions and config.intervene_incoming is not False:
-            self.incoming = IncomingInterventions(self.interventions, self.log, enabled=bool(config.intervene_incoming))
+        self.interventions = Interventions(
+            intervention_handlers, self.telemetry, self.log, intervene_incoming=config.intervene_incoming
+        )
         self.store = None if config.state is None else open_store(config.state)
-        self.catalog = Catalog(runtime, self.log, self.store, config.max_message_bytes)
+        self.catalog = Catalog(Factories(runtime, self.log), self.store, config.max_message_bytes)
         self.subscriptions = Subscriptions()
         self.exceptions = ExceptionRegistry(exceptions)
         self.on_dead_letter = on_dead_letter
+        self.unhandled = unhandled
         self.limits: dict[str, TypeLimits] = {}
         """Of the agent types that have concurrency limits."""
         self.counts = Counts()
-        self.inbox: Inbox | None = None
-        deduplicator = None
-        if self.store is not None and self.catalog.state_manager is not None:
-            deduplicator = Deduplicator(self.catalog.state_manager, self.store, self.payloads, self.exceptions)
-            self.inbox = Inbox(self.catalog, Receipts(self.catalog.state_manager, self.store, config.event_retention_s))
-        self.dispatcher = Dispatcher(
-            self.catalog, self.log, self.telemetry, self.interventions, unhandled, deduplicator, inbox=self.inbox
-        )

@@ -28,7 +28,6 @@ from autogen_core import (
     TopicId,
 )
 from autogen_core.exceptions import NotAccessibleError
-from msgspec import convert, to_builtins
 from opentelemetry.trace import TracerProvider
 from typing_extensions import Self, Unpack
 
@@ -44,7 +43,8 @@ from zmqagents.runtime.calls.routes import WARN_AFTER_S
 from zmqagents.runtime.calls.streaming import Stream
 from zmqagents.runtime.context import check_timeout, running_handler
 from zmqagents.runtime.durable.jobs.client import JobClient
-from zmqagents.runtime.durable.jobs.handle import Job, Retry, policy_of
+from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.durable.jobs.options import JobOptions, Retry
 from zmqagents.runtime.durable.reminders.service import Reminder
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.events.dead_letters import DeadLetter
@@ -57,6 +57,7 @@ from zmqagents.runtime.sender import Sender
 from zmqagents.runtime.serialization.exceptions import AgentNotFound
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.selection import fallback_serializers
+from zmqagents.runtime.stats_collector import STATS
 from zmqagents.runtime.teams import Teams
 from zmqagents.runtime.telemetry.stats import Asked, Stats
 from zmqagents.state import default_url
@@ -105,7 +106,7 @@ class ZmqAgentRuntime(AgentRuntime):
         )
         self._lifecycle = Lifecycle(config, self._registry, ignore_unhandled=ignore_unhandled_exceptions)
         self._sender = Sender(self._lifecycle, self._registry)
-        self._teams = Teams(self._registry)
+        self._teams = Teams(self._registry.catalog, self._registry.subscriptions)
         report_teams()
         self.config = self._lifecycle.config
 
@@ -116,7 +117,11 @@ class ZmqAgentRuntime(AgentRuntime):
 
     def _make_payloads(self) -> PayloadRegistry:
         """What turns messages into bytes and back."""
-        return PayloadRegistry()
+        return PayloadRegistry(on_change=self._payloads_changed)
+
+    def _payloads_changed(self) -> None:
+        if (running := self._lifecycle.running) is not None:
+            running.record.invalidate()
 
     # -- life --------------------------------------------------------------------------------------------------
 
@@ -247,12 +252,8 @@ class ZmqAgentRuntime(AgentRuntime):
         """
         job = self.job(recipient, secrets.token_hex(16) if job_id is None else job_id)
         validation.check_message(sender, None, None)
-        in_ms, policy = max(validation.as_delay_ms(in_s), 0), policy_of(retry)
-        retention_ms = max(validation.as_milliseconds("retention_s", retention_s), 1)
-        jobs = await self._jobs()
-        await jobs.submit(
-            message, recipient, job.id, sender=sender, in_ms=in_ms, retry=policy, retention_ms=retention_ms
-        )
+        options = JobOptions.of(in_s=in_s, retry=retry, retention_s=retention_s)
+        await (await self._jobs()).submit(message, recipient, job.id, sender, options)
         return job
 
     def job(self, agent: AgentId, job_id: str) -> Job:
@@ -455,12 +456,12 @@ class ZmqAgentRuntime(AgentRuntime):
         self._lifecycle.check_caller()
         running = self._lifecycle.joined
         if running is not None:
-            return await running.operations.ask_agent(operation, agent_key(agent), argument)
+            return await running.agent_operations.ask(operation, agent_key(agent), argument)
         self._require_known(agent)
         return await self._registry.catalog.operate(operation, agent_key(agent), argument)
 
     def _require_known(self, agent: AgentId) -> None:
-        if not self._registry.catalog.knows_type(agent.type):
+        if not self._registry.catalog.factories.hosts(agent.type):
             raise AgentNotFound(f"Agent with name {agent.type} not found.")
 
     # -- the cluster -------------------------------------------------------------------------------------------
@@ -479,12 +480,8 @@ class ZmqAgentRuntime(AgentRuntime):
         CallTimeoutError, as for a process whose event loop is blocked, PeerLost or UndeliverableException.
         """
         running = self._lifecycle.require_running()
-        asked = Asked(runs_behind, agent)
-        if of is None or of.node_id == running.node.node_id.hex():
-            return running.stats.take(asked)
-        node_id = bytes.fromhex(of.node_id)
-        response = await running.operations.ask_node(node_id, Operation.FIGURES, to_builtins(asked), timeout_s)
-        return convert(response, Stats, str_keys=True)
+        node_id = running.node.node_id if of is None else bytes.fromhex(of.node_id)
+        return await running.operations.ask(node_id, STATS, Asked(runs_behind, agent), timeout_s=timeout_s)
 
     figures = stats
     """An alias of ``stats``."""
@@ -494,15 +491,15 @@ class ZmqAgentRuntime(AgentRuntime):
         from zmqagents.runtime.telemetry.otel import StatsProducer  # noqa: PLC0415 - an extra
 
         def take(timeout_s: float) -> Stats | None:
-            figures = self._lifecycle.stats
-            return None if figures is None else figures.take_elsewhere(timeout_s)
+            collector = self._lifecycle.stats
+            return None if collector is None else collector.take_elsewhere(timeout_s)
 
         return StatsProducer(take)
 
     async def recipients(self, topic_id: TopicId) -> list[AgentId]:
         """The agents in the cluster that an event on this topic would reach now."""
         await self._lifecycle.wait_until_joined()
-        return [agent_id(key) for key in await self._lifecycle.require_running().pubsub.recipients(topic_id)]
+        return [agent_id(key) for key in await self._lifecycle.require_running().publisher.recipients(topic_id)]
 
     async def wait_for_agents(self, type: str | AgentType, count: int = 1, timeout_s: float = 30.0) -> None:
         """Wait until ``count`` processes, including this one, host the type, or raise TimeoutError."""
@@ -511,18 +508,18 @@ class ZmqAgentRuntime(AgentRuntime):
         agent_type = validation.as_agent_type(type).type
         await self._lifecycle.wait_until_joined()
         running = self._lifecycle.require_running()
-        running.refresh_record()
+        running.record.refresh()
         directory = running.node.directory
 
         def are_there() -> bool:
             return directory.process_count(agent_type) >= count
 
-        told_after_s = min(timeout_s, WARN_AFTER_S)
-        if await running.driver.wait_until(are_there, told_after_s):
+        warn_after_s = min(timeout_s, WARN_AFTER_S)
+        if await running.driver.wait_until(are_there, warn_after_s):
             return
-        if timeout_s > told_after_s:
+        if timeout_s > warn_after_s:
             running.cluster.warn_of_absent(agent_type)
-        if not await running.driver.wait_until(are_there, timeout_s - told_after_s):
+        if not await running.driver.wait_until(are_there, timeout_s - warn_after_s):
             raise TimeoutError(
                 f"{directory.process_count(agent_type)} processes of cluster {self.config.cluster!r} host agent type"
                 f" {agent_type!r} after {timeout_s:g} s, where {count} were waited for. {running.cluster.explain()}"

@@ -41,12 +41,12 @@ class Sender:
         self._startup_queue = lifecycle.startup_queue
         self._intervened = bool(registry.interventions)
         self._message_ids = MessageIds()
-        self._under_way = 0
+        self._in_flight = 0
 
     @property
     def busy(self) -> bool:
-        """Whether a call or an event is under way."""
-        return self._under_way > 0
+        """Whether a call or an event is in flight."""
+        return self._in_flight > 0
 
     async def call(  # noqa: PLR0917 - an object for each call would only cost time
         self,
@@ -56,16 +56,16 @@ class Sender:
         cancellation_token: CancellationToken | None,
         message_id: str | None,
         timeout_s: float | None,
-        inbox: PartQueue | None = None,
+        parts: PartQueue | None = None,
     ) -> Any:
-        """Call an agent, and return its answer. ``inbox`` takes the parts before it."""
+        """Call an agent, and return its response. ``parts`` receives what is streamed before it."""
         validation.check_message(sender, cancellation_token, message_id)
         log, telemetry = self._registry.log, self._registry.telemetry
         now_s = asyncio.get_running_loop().time()
         deadline_s = current_deadline_s(timeout_s, self._lifecycle.config.call_timeout_s, now_s)
         identity, key, chain = message_id or self._message_ids.next(), agent_key(recipient), current_chain()
         call = Call(recipient, key, message, sender, cancellation_token, identity, deadline_s, now_s, chain)
-        call.inbox = inbox
+        call.parts = parts
         logged = log.enabled()
         if logged:
             log.message(message, sender, recipient, MessageKind.DIRECT, DeliveryStage.SEND)
@@ -75,7 +75,7 @@ class Sender:
             call.lineage = handler.lineage
             if handler.turn is not None:
                 work = await_call(handler.turn, work)
-        self._under_way += 1
+        self._in_flight += 1
         try:
             if telemetry.enabled:
                 is_here = self._is_here(call.key)
@@ -84,17 +84,17 @@ class Sender:
                 else:
                     span, call.carrier = telemetry.waiting(recipient, message)
                 with span:
-                    answer = await work
+                    response = await work
             else:
-                answer = await work
+                response = await work
         finally:
             self._ended()
         if logged:
-            log.message(answer, recipient, sender, MessageKind.RESPOND, DeliveryStage.DELIVER)
+            log.message(response, recipient, sender, MessageKind.RESPOND, DeliveryStage.DELIVER)
         if telemetry.acknowledges:
             with telemetry.answered(sender):
-                return answer
-        return answer
+                return response
+        return response
 
     async def publish(
         self,
@@ -113,7 +113,7 @@ class Sender:
             log.message(message, sender, topic, MessageKind.PUBLISH, DeliveryStage.SEND)
         published[None if sender is None else sender.type, topic.type, type(message), False].begun += 1
         running = self._direct()
-        publish = running.pubsub.publish if running is not None else self._publish_queued
+        publish = running.publisher.publish if running is not None else self._publish_queued
         work = publish(
             message,
             topic,
@@ -123,7 +123,7 @@ class Sender:
             bool(message_id),
             durable,
         )
-        self._under_way += 1
+        self._in_flight += 1
         try:
             if telemetry.enabled:
                 with telemetry.publishing(topic, message):
@@ -138,7 +138,7 @@ class Sender:
         running = self._lifecycle.joined
         if running is None:
             return False
-        running.refresh_record()
+        running.record.refresh()
         node = running.node
         known = node.agents.known(key)
         if known is not None:
@@ -159,36 +159,36 @@ class Sender:
         return ExitStack() if running is None else running.causality.sending()
 
     def _ended(self) -> None:
-        self._under_way -= 1
-        if not self._under_way:
+        self._in_flight -= 1
+        if not self._in_flight:
             self._lifecycle.changed()
 
     async def _call_queued(self, call: Call) -> Any:
-        """Send a call when its turn comes; returns the answer, or raises what the call ended with."""
+        """Send a call when its turn comes; returns the response, or raises what the call ended with."""
         self._lifecycle.check_start_can_come(is_call=True)
-        answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        response: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         is_sent = False
 
         async def send(running: Services) -> Any:
             nonlocal is_sent
-            if answer.done():  # the caller gave up while an intervention handler decided
+            if response.done():  # the caller gave up while an intervention handler decided
                 return None
             is_sent = True
             return await catch_exit(self._call_admitted(running, call))
 
         async def admit(context: Context) -> None:
-            if answer.done():
+            if response.done():
                 return
             if self._registry.interventions:
                 await self._intervene(call)
             running = self._lifecycle.require_running()
             task = running.tasks.spawn(send(running), context)
-            task.add_done_callback(lambda done: running.tasks.relay(done, answer))
-            answer.add_done_callback(lambda done: task.cancel() if done.cancelled() else None)
+            task.add_done_callback(lambda done: running.tasks.relay(done, response))
+            response.add_done_callback(lambda done: task.cancel() if done.cancelled() else None)
 
         def refuse(error: BaseException) -> None:
-            if not answer.done():
-                answer.set_exception(error)
+            if not response.done():
+                response.set_exception(error)
 
         def expire() -> None:
             if is_sent:
@@ -199,11 +199,11 @@ class Sender:
 
         await self._startup_queue.enter(admit, refuse)
         if call.token is not None:
-            call.token.link_future(answer)
+            call.token.link_future(response)
         timer = None if call.deadline_s is None else asyncio.get_running_loop().call_at(call.deadline_s, expire)
         try:
             with self._sending():
-                return result_or_exit(await answer)
+                return result_or_exit(await response)
         finally:
             if timer is not None:
                 timer.cancel()
@@ -220,9 +220,9 @@ class Sender:
     async def _call_admitted(self, running: Services, call: Call) -> Any:
         """Takes the cause only when its task starts, so that it includes the events queued before the call."""
         response = await _start_call(running, call)
-        if self._registry.incoming is None or call.is_here:
+        if not self._intervened or call.is_here:
             return response
-        return await self._registry.incoming.response(response, call.recipient, call.sender)
+        return await self._registry.interventions.incoming.response(response, call.recipient, call.sender)
 
     async def _publish_queued(  # noqa: PLR0917 - as ``Publisher.publish``
         self,
@@ -255,7 +255,7 @@ class Sender:
                     sent.close()
                     return
             running = self._lifecycle.require_running()
-            work = running.pubsub.publish(outgoing, topic, sender, token, message_id, named, durable)
+            work = running.publisher.publish(outgoing, topic, sender, token, message_id, named, durable)
             task = running.tasks.spawn(work, context)
             task.add_done_callback(lambda done: report(running.tasks.error_of(done)))
             task.add_done_callback(lambda _: sent.close())

@@ -1,4 +1,4 @@
-"""The figures of this process, taken from its parts whenever somebody asks."""
+"""Collects the statistics of this process from its parts, on request."""
 
 from __future__ import annotations
 
@@ -12,31 +12,35 @@ from concurrent import futures
 from threading import get_ident
 from typing import Any
 
-import msgspec
-
 from zmqagents._platform.memory import memory_bytes
 from zmqagents._version import __version__
 from zmqagents.driver import Driver
 from zmqagents.protocol.agents.locations import NOWHERE
+from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.calls.client import Call
 from zmqagents.runtime.flow_control import SendQueues
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.limits.turns import Turns
-from zmqagents.runtime.registry import Registry
+from zmqagents.runtime.operations import OperationSpec
 from zmqagents.runtime.startup_queue import StartupQueue
+from zmqagents.runtime.telemetry.counters import Counts
 from zmqagents.runtime.telemetry.stats import Asked, Backlog, Peers, Row, Stats, Waiting
 
-ANSWER_S = 3.0  # for the event loop to answer another thread; Prometheus waits 10 s
+RESPONSE_S = 3.0  # for the event loop to respond to another thread; Prometheus waits 10 s
+
+STATS = OperationSpec[Asked | None, Stats](Operation.FIGURES, Asked | None, Stats)
 
 
 class StatsCollector:
-    """Takes the figures of one running runtime."""
+    """The statistics of one started runtime."""
 
     def __init__(
         self,
         driver: Driver,
-        registry: Registry,
+        catalog: Catalog,
+        counts: Counts,
         queues: SendQueues,
         startup_queue: StartupQueue,
         turns: Turns,
@@ -45,8 +49,8 @@ class StatsCollector:
     ) -> None:
         self._driver = driver
         self._node = driver.node
-        self._catalog = registry.catalog
-        self._counts = registry.counts
+        self._catalog = catalog
+        self._counts = counts
         self._queues = queues
         self._turns = turns
         self._backlogs = backlogs
@@ -55,7 +59,7 @@ class StatsCollector:
         self._last: Stats | None = None
 
     def take(self, asked: Asked) -> Stats:
-        """The figures now."""
+        """The current statistics."""
         node, counts = self._node, self._counts
         return Stats(
             process=node.record.instance_id,
@@ -84,16 +88,16 @@ class StatsCollector:
             held=counts.held.found(),
         )
 
-    async def serve(self, asked: Any) -> bytes:
-        """As ``take``, for another process."""
-        return msgspec.json.encode(self.take(Asked() if asked is None else msgspec.convert(asked, Asked)))
+    async def serve(self, asked: Asked | None) -> Stats:
+        """As ``take``, for the operation ``STATS``."""
+        return self.take(asked or Asked())
 
     def end(self) -> None:
-        """Keep the last figures: from now on, other threads get them without the event loop."""
+        """Retain the final statistics: from now on, other threads get them without the event loop."""
         self._last = self.take(Asked())
 
-    def take_elsewhere(self, timeout_s: float = ANSWER_S) -> Stats:
-        """As ``take``, from any thread. TimeoutError if the event loop does not answer by then."""
+    def take_elsewhere(self, timeout_s: float = RESPONSE_S) -> Stats:
+        """As ``take``, from any thread. TimeoutError if the event loop does not respond by then."""
         if self._last is not None:
             return self._last
         if get_ident() == self._thread_id or self._loop.is_closed():

@@ -13,14 +13,16 @@ from collections.abc import Sequence
 
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
-from zmqagents.runtime.registry import Registry
+from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.events.subscriptions import Subscriptions
 
 
 class Teams:
     """The teams that use one runtime."""
 
-    def __init__(self, registry: Registry) -> None:
-        self._registry = registry
+    def __init__(self, catalog: Catalog, subscriptions: Subscriptions) -> None:
+        self._catalog = catalog
+        self._subscriptions = subscriptions
         self._dropped: deque[Sequence[AgentKey]] = deque()
 
     def add(self, team: object, agents: Sequence[AgentKey], node: Node | None) -> None:
@@ -39,12 +41,12 @@ class Teams:
             self._remove(unused, node)
 
     def _remove(self, agents: Sequence[AgentKey], node: Node | None) -> None:
-        types, subscriptions = set(map(agent_type_of, agents)), self._registry.subscriptions
+        types, subscriptions = set(map(agent_type_of, agents)), self._subscriptions
         for identity, entry in subscriptions.entries().items():
             if entry.agent_type in types:
                 subscriptions.remove(identity)
         for key in agents:
             if node is not None:
                 node.agents.retire(key)
-            self._registry.catalog.remove(key)
-            self._registry.catalog.remove_factory(agent_type_of(key))
+            self._catalog.remove(key)
+            self._catalog.factories.remove(agent_type_of(key))

@@ -1,45 +1,67 @@
-"""The parts of a runtime that live from start to stop: its membership of the cluster, and message delivery."""
+"""Constructs the parts of a runtime that live from one start to the next stop, and connects them."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-
-from msgspec.structs import replace
+from functools import partial
 
 from zmqagents.config import RuntimeConfig
 from zmqagents.errors import LocalProtocolError
-from zmqagents.protocol.wire.frames import Operation
-from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
-from zmqagents.protocol.wire.records import CHUNKED_STATES, STORES_EVENTS
-from zmqagents.runtime.activations.placement import ConflictLog, hosted_type
+from zmqagents.runtime.activations.migration import Handoff
+from zmqagents.runtime.activations.placement import ConflictLog
+from zmqagents.runtime.application import RuntimeApplication
+from zmqagents.runtime.calls.agent_operations import AgentOperations
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.calls.server import RpcServer
 from zmqagents.runtime.calls.streaming import PartTransmitter
 from zmqagents.runtime.cluster import Cluster
 from zmqagents.runtime.dispatch.causality import Causality
+from zmqagents.runtime.dispatch.deduplication import Deduplicator
+from zmqagents.runtime.dispatch.dispatcher import Dispatcher
+from zmqagents.runtime.dispatch.inbox import Inbox, Receipts
+from zmqagents.runtime.dispatch.quarantine import Quarantine
+from zmqagents.runtime.durable.codec import Codec
+from zmqagents.runtime.durable.events.outbox import Outbox
+from zmqagents.runtime.durable.events.publisher import DurableEvents
+from zmqagents.runtime.durable.events.records import EventRecords
+from zmqagents.runtime.durable.events.relay import EventRelay
+from zmqagents.runtime.durable.events.subscribers import Subscribers
+from zmqagents.runtime.durable.events.upkeep import EventServer, EventUpkeep
 from zmqagents.runtime.durable.expiry import Expiry
-from zmqagents.runtime.durable.homes import Channel
+from zmqagents.runtime.durable.homes import Homes
+from zmqagents.runtime.durable.jobs.client import JobClient
+from zmqagents.runtime.durable.jobs.server import JobServer
+from zmqagents.runtime.durable.parts import PartBuffers
+from zmqagents.runtime.durable.reminders.rows import ReminderRows
+from zmqagents.runtime.durable.reminders.service import ReminderService
+from zmqagents.runtime.durable.scheduler.attempt import AttemptServices
+from zmqagents.runtime.durable.scheduler.executor import Executor
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.service import DurableService
+from zmqagents.runtime.durable.storage import MessageStore, clock_of
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.delivery import EventDelivery
 from zmqagents.runtime.events.publisher import Publisher
+from zmqagents.runtime.events.recipients import RecipientFinder
 from zmqagents.runtime.events.subscription_handoff import SubscriptionHandoff
 from zmqagents.runtime.events.suspects import Suspects
+from zmqagents.runtime.legacy.reminders import ReminderMigration, send_as_call
 from zmqagents.runtime.limits.deadlocks import DeadlockDetector
 from zmqagents.runtime.limits.slot_leases import SlotLeases
 from zmqagents.runtime.limits.turns import Turns
+from zmqagents.runtime.member_record import MemberRecord
 from zmqagents.runtime.operations import Operations
 from zmqagents.runtime.registry import Registry
 from zmqagents.runtime.startup_queue import StartupQueue
-from zmqagents.runtime.stats_collector import StatsCollector
+from zmqagents.runtime.stats_collector import STATS, StatsCollector
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")
 
 
 class Services:
-    """A started runtime. Each start makes a new one."""
+    """A started runtime. Each start creates a new one."""
 
     def __init__(self, config: RuntimeConfig, registry: Registry, startup_queue: StartupQueue) -> None:
         self._config = config
@@ -48,108 +70,220 @@ class Services:
         self.driver = self.cluster.driver
         self.node = self.driver.node
         self.tasks = Tasks(self.driver.changed)
+        self.background = Tasks(self.driver.changed)
+        """Tasks that don't keep the runtime from being idle, or from stopping."""
+        self.record = MemberRecord(config, self.driver, registry.catalog, registry.subscriptions, registry.payloads)
+        self.dead_letters = DeadLetters(registry.on_dead_letter, registry.counts, registry.payloads)
+        self._quarantine = Quarantine()
+        self._wire_dispatch()
+        self._wire_calls()
+        self._wire_durable()
+        self._wire_events()
+        self.stats = StatsCollector(
+            self.driver,
+            registry.catalog,
+            registry.counts,
+            self.client.queues,
+            startup_queue,
+            self.turns,
+            backlogs=self.durable.backlogs,
+        )
+        self.operations.serve(STATS, self.stats.serve)
+        self._conflicts = ConflictLog(self.node)
+        self.application = RuntimeApplication(
+            self.node,
+            self._server,
+            self._events,
+            self.durable.events,
+            self.handoff,
+            on_cluster_changed=self._cluster_changed,
+            on_tick=registry.counts.loop_turned,
+        )
+
+    def _wire_dispatch(self) -> None:
+        config, registry, catalog = self._config, self._registry, self._registry.catalog
         self.causality = Causality(self.driver)
         self.turns = Turns(self.node, registry.limits)
+        self.dispatcher = Dispatcher(
+            catalog,
+            self.causality,
+            self.turns,
+            deduplicator=Deduplicator(catalog.states, registry.payloads, registry.exceptions),
+            inbox=Inbox(catalog, Receipts(catalog.states, config.event_retention_s)),
+            interventions=registry.interventions,
+            payloads=registry.payloads,
+            counts=registry.counts,
+            log=registry.log,
+            telemetry=registry.telemetry,
+        )
+        self.handoff = Handoff(catalog, self.driver, self.tasks, config.max_message_bytes)
+        if config.idle_s is not None:
+            self.handoff.retire_idle(config.idle_s)
+
+    def _wire_calls(self) -> None:
+        config, registry, driver = self._config, self._registry, self.driver
         self.client = RpcClient(
-            config, self.driver, registry, self.tasks, self.refresh_record, self.cluster, turns=self.turns
+            config,
+            driver,
+            self.dispatcher,
+            self.tasks,
+            self.record.refresh,
+            self.cluster,
+            payloads=registry.payloads,
+            exceptions=registry.exceptions,
+            telemetry=registry.telemetry,
+            counts=registry.counts,
         )
-        self.operations = Operations(config, self.driver, registry, self.client)
-        channel = Channel(self.node, self.client, self.operations, self.refresh_record)
-        dead_letters = DeadLetters(registry.on_dead_letter, registry.counts, registry.payloads)
-        self.durable = DurableService(config, registry, channel, dead_letters, self.tasks, self.driver)
-        storage = self.durable.events
-        suspects = Suspects(self.node, self.operations, storage, self.durable.quarantine, registry.dispatcher.lanes)
-        events = EventDelivery(
-            self.driver, registry, self.tasks, self.turns, suspects=suspects, storage=storage, dead_letters=dead_letters
+        self.operations = Operations(driver, self.client, config.max_message_bytes)
+        self.agent_operations = AgentOperations(
+            config, driver, self.client, self.operations, catalog=registry.catalog, payloads=registry.payloads
         )
-        self.pubsub = Publisher(
-            config, self.driver, registry, self.operations, events, self.refresh_record, queues=self.client.queues
+        self._server = RpcServer(
+            config,
+            driver,
+            self.dispatcher,
+            self.operations,
+            tasks=self.tasks,
+            background=self.background,
+            parts=PartTransmitter(driver, registry.payloads, self.client.queues, config.max_message_bytes),
+            payloads=registry.payloads,
+            exceptions=registry.exceptions,
         )
-        self.stats = StatsCollector(
-            self.driver, registry, self.client.queues, startup_queue, self.turns, backlogs=self.durable.backlogs
-        )
-        parts = PartTransmitter(self.driver, registry.payloads, self.client.queues, config.max_message_bytes)
-        self.server = RpcServer(
-            config, self.driver, registry, events, self.operations, self.tasks, parts=parts, turns=self.turns
-        )
-        self.operations.serve(Operation.FIGURES, self.stats.serve)
         deadlocks = DeadlockDetector(self.node, self.turns, self.operations)
         self.tasks.sentry.add_done_callback(lambda _: deadlocks.close())
         leases = SlotLeases(self.node, self.turns, self.operations)
         self.tasks.sentry.add_done_callback(lambda _: leases.close())
-        self.subscriptions = SubscriptionHandoff(
-            self.node, registry.subscriptions, self.operations, self.tasks, self.record_changed
+
+    def _wire_durable(self) -> None:
+        config, registry, operations = self._config, self._registry, self.operations
+        store, states = registry.store, registry.catalog.states
+        records = MessageStore(store) if store is not None and store.has_records else None
+        rows = None if store is None else ReminderRows(store)
+        homes = Homes(self.node, self.client, operations, self.record.refresh)
+        codec = Codec(registry.payloads, registry.exceptions, config.max_message_bytes)
+        parts = PartBuffers(codec.encode, codec.max_bytes)
+        services = AttemptServices(
+            self.node, self.dispatcher, states, codec, parts, self._quarantine, self.dead_letters, self.tasks
         )
-        self._expiry = Expiry(
-            self.node,
-            registry.catalog,
-            self.durable.scheduler,
-            self.operations.background_tasks,
-            self.server.handoff.drop,
+        storages = [storage for storage in (records, rows) if storage is not None]
+        executor = Executor(services, homes, self.client, operations, storages, self.background)
+        create_scheduler = partial(
+            Scheduler,
+            homes,
+            self.client,
+            operations,
+            executor,
+            self.background,
+            store_identity=states.store_identity,
+            send_as_call=partial(send_as_call, self.client, codec),
         )
-        self._conflicts = ConflictLog(self.node)
-        self._record_stale = True
-        self.driver.before_flush = self._publish_changes
-        self.driver.on_tick = registry.counts.loop_turned
-        registry.payloads.on_change = self.record_changed
-        if registry.catalog.state_manager is not None:
-            registry.catalog.state_manager.all_hosts_read_chunks = self._all_hosts_read_chunks
+        scheduler, events, upkeep = self._wire_stored_events(records, create_scheduler)
+        migration = None if rows is None else ReminderMigration(homes, operations, scheduler, rows, records)
+        self.durable = DurableService(
+            homes,
+            operations,
+            self.background,
+            records=records,
+            scheduler=scheduler,
+            executor=executor,
+            events=events,
+            upkeep=upkeep,
+            formats=migration,
+            job_server=JobServer(homes, operations, scheduler, codec, records),
+            jobs=JobClient(
+                homes,
+                operations,
+                codec,
+                self.turns,
+                interventions=registry.interventions,
+                telemetry=registry.telemetry,
+                has_store=records is not None,
+                timeout_s=config.call_timeout_s,
+            ),
+            reminders=ReminderService(
+                config, registry.payloads, homes, operations, scheduler, records=records, rows=rows, formats=migration
+            ),
+        )
+        self._expiry = Expiry(self.node, registry.catalog, scheduler, self.background, self.handoff.drop)
 
-    def _all_hosts_read_chunks(self, key: AgentKey) -> bool:
-        older = (record for record in self.node.membership.live() if CHUNKED_STATES not in record.features)
-        return not any(agent_type_of(key) in record.types or key in record.pinned for record in older)
-
-    def record_changed(self) -> None:
-        """What this process hosts, subscribes to or can read has changed: publish that with the next flush."""
-        self._record_stale = self.driver.record_stale = True
-        self.driver.schedule_flush()
-
-    def refresh_record(self) -> None:
-        """Publish our record again if it is out of date."""
-        if not self._record_stale:
-            return
-        self._record_stale = False
-        registry = self._registry
-        store = registry.catalog.store_identity
-        stores_events = self.durable.records is not None and not self._config.guest
-        self.node.publish_record(
-            replace(
-                self.node.record,
-                types={
-                    agent_type: hosted_type(self._config, agent_type, cls, registry.payloads.name_of, store)
-                    for agent_type, cls in registry.catalog.factory_classes.items()
-                },
-                features=self.node.record.features.union([STORES_EVENTS + store] * stores_events),
-                pinned=frozenset(registry.catalog.pinned),
-                subscriptions=registry.subscriptions.entries(),
-                readable=registry.payloads.readable(),
+    def _wire_stored_events(
+        self, store: MessageStore | None, create_scheduler: Callable[..., Scheduler]
+    ) -> tuple[Scheduler, DurableEvents, EventUpkeep | None]:
+        """The scheduler delivers stored events through their relay, and their upkeep uses the scheduler."""
+        config, registry, node, operations = self._config, self._registry, self.node, self.operations
+        states, clock = registry.catalog.states, clock_of(registry.store)
+        retention_ms = int(config.event_retention_s * 1_000)
+        writes = Tasks(self.driver.changed)  # they continue while this process leaves
+        identity = states.store_identity if store else None
+        records = EventRecords(node, operations, clock, identity, config.max_message_bytes)
+        outbox, subscribers = Outbox(node.node_id, records, states, writes), Subscribers(node, clock, retention_ms)
+        relay = EventRelay(self.driver, store, records, outbox, registry.payloads, self.dead_letters) if store else None
+        scheduler, upkeep = create_scheduler(relay=relay), None
+        if store and relay:
+            EventServer(operations, store, scheduler, subscribers)
+            upkeep = EventUpkeep(
+                node, store, records, subscribers, scheduler=scheduler, relay=relay, retention_ms=retention_ms
             )
+        events = DurableEvents(
+            node, operations, records, outbox, subscribers, upkeep=upkeep, dead_letters=self.dead_letters, tasks=writes
+        )
+        return scheduler, events, upkeep
+
+    def _wire_events(self) -> None:
+        config, registry, storage = self._config, self._registry, self.durable.events
+        self._events = EventDelivery(
+            self.driver,
+            self.dispatcher,
+            self.tasks,
+            suspects=Suspects(self.node, self.operations, storage, self._quarantine, self.dispatcher.lanes),
+            storage=storage,
+            dead_letters=self.dead_letters,
+            payloads=registry.payloads,
+            log=registry.log,
+            unhandled=registry.unhandled,
+        )
+        self.publisher = Publisher(
+            config,
+            self.driver,
+            RecipientFinder(config, self.node, registry.subscriptions, registry.payloads, self.operations),
+            self._events,
+            self.record.refresh,
+            storage=storage,
+            dead_letters=self.dead_letters,
+            queues=self.client.queues,
+            causality=self.causality,
+            catalog=registry.catalog,
+            payloads=registry.payloads,
+            telemetry=registry.telemetry,
+        )
+        self.subscriptions = SubscriptionHandoff(
+            self.node, registry.subscriptions, self.operations, self.tasks, self.record.invalidate
         )
 
-    def _publish_changes(self) -> None:
-        """As ``refresh_record``, but log errors: there is no caller to raise them to, and sending must go on."""
+    def _cluster_changed(self) -> None:
+        """Our registrations or the hosts have changed. There is no caller to raise to, and sending must continue."""
         try:
-            self.refresh_record()
+            self.record.refresh()
         except (ValueError, LocalProtocolError):  # a name that a record can't hold, or too many of them
             logger.exception("the latest registrations can't be published to peers")
-        self._conflicts.look()
+        self._conflicts.poll()
         self.subscriptions.poll()
         self.turns.hosts_changed()
         self.durable.hosts_changed()
         self._expiry.poll()
 
     async def wait_while_agents_move(self, condition: Callable[[], bool], timeout_s: float) -> bool:
-        """As ``Driver.wait_until``, but the time starts again whenever an agent has moved to another process."""
+        """As ``Driver.wait_until``, but the timeout restarts whenever an agent has migrated."""
         agents = self.node.agents
         while not condition():
-            moved = agents.migrated
-            if not await self.driver.wait_until(lambda: condition() or agents.migrated > moved, timeout_s):  # noqa: B023
+            migrated = agents.migrated
+            if not await self.driver.wait_until(lambda: condition() or agents.migrated > migrated, timeout_s):  # noqa: B023
                 return False
         return True
 
     def work(self) -> str:
         """What the running tasks do, for the log."""
-        saves = self.server.handoff.packers
+        saves = self.handoff.packers
         factories, waiting = self._registry.catalog.count_activating()
         handlers = len(self.tasks) + len(self.durable.executor) - saves - waiting
         counts = {"handlers": handlers, "agent factories": factories, "calls of save_state()": saves}
@@ -160,9 +294,9 @@ class Services:
         return bool(self.tasks or self.durable.executor)
 
     def is_idle(self) -> bool:
-        """Whether no handler runs here, and all that this process has sent is answered or handled."""
+        """Whether no handler runs here, and all that this process has sent has been handled."""
         return (
             not self.tasks
             and not self.node.unfinished_events
-            and len(self.node.pending) <= self.durable.channel.remote_attempts
+            and len(self.node.pending) <= self.operations.detached_calls
         )

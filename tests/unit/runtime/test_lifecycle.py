@@ -266,5 +266,5 @@ async def test_call_that_finds_its_agent_while_its_own_process_leaves_ends_with_
 
 async def test_superseded_runtime_restores_its_timeouts_when_restarted(wired: WiredCluster) -> None:
     host = await wired.host(Echo, drain_timeout_s=5.0)
-    await within(host._lifecycle.give_way())
+    await within(host._lifecycle.stop_quickly())
     assert host._lifecycle.config.drain_timeout_s == 5.0

@@ -11,7 +11,7 @@ from tools.bench_program.serving import Command
 from tools.bench_program.wire import Json
 from zmqagents.admin.durable import import_records
 from zmqagents.runtime.durable.reminders.rows import ReminderRow
-from zmqagents.runtime.durable.storage import now_ms, record_of, versioned
+from zmqagents.runtime.durable.storage import record_of, versioned
 from zmqagents.state import open_store
 
 from .agents import ECHO, Answer, Ask, Echo
@@ -64,7 +64,11 @@ class JobCaller(KeepingCaller):
 
     async def fill(self, url: str, count: int, agents: int) -> None:
         """Store reminders that are all due now."""
-        store, due_ms, message = open_store(url), now_ms(), ("Ask", "application/json", b'{"text":""}')
+        store, due_ms, message = (
+            open_store(url),
+            time.time_ns() // 1_000_000,
+            ("Ask", "application/json", b'{"text":""}'),
+        )
         for first in range(0, count, BATCH):
             numbers = range(first, min(first + BATCH, count))
             rows = (ReminderRow(f"{REMINDED}/{n % agents}", str(n), due_ms, 0, *message, due_ms) for n in numbers)

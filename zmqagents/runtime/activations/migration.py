@@ -1,9 +1,9 @@
-"""Moves the states of agents between processes.
+"""Hands the states of migrating agents over between processes, and deactivates idle agents.
 
-Only agents that override ``save_state`` have a state to move; others are created again at their new home. Thousands may
-move at once, so nothing here holds up the event loop for longer than TURN_S. An agent that arrives is stored as its
-state. The first message creates it, or a background task a little later: creating it takes several times as long as the
-rest of its move.
+Only agents that override ``save_state`` have a state to hand over; others are simply created again on their new host.
+Thousands may migrate at once, so nothing here blocks the event loop for longer than TURN_S. An arriving agent is held
+as its encoded state until its first message, or a background task, activates it: construction dominates the cost of a
+migration.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.activations.catalog import Catalog, close_agent
 from zmqagents.runtime.activations.persistence import snapshot_interval_s
-from zmqagents.runtime.activations.state_manager import StateManager, state_of
+from zmqagents.runtime.activations.state_manager import state_of
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")
 
 PACKERS = 64  # agents that save their state at the same time; each may have to wait for something
-MAX_ON_WAY_BYTES = 32 << 20  # of states; beyond it, no further agent saves its state
+MAX_IN_TRANSIT_BYTES = 32 << 20  # of states; beyond it, no further agent saves its state
 TURN_S = 0.005
-REST_S = 0.01  # between the turns of background tasks
-LOOK_S = 10.0  # for idle agents, at the latest
+PAUSE_S = 0.01  # between the turns of background tasks
+IDLE_SCAN_S = 10.0  # the longest interval between scans for idle agents
 
 
 def has_state(agent: Agent) -> bool:
@@ -50,32 +50,32 @@ class Handoff:
         self._to_pack: deque[AgentKey] = deque()
         self.packers = 0
         """How many tasks are saving states."""
-        self._helper_starts = False
-        self._to_make: deque[AgentKey] = deque()
+        self._is_packer_starting = False
+        self._to_activate: deque[AgentKey] = deque()
 
-    # -- agents that go ----------------------------------------------------------------------------------------
+    # -- departures --------------------------------------------------------------------------------------------
 
     def pack(self, key: AgentKey) -> None:
         """Save the agent's state soon, and give it to the node."""
         self._to_pack.append(key)
-        self._help_packing()
+        self._start_packer()
 
-    def _help_packing(self) -> None:
+    def _start_packer(self) -> None:
         """Start a task that saves states. It starts another one only if saving takes a while."""
-        if self._to_pack and not self._helper_starts and self.packers < PACKERS:
-            self._helper_starts = True
+        if self._to_pack and not self._is_packer_starting and self.packers < PACKERS:
+            self._is_packer_starting = True
             self.packers += 1
             self._tasks.spawn(self._pack_all())
 
     async def _pack_all(self) -> None:
-        self._helper_starts = False
-        self._help_packing()
+        self._is_packer_starting = False
+        self._start_packer()
         agents = self._node.agents
         until_s = self._driver.now_s + TURN_S
         try:
             while self._to_pack:
-                if agents.state_bytes >= MAX_ON_WAY_BYTES:
-                    await self._driver.wait_until(lambda: agents.state_bytes < MAX_ON_WAY_BYTES, None)
+                if agents.state_bytes >= MAX_IN_TRANSIT_BYTES:
+                    await self._driver.wait_until(lambda: agents.state_bytes < MAX_IN_TRANSIT_BYTES, None)
                 elif self._driver.now_s > until_s:
                     await asyncio.sleep(0)
                     until_s = self._driver.now_s + TURN_S
@@ -97,7 +97,7 @@ class Handoff:
         if key in arrived:
             return arrived[key]
         agent = self._catalog.instances.get(key)
-        if agent is None or not has_state(agent) or await self._catalog.flush_state(key):
+        if agent is None or not has_state(agent) or await self._catalog.states.flush(key):
             return None
         try:
             state = await state_of(agent)
@@ -121,29 +121,30 @@ class Handoff:
         if agent is not None and getattr(type(agent), "close", None) is not BaseAgent.close:
             self._tasks.spawn(close_agent(key, agent))
 
-    # -- agents that nobody needs ------------------------------------------------------------------------------
+    # -- idle agents -------------------------------------------------------------------------------------------
 
     def retire_idle(self, idle_s: float) -> None:
-        """Let agents leave memory that have had no message for so long and whose state is in the store."""
-        state_manager = self._catalog.state_manager
-        if state_manager is None or self._driver.closed:
+        """From now on, deactivate persisted agents that have had no message for so long."""
+        states = self._catalog.states
+        if not states.has_store or self._driver.closed:
             return
-        if self._node.record.phase is Phase.ACTIVE and next(state_manager.idle(idle_s), None) is not None:
-            self._tasks.spawn(self._retire_all(state_manager, idle_s))
-        asyncio.get_running_loop().call_later(min(idle_s / 4, LOOK_S), self.retire_idle, idle_s)
+        if self._node.record.phase is Phase.ACTIVE and next(states.idle(idle_s), None) is not None:
+            self._tasks.spawn(self._retire_all(idle_s))
+        asyncio.get_running_loop().call_later(min(idle_s / 4, IDLE_SCAN_S), self.retire_idle, idle_s)
 
-    async def _retire_all(self, state_manager: StateManager, idle_s: float) -> None:
-        for batch in state_manager.idle(idle_s):
-            written = await asyncio.gather(*(self._catalog.flush_state(activation.key) for activation in batch))
-            for activation, is_written in zip(batch, written, strict=True):
+    async def _retire_all(self, idle_s: float) -> None:
+        states = self._catalog.states
+        for batch in states.idle(idle_s):
+            flushed = await asyncio.gather(*(states.flush(activation.key) for activation in batch))
+            for activation, is_flushed in zip(batch, flushed, strict=True):
                 # With a timer, a handler has run meanwhile whose changes are not written yet.
-                if is_written and activation.timer is None and self._node.agents.retire(activation.key):
+                if is_flushed and activation.timer is None and self._node.agents.retire(activation.key):
                     self.drop(activation.key)
                 else:
-                    state_manager.used(activation)
-            await asyncio.sleep(REST_S)
+                    states.used(activation)
+            await asyncio.sleep(PAUSE_S)
 
-    # -- the end -----------------------------------------------------------------------------------------------
+    # -- shutdown ----------------------------------------------------------------------------------------------
 
     def log_lost_states(self) -> None:
         """This process leaves now: log how many states are lost, and why."""
@@ -151,7 +152,7 @@ class Handoff:
         lost = [
             key
             for key, agent in self._catalog.instances.items()
-            if self._catalog.activation(key) is None
+            if self._catalog.states.get(key) is None
             and (has_state(agent) if key in moving else snapshot_interval_s(type(agent)) is not None)
         ]
         lost += self._catalog.arrived
@@ -171,31 +172,31 @@ class Handoff:
                 counted(len(lost) - late, "agent"),
             )
 
-    # -- agents that come --------------------------------------------------------------------------------------
+    # -- arrivals ----------------------------------------------------------------------------------------------
 
     def adopt(self, key: AgentKey, state: bytes) -> None:
         """The agent lives here from now on, with this state."""
         self.drop(key)  # an instance from an earlier stay
         self._catalog.arrived[key] = state
-        self._to_make.append(key)
-        if len(self._to_make) == 1:
-            self._tasks.spawn(self._make_all())
+        self._to_activate.append(key)
+        if len(self._to_activate) == 1:
+            self._tasks.spawn(self._activate_all())
 
-    async def _make_all(self) -> None:
-        """Create the agents that have not got a message yet, so that their own background work goes on."""
+    async def _activate_all(self) -> None:
+        """Activate the agents that have had no message yet, so that their own background work continues."""
         until_s = self._driver.now_s + TURN_S
-        while self._to_make:
+        while self._to_activate:
             if self._node.record.phase is Phase.LEAVING:  # they will move on as they are
-                self._to_make.clear()
+                self._to_activate.clear()
                 return
             if self._driver.now_s > until_s:
-                await asyncio.sleep(REST_S)
+                await asyncio.sleep(PAUSE_S)
                 until_s = self._driver.now_s + TURN_S
-            key = self._to_make[0]
+            key = self._to_activate[0]
             if self._node.agents.is_active(key) and key in self._catalog.arrived:
                 try:
                     await self._catalog.get(key)
                 except BaseException as error:  # the sender of its next message gets the exception, too
                     raise_if_interrupted(error)
                     logger.exception("%s has come from another process and can't be created here", key)
-            self._to_make.popleft()
+            self._to_activate.popleft()

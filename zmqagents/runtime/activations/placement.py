@@ -1,4 +1,4 @@
-"""Placement: the decorators with which users say where agents live, and what the record tells others of it.
+"""Placement: the decorators with which users say where agents live, and how the member record announces it.
 
 Settings for an agent type override what its class says, and that overrides the defaults. Policies are checked when a
 type is registered, so that the faulty program gets the error. They are also compared with those of other processes: two
@@ -27,7 +27,7 @@ from zmqagents.runtime.serialization.names import describe, is_class
 
 logger = logging.getLogger("zmqagents")
 
-MAX_TOLD = 1_024  # conflicts that are logged before the log falls silent
+MAX_LOGGED = 1_024  # conflicts that are logged before the log falls silent
 
 AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
@@ -112,7 +112,7 @@ def hosted_type(
 ) -> HostedType:
     """What the record says about a type that this process hosts; ``cls`` is the class of its agents, if known.
 
-    ``name_of`` gives the type names of messages; ``store`` is the identity of the store that keeps states.
+    ``name_of`` gives the type names of messages; ``store`` is the identity of the store that persists states.
 
     Raises ConfigError if the policy needs something that the class lacks, and as ``idempotent_messages``.
     """
@@ -174,9 +174,9 @@ class ConflictLog:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._version = -1
-        self._told: set[tuple[str, NodeId, NodeId]] = set()
+        self._logged: set[tuple[str, NodeId, NodeId]] = set()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Log new conflicts; cheap if there are none."""
         directory = self._node.directory
         if directory.version == self._version:
@@ -184,6 +184,6 @@ class ConflictLog:
         self._version = directory.version
         for conflict in directory.conflicts():
             pair = (conflict.agent_type, conflict.one, conflict.other)
-            if pair not in self._told and len(self._told) < MAX_TOLD:
-                self._told.add(pair)
+            if pair not in self._logged and len(self._logged) < MAX_LOGGED:
+                self._logged.add(pair)
                 logger.error("%s", conflict_text(conflict, self._node.label))

@@ -1,16 +1,16 @@
-"""Keeps the states of agents in a store, so that an answered call is never forgotten.
+"""Persists the states of agents, so that a call that got a response is never forgotten.
 
-A call is answered, and an event done, once the store has a *snapshot* of its agent that began after the handler had
-ended. All handlers that end while a commit is under way share the next one (group commit), and a state that has not
-changed is not written.
+A response is sent, and an event acknowledged, once the store has a *snapshot* of the agent that was started after the
+handler ended. All handlers that end while a commit is in flight share the next one (group commit), and an unchanged
+state is not written.
 
-Each activation of an agent claims the agent's row, which gives the row a new version. The store refuses writes of older
-versions (fencing). So when two processes believe that an agent is theirs, after a freeze or while a network is cut, the
-later one goes on, and the other one's instance ends. An instance that the store has not confirmed for FRESH_S is
-checked before it handles a message: a process that was frozen must not answer from memory that is out of date.
+Each activation claims the agent's row, which gives the row a new version. The store refuses writes of older versions
+(fencing). So when two processes believe that an agent is theirs, after a freeze or during a partition, the later one
+continues and the other one's activation ends. An activation that the store has not confirmed for FRESH_S is checked
+before it handles a message: a process that was frozen must not respond from stale memory.
 
-*Rejected:* writing each change by itself, which costs a flush of the disk for each call; leases, which make the agents
-of a killed process wait until they expire.
+*Rejected:* writing each change by itself, which costs a disk flush for each call; leases, which make the agents of a
+killed process wait until they expire.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice, takewhile
-from typing import Any, Protocol, TypeAlias
+from typing import Any, TypeAlias
 
 from autogen_core import Agent
 
@@ -31,6 +31,7 @@ from zmqagents._tasks import create_task, raise_if_interrupted
 from zmqagents._text import abridged, printable
 from zmqagents.errors import SerializationError, StateError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.protocol.wire.records import IN_MEMORY
 from zmqagents.runtime.serialization.state import decode_state, encode_state
 from zmqagents.state.engine import RejectedError
 from zmqagents.state.group_commit import GroupCommit
@@ -42,6 +43,7 @@ logger = logging.getLogger("zmqagents")
 SAVES = 256  # snapshots in one turn of the event loop: some milliseconds
 _GROUP_BYTES = 64 << 10  # a larger state ends its group, which keeps SAVES states within one batch of the store
 FRESH_S = 0.5  # a frozen process is replaced after 0.75 s at the earliest (setting zmtp_heartbeat_s)
+MAX_DEFERRED = 4_096  # outcomes and receipts of an agent with ``every_s``; then it is written early
 
 
 @dataclass(slots=True)
@@ -49,9 +51,9 @@ class _Request:
     """What the next snapshot of an agent is taken for."""
 
     waiters: list[asyncio.Future[None]] = field(default_factory=list)
-    """Handlers that answer once it is durable."""
+    """Handlers that respond once it is committed."""
     outcomes: dict[str, bytes] = field(default_factory=dict)
-    """How calls ended that may come again; they are kept with the state."""
+    """Of calls that may be repeated; they are committed with the state."""
     writes: dict[str, Write] = field(default_factory=dict)
     """Records that change in the same transaction, by key."""
 
@@ -73,11 +75,13 @@ class Activation:
     digest: int | None
     """Of the state in the store; None if there is none."""
     every_s: float
-    """How long a change may wait to be written; 0 if answers wait for it instead."""
+    """How long a change may wait to be written; 0 if responses wait for it instead."""
     checked_s: float
     """When the store last confirmed the version."""
     timer: asyncio.TimerHandle | None = None
     """Set while a change waits for ``every_s``."""
+    deferred: _Request | None = None
+    """The outcomes and receipts of changes that wait for ``every_s``."""
     request: _Request | None = None
     """Set if another snapshot is needed."""
     saving: _Request | None = None
@@ -93,88 +97,100 @@ class Activation:
     unstorable: bool = False
     """Whether it ended because its state can't be serialized, or is too large."""
 
+    def uncommitted_outcome(self, message_id: str) -> bytes | None:
+        """The outcome of a call, if it is still on its way to the store."""
+        return next((one.outcomes[message_id] for one in self._uncommitted() if message_id in one.outcomes), None)
+
+    def has_uncommitted_record(self, key: str) -> bool:
+        """Whether a write of this record is still on its way to the store."""
+        return any(key in one.writes for one in self._uncommitted())
+
+    def _uncommitted(self) -> Iterator[_Request]:
+        return filter(None, (self.deferred, self.request, self.saving))
+
 
 _Snapshot: TypeAlias = tuple[Activation, _Request, int, Transaction]  # the int is the digest of the state
 
 
-class PendingWrites(Protocol):
-    """Records that belong into an agent's next commit."""
-
-    def writes_for(self, agent: AgentKey) -> list[Write]:
-        """What the commit that is being sent has to include."""
-
-    def committed(self, agent: AgentKey, keys: Iterable[str]) -> None:
-        """A commit with these records has succeeded."""
-
-
 class StateManager:
-    """The agents of one process whose states are kept.
+    """The persisted agents of one process. Without a store there are none, and it never opens.
 
-    ``ended`` is called with an activation that was replaced by another process's, or whose state could not be kept: its
+    ``ended`` is called with an activation that another process has replaced, or whose state could not be committed: its
     instance must not handle another message.
     """
 
-    def __init__(self, store: GroupCommit, max_bytes: int, ended: Callable[[Activation], None]) -> None:
+    def __init__(self, store: GroupCommit | None, max_bytes: int, ended: Callable[[Activation], None]) -> None:
         """``max_bytes`` limits the size of a state."""
-        self._store = store
+        self._optional_store = store
+        self.has_store = store is not None
+        self.has_records = store is not None and store.has_records
         self._max_bytes = max_bytes
         self._ended = ended
         self._activations: dict[AgentKey, Activation] = {}
         self.get = self._activations.get
         """Returns the activation of an agent, or None."""
+        self._attached: dict[AgentKey, dict[str, Callable[[], Write]]] = {}
         self._changed: deque[Activation] = deque()
         self._snapshots: list[_Snapshot] = []
         self._is_closing = self._is_watching = self._is_starting = False
         self._workers: set[asyncio.Task[None]] = set()
         self._is_failing = False
-        self.identity: str | None = None
-        """The store's, while it is open."""
-        self.outbox: PendingWrites | None = None
-        self.all_hosts_read_chunks: Callable[[AgentKey], bool] = lambda _: False
-        """Whether every process that may load this agent can read a state in chunks. The cluster knows."""
-
-    # -- its life ----------------------------------------------------------------------------------------------
-
-    async def open(self, cluster: str) -> None:
-        """Connect to the store. Raises StoreError, also if it is read-only."""
-        self.identity = await self._store.start(cluster)
-        self._is_closing = False
+        self._hosts_read_chunks: Callable[[AgentKey], bool] = lambda _: False
+        self.is_open = False
+        self.store_identity = IN_MEMORY
+        """As member records name the store."""
 
     @property
-    def is_open(self) -> bool:
-        """Whether states are kept now."""
-        return self.identity is not None
+    def store(self) -> GroupCommit:
+        """Raises StoreError if there is none."""
+        if self._optional_store is None:
+            raise StoreError("this process has no state store", committed=False)
+        return self._optional_store
+
+    # -- opening and closing -----------------------------------------------------------------------------------
+
+    async def open(self, cluster: str, hosts_read_chunks: Callable[[AgentKey], bool]) -> None:
+        """Connect to the store, if there is one. Raises StoreError, also if it is read-only.
+
+        ``hosts_read_chunks`` says whether every process that may load an agent can read a state in chunks.
+        """
+        if self.has_store:
+            self.store_identity = await self.store.start(cluster)
+            self._hosts_read_chunks, self._is_closing, self.is_open = hosts_read_chunks, False, True
 
     async def close(self) -> None:
-        """Write what has not been written yet, and end all activations; their instances stay as they are."""
+        """Commit what is still pending, and end all activations; their instances stay as they are."""
+        if not self.is_open:
+            return
         self._is_closing = True
         activations = list(self._activations.values())
-        written = [self.commit(activation, at_once=True) for activation in activations]
-        lost = [error for error in await asyncio.gather(*written, return_exceptions=True) if error is not None]
+        commits = [self.commit(activation, at_once=True) for activation in activations]
+        lost = [error for error in await asyncio.gather(*commits, return_exceptions=True) if error is not None]
         if lost:
             text = "the last changes of %s agents were not written to the state store: %s"
             logger.error(text, f"{len(lost):,}", lost[0])
-        self.identity = None
+        self.is_open, self.store_identity = False, IN_MEMORY
         for activation in activations:
             activation.ended = "the runtime has stopped"
             self._release(activation.key)
         self._activations.clear()
-        await self._store.close()
+        self._attached.clear()
+        await self.store.close()
 
     # -- activations -------------------------------------------------------------------------------------------
 
-    async def activate(self, key: AgentKey, agent: Agent, every_s: float = 0.0, moved: bytes | None = None) -> None:
-        """Restore the agent's state, and keep it from now on; ``every_s`` as in ``Activation``.
+    async def activate(self, key: AgentKey, agent: Agent, every_s: float = 0.0, migrated: bytes | None = None) -> None:
+        """Restore the agent's state, and persist it from now on; ``every_s`` as in ``Activation``.
 
-        ``moved`` is a state that came with the agent from another process, because that could not write it to the
-        store. Raises StateError if the store is away, or what ``load_state`` raises.
+        ``migrated`` is a state that came with the agent from another process, because that could not write it to the
+        store. Raises StateError if the store fails, or what ``load_state`` raises.
         """
         now_s = asyncio.get_running_loop().time()
-        if self._store.engine is not None:
-            self._store.engine.hold(key, self._may_chunk)
+        if self.store.engine is not None:
+            self.store.engine.hold(key, self._may_chunk)
         try:
             row = await self._claim(key)
-            state = row.value if moved is None else moved
+            state = row.value if migrated is None else migrated
             if state is not None:
                 await agent.load_state(_decoded(key, state))
         except BaseException:
@@ -182,39 +198,49 @@ class StateManager:
             raise
         digest = None if row.value is None else hash(row.value)
         activation = self._activations[key] = Activation(key, agent, row.version, digest, every_s, now_s)
-        if moved is not None:
+        if migrated is not None:
             self.touch(activation)
 
     async def _claim(self, key: AgentKey) -> Row:
         try:
-            [row] = await self._store.claim([key])
+            [row] = await self.store.claim([key])
         except StoreError as error:
             self._warn_of_store(error)
-            raise StateError(f"{key} can't be loaded, and its handler did not run: {error}", executed=False) from error
+            raise _not_loaded(key, error) from error
         return row
+
+    async def outcome(self, key: AgentKey, message_id: str) -> bytes | None:
+        """The committed outcome of a call. Raises StateError."""
+        try:
+            [outcome] = await self.store.outcomes([(key, message_id)])
+        except StoreError as error:
+            raise _not_loaded(key, error) from error
+        return outcome
 
     def _may_chunk(self, key: AgentKey) -> bool:
         """A process that stops leaves its agents' states whole: an older release may take its place."""
-        return not self._is_closing and self.all_hosts_read_chunks(key)
+        return not self._is_closing and self._hosts_read_chunks(key)
 
     def _release(self, key: AgentKey) -> None:
-        if self._store.engine is not None:
-            self._store.engine.release(key)
+        if self.store.engine is not None:
+            self.store.engine.release(key)
 
     def discard(self, activation: Activation, reason: str) -> None:
         """Drop the instance without saving it. The next message loads the last committed state."""
         self._end(activation, reason)
 
-    def forget(self, key: AgentKey) -> None:
-        """The agent's instance has gone from this process."""
+    def deactivate(self, key: AgentKey) -> None:
+        """The agent's instance has left this process."""
         activation = self._activations.get(key)
         if activation is not None:
             self._end(activation, "the agent has left this process")
 
     async def delete(self, key: AgentKey) -> None:
-        """Delete the agent's row. Raises StateError if the store is away."""
+        """Delete the agent's row. Raises StateError if the store fails."""
+        if not self.has_store:
+            return
         try:
-            await self._store.forget([key])
+            await self.store.forget([key])
         except StoreError as error:
             raise StateError(f"deleting the state of {key} failed: {error}", committed=error.committed) from error
 
@@ -225,13 +251,13 @@ class StateManager:
     async def check(self, activation: Activation) -> None:
         """Ask the store whether the activation is still the latest, unless it has said so within FRESH_S.
 
-        If it isn't, ``activation.ended`` is set. Raises StateError if the store is away.
+        If it isn't, ``activation.ended`` is set. Raises StateError if the store fails.
         """
         if self.is_fresh(activation):
             return
         now_s = asyncio.get_running_loop().time()
         try:
-            [is_latest] = await self._store.commit([Change(activation.key, activation.version, None)])
+            [is_latest] = await self.store.commit([Change(activation.key, activation.version, None)])
         except StoreError as error:
             self._warn_of_store(error)
             text = f"{activation.key} can't be checked, and its handler did not run: {error}"
@@ -260,7 +286,7 @@ class StateManager:
                 return
             yield batch
 
-    # -- keeping -----------------------------------------------------------------------------------------------
+    # -- committing --------------------------------------------------------------------------------------------
 
     async def commit(
         self,
@@ -271,36 +297,57 @@ class StateManager:
         at_once: bool = False,
         writes: Sequence[Write] = (),
     ) -> None:
-        """Return once what the agent's handlers have left by now is durable. Raises StateError if it can't be.
+        """Return once all that the agent's handlers have changed so far is committed. Raises StateError.
 
-        With ``message_id``, the outcome of that call is kept, too, and given to whoever sends it again. If the agent's
-        changes may wait, this doesn't, unless ``at_once`` is set or there are ``writes``. Those share the state's
-        transaction: if one of their conditions fails, nothing is committed and the activation ends.
+        With ``message_id``, the outcome of that call is committed too. ``writes`` share the state's transaction: if one
+        of their conditions fails, nothing is committed and the activation ends. For an agent with ``every_s``, all this
+        is deferred until its next snapshot, unless ``at_once`` is set.
         """
         if activation.ended:
             raise _not_committed(activation)
-        if activation.every_s and not at_once and not writes:
-            self.touch(activation)
-            return
-        request = self._request(activation)
+        is_deferred = activation.every_s and not at_once
+        if is_deferred:
+            request = activation.deferred = activation.deferred or _Request()
+        else:
+            request = self._request(activation)
         if message_id is not None:
             request.outcomes[message_id] = outcome
         for write in writes:
             request.add(write)
+        if is_deferred:
+            self.touch(activation)
+            if len(request.outcomes) + len(request.writes) >= MAX_DEFERRED:
+                self._request(activation)
+            return
         if activation.in_turn:  # an interleaved or re-entrant handler, which that turn may be waiting for
             return
-        kept: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        request.waiters.append(kept)
-        await kept
+        committed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        request.waiters.append(committed)
+        await committed
 
-    @staticmethod
-    def is_committing(activation: Activation, message_id: str) -> bool:
-        """Whether the outcome of that call is on its way to the store."""
-        on_way = activation.request, activation.saving
-        return any(request is not None and message_id in request.outcomes for request in on_way)
+    async def flush(self, key: AgentKey) -> bool:
+        """Commit the agent's state now. Returns whether its next host can rely on the store, and needs no handoff."""
+        activation = self._activations.get(key)
+        if activation is None:
+            return False
+        try:
+            await self.commit(activation, at_once=True)
+        except StateError:
+            return activation.replaced
+        return True
+
+    def attach(self, key: AgentKey, record_key: str, write: Callable[[], Write]) -> None:
+        """Include a record in the agent's commits, until one has succeeded or the record is detached."""
+        self._attached.setdefault(key, {})[record_key] = write
+
+    def detach(self, key: AgentKey, record_key: str) -> None:
+        """Undo ``attach``, if the record is still attached."""
+        attached = self._attached.get(key)
+        if attached is not None and attached.pop(record_key, None) is not None and not attached:
+            del self._attached[key]
 
     def touch(self, activation: Activation) -> None:
-        """Keep the agent's state soon: a handler has ended, and no answer waits for that."""
+        """Commit the agent's state soon: a handler has ended, and no response waits for that."""
         if activation.ended or activation.timer is not None:
             return
         if activation.every_s:
@@ -360,7 +407,7 @@ class StateManager:
         self._flush()
 
     def _resume(self) -> None:
-        """Go on with what a task has left: after SAVES, or because a save_state() waits for something."""
+        """Continue what a task has left: after SAVES, or because a save_state() waits for something."""
         self._is_watching = False
         self._flush()
         self._start_worker()
@@ -373,6 +420,10 @@ class StateManager:
         if request is None or activation.ended:
             return
         activation.saving = request
+        deferred, activation.deferred = activation.deferred, None
+        if deferred is not None:
+            request.outcomes |= deferred.outcomes
+            request.writes |= deferred.writes
         try:
             state = await state_of(activation.agent)
             if len(state) > self._max_bytes:
@@ -389,10 +440,10 @@ class StateManager:
         if activation.ended:  # while save_state() waited
             self._end(activation, activation.ended, request)
             return
-        digest, engine = hash(state), self._store.engine
+        digest, engine = hash(state), self.store.engine
         is_new = digest != activation.digest or (engine is not None and engine.needs_rewrite(activation.key))
-        for write in self.outbox.writes_for(activation.key) if self.outbox is not None else ():
-            request.add(write)
+        for write in self._attached.get(activation.key, {}).values():
+            request.add(write())
         if not (is_new or request.outcomes or request.writes):
             self._succeeded(activation, request)
             return
@@ -408,7 +459,7 @@ class StateManager:
 
     def _commit(self, snapshots: list[_Snapshot]) -> None:
         try:
-            result = self._store.submit([snapshot[-1] for snapshot in snapshots], divisible=len(snapshots) > 1)
+            result = self.store.submit([snapshot[-1] for snapshot in snapshots], divisible=len(snapshots) > 1)
         except StoreError as error:
             self._failed(snapshots, error)
         else:
@@ -423,8 +474,8 @@ class StateManager:
         self._is_failing = False
         for (activation, request, digest, _), is_applied in zip(snapshots, applied, strict=True):
             if is_applied:
-                if request.writes and self.outbox is not None:
-                    self.outbox.committed(activation.key, request.writes)
+                for record_key in request.writes:
+                    self.detach(activation.key, record_key)
                 activation.digest = digest
                 activation.checked_s = sent_s
                 self.used(activation)
@@ -458,7 +509,7 @@ class StateManager:
         self._end(activation, reason, request)
 
     def _end(self, activation: Activation, reason: str, request: _Request | None = None) -> None:
-        """The instance must not be used any more; whoever waits for its state is told that it was not kept."""
+        """The instance must not be used any more; whoever waits for its commit gets a StateError."""
         is_first = not activation.ended
         activation.ended = activation.ended or reason
         for one in (request, activation.request):
@@ -477,6 +528,10 @@ class StateManager:
         if not self._is_failing:
             self._is_failing = True
             logger.error("the state store fails, and calls that need it end with StateError: %s", error)
+
+
+def _not_loaded(key: AgentKey, error: StoreError) -> StateError:
+    return StateError(f"{key} can't be loaded, and its handler did not run: {error}", executed=False)
 
 
 def _not_committed(activation: Activation) -> StateError:

@@ -1,18 +1,18 @@
 """Records when agents with ``expire_s`` were last used. ``durable/expiry.py`` deletes the unused ones.
 
 A use is recorded as a time that lies a tenth of ``expire_s`` ahead, so uses until then cost no write, and no agent
-expires early. The times are those of the wall clock, because they outlive processes.
+expires early. The times are those of the store's clock, because they outlive processes.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import OrderedDict
 from contextlib import suppress
 
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.state.clock import host_now_us
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord, Transaction, Write
 
@@ -30,6 +30,7 @@ class Usage:
 
     def __init__(self, store: GroupCommit | None) -> None:
         self.store = store if store is not None and store.has_records else None
+        self._now_us = host_now_us if self.store is None else self.store.now_us
         self.expire_ms: dict[str, int] = {}
         """Of the agent types that expire."""
         self.used_ms: dict[str, OrderedDict[AgentKey, int]] = {}
@@ -44,7 +45,7 @@ class Usage:
 
     def mark(self, key: AgentKey) -> None:
         """The agent is in use now."""
-        agent_type, now_ms = agent_type_of(key), time.time_ns() // 1_000_000
+        agent_type, now_ms = agent_type_of(key), self._now_us() // 1_000
         used = self.used_ms.get(agent_type)
         if used is None or used.get(key, 0) >= now_ms:
             return

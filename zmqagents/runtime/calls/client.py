@@ -11,9 +11,8 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar, TypeAlias
+from typing import Any
 
 from autogen_core import AgentId, CancellationToken, MessageContext, UnknownPayload
 from autogen_core.exceptions import UndeliverableException
@@ -32,22 +31,25 @@ from zmqagents.protocol.wire.ids import AgentKey, CallId, ChainId, NodeId, agent
 from zmqagents.protocol.wire.records import STREAMS_RESPONSES, Record
 from zmqagents.runtime.calls.routes import Clues, Route
 from zmqagents.runtime.calls.streaming import LocalPartSender, PartQueue, StreamedResponse
-from zmqagents.runtime.context import RunningHandler, current_chain, set_deadline
-from zmqagents.runtime.dispatch.causality import Causality
+from zmqagents.runtime.context import Lineage, RunningHandler, current_chain
+from zmqagents.runtime.dispatch.delivery import Delivery
+from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.execution import after_lost_attempt, denies_execution
 from zmqagents.runtime.flow_control import Kind, SendQueues, check_size, min_payload_bytes
 from zmqagents.runtime.identities import agent_key
-from zmqagents.runtime.limits.pool import Lineage
-from zmqagents.runtime.limits.turns import RedirectedError, Turns, add_lineage
-from zmqagents.runtime.registry import Registry
-from zmqagents.runtime.serialization.exceptions import from_wire, peer_lost, undeliverable
+from zmqagents.runtime.limits.pool import RedirectedError
+from zmqagents.runtime.limits.turns import add_lineage
+from zmqagents.runtime.operations import CallResult, OperationCall
+from zmqagents.runtime.serialization.exceptions import ExceptionRegistry, from_wire, peer_lost, undeliverable
 from zmqagents.runtime.serialization.lookup import how_to_register
+from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.tasks import HAS_TASK_CANCELLING, Tasks, is_cancelled
+from zmqagents.runtime.telemetry.counters import Counts
+from zmqagents.runtime.telemetry.tracing import Telemetry
 
 logger = logging.getLogger("zmqagents")
 
-JSON = "application/json"
-NOT_KEPT = "zmqagents.errors.StateError"
+STATE_ERROR = "zmqagents.errors.StateError"
 MAX_TIMEOUT_MS = 1 << 50  # 35,000 years: the wire needs a number for "no deadline"
 MAX_LOST = 4  # processes that an idempotent call may lose one after the other before its caller gets PeerLost
 _NOT_EXECUTED = frozenset({f.ErrorCode.UNDELIVERABLE, f.ErrorCode.DEADLINE, f.ErrorCode.UNREADABLE})
@@ -83,26 +85,8 @@ class Call(Struct, eq=False):
     """``Sender`` sets it. The runtime's own calls, such as reminders, stay out of idle detection."""
     is_here: bool = False
     """Whether an agent of this process handles it."""
-    inbox: PartQueue | None = None
-    """Takes the parts of the answer; None if the caller wants none."""
-
-
-@dataclass(slots=True)
-class OperationCall:
-    """An outgoing operation on an agent or a node."""
-
-    operation: f.Operation
-    key: AgentKey
-    payload: bytes
-    deadline_s: float | None
-    chain: ChainId | None
-    call_id: CallId = 0
-    window: Window = SMALL
-    inbox: ClassVar[None] = None
-    token: ClassVar[None] = None
-
-
-Outcome: TypeAlias = f.Reply | f.Error | CallFailure
+    parts: PartQueue | None = None
+    """None unless the caller streams the response."""
 
 
 class RpcClient:
@@ -112,37 +96,38 @@ class RpcClient:
         self,
         config: RuntimeConfig,
         driver: Driver,
-        registry: Registry,
+        dispatcher: Dispatcher,
         tasks: Tasks,
         refresh_record: Callable[[], None],
         clues: Clues,
         *,
-        turns: Turns,
+        payloads: PayloadRegistry,
+        exceptions: ExceptionRegistry,
+        telemetry: Telemetry,
+        counts: Counts,
     ) -> None:
         self._config = config
         self._driver = driver
         self._node = driver.node
         self._loop = asyncio.get_running_loop()
-        self._dispatcher = registry.dispatcher
-        self._payloads = registry.payloads
-        self._exceptions = registry.exceptions
-        self._telemetry = registry.telemetry
-        self._counts = registry.counts
+        self._dispatcher = dispatcher
+        self._payloads = payloads
+        self._exceptions = exceptions
+        self._telemetry = telemetry
+        self._counts = counts
         self._tasks = tasks
-        self.turns = turns
-        self._causality = Causality(driver)
         self._refresh_record = refresh_record
-        self._route = partial(Route, config, driver, clues, registry.counts.seeking)
+        self._route = partial(Route, config, driver, clues, counts.seeking)
         self.queues = SendQueues(driver, config.send_timeout_s)
         """Messages that wait because their receiver's window is full."""
         self._kinds = tuple(
             Kind(partial(driver.node.can_send, window=window), self._send, window is NESTED) for window in Window
         )
 
-    # -- the way to an agent -----------------------------------------------------------------------------------
+    # -- routing -----------------------------------------------------------------------------------------------
 
     async def call(self, call: Call) -> Any:
-        """Send a call to its agent, wherever that is. Returns the answer, or raises what the call ended with."""
+        """Send a call to its agent, wherever that is. Returns the response, or raises what the call ended with."""
         self._refresh_record()
         node = self._node
         node_id = node.agents.known(call.key)  # the fast path: we know where the agent is
@@ -162,16 +147,16 @@ class RpcClient:
         try:
             record = None if node_id is None or node_id == node.node_id else node.membership.get(node_id)
             if node_id is None or record is None:
-                return await self._call_on_way(call, None)
-            answer = self._begin(node_id, call)
+                return await self._call_routed(call, None)
+            response = self._start(node_id, call)
             try:
-                outcome = await answer  # not by way of exchange: one coroutine less for each call
+                outcome = await response  # not by way of exchange: one coroutine less for each call
             except asyncio.CancelledError:
                 self._give_up(call)
                 raise
             if type(outcome) is f.Reply:
                 return self._read_reply(outcome, record, call.message)
-            return await self._call_on_way(call, (record, outcome))
+            return await self._call_routed(call, (record, outcome))
         except BaseException as error:
             if not call.is_here:
                 tally = tally.failed(error)
@@ -185,7 +170,7 @@ class RpcClient:
             else:
                 tally.add(self._loop.time() - call.began_s)
 
-    async def _call_on_way(self, call: Call, tried: tuple[Record, Outcome] | None) -> Any:
+    async def _call_routed(self, call: Call, tried: tuple[Record, CallResult] | None) -> Any:
         """As ``call``, if the agent has to be found first, or was not where it was ``tried``, with that outcome."""
         route = self._route(
             call.key, deadline_s=call.deadline_s, began_s=call.began_s, chain=call.chain, token=call.token
@@ -222,13 +207,13 @@ class RpcClient:
 
     def _may_run_twice(self, record: Record, call: Call) -> bool:
         """Whether the node of ``record`` marks its handlers of this message type as idempotent."""
-        if call.inbox is not None and call.inbox.begun:
+        if call.parts is not None and call.parts.has_started:
             return False
         hosted = record.types.get(agent_type_of(call.key))
         return hosted is not None and self._payloads.name_of_message(call.message) in hosted.idempotent
 
     def route_to(self, key: AgentKey, deadline_s: float | None) -> Route:
-        """Begin the search for an agent."""
+        """Start the search for an agent."""
         self._refresh_record()
         return self._route(key, deadline_s=deadline_s, began_s=self._driver.now_s, chain=current_chain())
 
@@ -256,41 +241,32 @@ class RpcClient:
         task = self._tasks.spawn_then(self._handle_here(call, context), partial(self.left, call.key))
         if call.token is None and call.deadline_s is None and HAS_TASK_CANCELLING:
             try:
-                answer = await task
+                response = await task
             except asyncio.CancelledError as error:
                 if is_cancelled(task) and is_cancelled(asyncio.current_task()):
                     raise
                 raise self._tasks.error_for(error) from error
         else:
-            answer = await self._tasks.follow(task, call.token, call.deadline_s, call.recipient)
-        return result_or_exit(answer)
+            response = await self._tasks.follow(task, call.token, call.deadline_s, call.recipient)
+        return result_or_exit(response)
 
     async def _handle_here(self, call: Call, context: MessageContext) -> Any:
-        starting = None if call.deadline_s is None else partial(self._check_deadline, call)
-        set_deadline(call.deadline_s)
-        parts = None if call.inbox is None else LocalPartSender(call.inbox)
+        parts = None if call.parts is None else LocalPartSender(call.parts)
         handler = RunningHandler(self._node.agents.chains, call.key, call.chain, self._tasks.current(), parts)
         handler.lineage = call.lineage
+        carrier = self._telemetry.carrier_here() if self._telemetry.enabled else None
+        delivery = Delivery(
+            context, call.message, None, carrier, call.cause, None, call.deadline_s, False, call.losses > 0
+        )
         try:
-            if not self._causality.enter(handler, call.cause):
-                await self._causality.wait_for_causes(handler)
-            if self.turns.limits:
-                await self.turns.take(handler, call.message, context)
-            handler.begin(self._counts, call.recipient.type, call.message, context)
-            carrier = self._telemetry.carrier_here() if self._telemetry.enabled else None
-            return await self._dispatcher.call(call.key, call.message, context, carrier, starting, call.losses)
-        except BaseException as error:
-            handler.error = error
-            if isinstance(error, (KeyboardInterrupt, SystemExit)):
-                return Exit(error)
-            raise
+            outcome = await self._dispatcher.dispatch(handler, delivery)
         finally:
             handler.end()
-
-    def _check_deadline(self, call: Call) -> None:
-        if call.deadline_s is not None and call.deadline_s <= self._driver.now_s:
-            text = f"the deadline of a call to {call.recipient} passed before its handler started"
-            raise CallTimeoutError(text, executed=False)
+        if outcome.error is None:
+            return outcome.response
+        if isinstance(outcome.error, (KeyboardInterrupt, SystemExit)):
+            return Exit(outcome.error)
+        raise outcome.error
 
     def _request(self, call: Call, record: Record) -> f.Request:
         """The request frame for the node of ``record``."""
@@ -325,57 +301,57 @@ class RpcClient:
             return None
         return max(math.ceil(min((deadline_s - self._driver.now_s) * 1_000, MAX_TIMEOUT_MS)), 0)
 
-    async def exchange(self, node_id: NodeId, call: Call | OperationCall) -> Outcome:
+    async def exchange(self, node_id: NodeId, call: Call | OperationCall) -> CallResult:
         """Send a call and wait for its outcome. If the caller gives up, the call is cancelled at the receiver."""
         try:
-            return await self._begin(node_id, call)
+            return await self._start(node_id, call)
         except asyncio.CancelledError:
             self._give_up(call)
             raise
 
-    def _begin(self, node_id: NodeId, call: Call | OperationCall) -> asyncio.Future[Outcome]:
-        """Send a call as soon as its receiver has room. Returns a future for its outcome."""
+    def _start(self, node_id: NodeId, call: Call | OperationCall) -> asyncio.Future[CallResult]:
+        """Send a call as soon as its receiver has capacity. Returns a future for its outcome."""
         if self._driver.closed:
             raise RuntimeNotStartedError("the runtime was stopped before the message was sent")
         node = self._node
-        answer: asyncio.Future[Outcome]
-        if call.inbox is not None and (record := node.membership.get(node_id)) is not None:
-            answer = self._begin_in_parts(record, call, call.inbox)
+        response: asyncio.Future[CallResult]
+        if call.parts is not None and (record := node.membership.get(node_id)) is not None:
+            response = self._start_stream(record, call, call.parts)
         else:
-            answer = self._loop.create_future()
+            response = self._loop.create_future()
         call.call_id = node.pending.next_id()
         call.window = window_of(
             len(call.payload) if isinstance(call, OperationCall) else min_payload_bytes(call.message), call.chain
         )
         if self.queues.must_wait(node_id, self._kinds[call.window]):
-            self._wait(node_id, call, answer)
+            self._wait(node_id, call, response)
         else:
-            self._send(node_id, call, answer)
+            self._send(node_id, call, response)
         if call.token is not None:
-            call.token.link_future(answer)
-        return answer
+            call.token.link_future(response)
+        return response
 
-    def _begin_in_parts(self, record: Record, call: Call, inbox: PartQueue) -> StreamedResponse:
+    def _start_stream(self, record: Record, call: Call, parts: PartQueue) -> StreamedResponse:
         if STREAMS_RESPONSES not in record.features:
             text = "It can't stream responses: update zmqagents there, or use send_message."
             raise undeliverable(text, call.key, _label(record))
-        return StreamedResponse(inbox, self._driver, partial(self._read_reply, peer=record, asked=call.message))
+        return StreamedResponse(parts, self._driver, partial(self._read_reply, peer=record, asked=call.message))
 
-    def _wait(self, node_id: NodeId, call: Call | OperationCall, answer: asyncio.Future[Outcome]) -> None:
-        """Send a call once its receiver has room, if that is before its deadline."""
-        self.queues.wait(node_id, self._kinds[call.window], call, answer)
+    def _wait(self, node_id: NodeId, call: Call | OperationCall, response: asyncio.Future[CallResult]) -> None:
+        """Send a call once its receiver has capacity, if that is before its deadline."""
+        self.queues.wait(node_id, self._kinds[call.window], call, response)
         if call.deadline_s is not None:
-            timer = asyncio.get_running_loop().call_at(call.deadline_s, _end, answer, CallFailure.DEADLINE)
-            answer.add_done_callback(lambda _: timer.cancel())
+            timer = asyncio.get_running_loop().call_at(call.deadline_s, _end, response, CallFailure.DEADLINE)
+            response.add_done_callback(lambda _: timer.cancel())
 
     def _give_up(self, call: Call | OperationCall) -> None:
         self._node.cancel(call.call_id)
         self._driver.schedule_flush()
 
-    def _send(self, node_id: NodeId, call: Call | OperationCall, answer: asyncio.Future[Outcome]) -> None:
-        """Send a call to a node that has room, or queue it again if it proves to be large.
+    def _send(self, node_id: NodeId, call: Call | OperationCall, response: asyncio.Future[CallResult]) -> None:
+        """Send a call to a node that has capacity, or queue it again if it proves to be large.
 
-        The frame is not kept: neither while the call waits nor while its handler runs.
+        The frame is not retained: neither while the call waits nor while its handler runs.
         """
         record = self._node.membership.get(node_id)
         if record is not None:
@@ -384,16 +360,16 @@ class RpcClient:
             if window is not call.window:
                 call.window = window
                 if self.queues.must_wait(node_id, self._kinds[window]):
-                    self._wait(node_id, call, answer)
+                    self._wait(node_id, call, response)
                     return
-            in_parts = call.inbox is not None
-            if self._node.call(node_id, frame, answer, call.deadline_s, self._driver.now_s, in_parts=in_parts):
+            in_parts = call.parts is not None
+            if self._node.call(node_id, frame, response, call.deadline_s, self._driver.now_s, in_parts=in_parts):
                 self._driver.message_queued(urgent=True)
                 return
-        answer.set_result(CallFailure.UNDELIVERABLE)
+        response.set_result(CallFailure.UNDELIVERABLE)
 
     def _read_reply(self, reply: f.Reply | f.AnswerPart, peer: Record, asked: Any) -> Any:
-        """Decode the answer to ``asked``. Only who has sent an UnknownPayload may get one back."""
+        """Decode the response to ``asked``. Only a caller that has sent an UnknownPayload may get one back."""
         message = self._payloads.decode_response(reply.type_name, reply.content_type, reply.payload, asked)
         if type(message) is UnknownPayload and type(asked) is not UnknownPayload:
             raise SerializationError(
@@ -425,9 +401,9 @@ def _label(record: Record) -> str:
 
 
 def _is_unknown(outcome: f.Error | CallFailure) -> bool:
-    """Whether the handler may have been in vain: its process was lost, or stopped it, or could not keep its state."""
+    """Whether the handler may have been in vain: its process was lost, or stopped it, or could not commit its state."""
     if isinstance(outcome, f.Error):
-        return outcome.code == f.ErrorCode.CANCELLED or outcome.exception == NOT_KEPT
+        return outcome.code == f.ErrorCode.CANCELLED or outcome.exception == STATE_ERROR
     return outcome is CallFailure.PEER_LOST
 
 

@@ -1,4 +1,4 @@
-"""Answers that come in parts: ``send_part`` in the handler, ``Stream`` at the caller.
+"""Streamed responses: ``send_part`` in the handler, ``Stream`` at the caller.
 
 Between two processes there is credit (SPEC.md section 8.8), and within one a queue of ``MAX_BUFFERED_PARTS``.
 So a handler is never far ahead of its reader: ``send_part`` waits. Whoever leaves a stream cancels its call, which
@@ -53,20 +53,20 @@ class PartQueue:
 
     def __init__(self) -> None:
         self.waiting: deque[Any] = deque()
-        self.begun = False
+        self.has_started = False
         """Whether any part has come: then the call can't be repeated."""
         self.changed = asyncio.Event()
-        """Set when a part or the end of the answer has come."""
+        """Set when a part or the response has arrived."""
         self.taken: Callable[[Any], None] = lambda _: None
-        """Called as a part leaves ``waiting``: there is room for another."""
+        """Called as a part leaves ``waiting``: another one fits."""
         self.read: Callable[[Any], Any] = lambda part: part
-        """Makes a message of a part."""
+        """Decodes a part."""
         self.left: Callable[[], None] = lambda: None
         """Called when the reader has left."""
 
     def add(self, part: Any) -> None:
         """A part has come."""
-        self.begun = True
+        self.has_started = True
         self.waiting.append(part)
         self.changed.set()
 
@@ -82,13 +82,13 @@ class PartQueue:
 
 
 class StreamedResponse(asyncio.Future[Any]):
-    """The outcome of a call to another process whose answer comes in parts; ``read`` makes messages of these."""
+    """The outcome of a call to another process whose response is streamed; ``read`` decodes its parts."""
 
-    def __init__(self, inbox: PartQueue, driver: Driver, read: Callable[[f.AnswerPart], Any]) -> None:
+    def __init__(self, queue: PartQueue, driver: Driver, read: Callable[[f.AnswerPart], Any]) -> None:
         super().__init__(loop=asyncio.get_running_loop())
-        self.inbox = inbox
+        self.parts = queue
         self._driver = driver
-        inbox.taken, inbox.read = self._taken, read
+        queue.taken, queue.read = self._taken, read
 
     def _taken(self, frame: f.AnswerPart) -> None:
         if self._driver.node.parts.read(frame):
@@ -111,65 +111,65 @@ class Stream:
 
     def __init__(self, call: Callable[[PartQueue], Coroutine[Any, Any, Any]]) -> None:
         self._call = call
-        self._inbox = PartQueue()
-        self._answer: asyncio.Task[Any] | None = None
+        self._queue = PartQueue()
+        self._task: asyncio.Task[Any] | None = None
         self._left = False
 
     async def __aenter__(self) -> Self:
-        if self._answer is not None:
+        if self._task is not None:
             raise RuntimeError("a stream can be used once: call runtime.stream() again")
-        self._answer = create_task(self._run())
-        self._answer.add_done_callback(lambda _: self._inbox.changed.set())
+        self._task = create_task(self._run())
+        self._task.add_done_callback(lambda _: self._queue.changed.set())
         return self
 
     async def _run(self) -> Any:
-        return await catch_exit(self._call(self._inbox))
+        return await catch_exit(self._call(self._queue))
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        answer = self._begun()
+        task = self._started()
         self._left = True
-        self._inbox.left()
-        answer.cancel()
-        await asyncio.wait([answer])
-        if not answer.cancelled():
-            answer.exception()  # else asyncio would report it as never retrieved
+        self._queue.left()
+        task.cancel()
+        await asyncio.wait([task])
+        if not task.cancelled():
+            task.exception()  # else asyncio would report it as never retrieved
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Any:
-        if not await self._comes():
+        if not await self._has_next():
             raise StopAsyncIteration
-        return self._inbox.take()
+        return self._queue.take()
 
     async def answer(self) -> Any:
         """What the handler returned. Drops the parts that have not been read."""
-        while await self._comes():
-            self._inbox.drop()
+        while await self._has_next():
+            self._queue.drop()
         return self._outcome()
 
-    async def _comes(self) -> bool:
+    async def _has_next(self) -> bool:
         """Wait for the next part; False if there is none. Raises what the call has ended with."""
-        inbox = self._inbox
-        while not inbox.waiting:
-            if self._begun().done():
+        queue = self._queue
+        while not queue.waiting:
+            if self._started().done():
                 self._outcome()
                 return False
-            inbox.changed.clear()
-            await inbox.changed.wait()
+            queue.changed.clear()
+            await queue.changed.wait()
         return True
 
     def _outcome(self) -> Any:
-        if self._left and self._begun().cancelled():
+        if self._left and self._started().cancelled():
             raise RuntimeError("the stream was left before its response arrived: read it in the block")
-        return result_or_exit(self._begun().result())
+        return result_or_exit(self._started().result())
 
-    def _begun(self) -> asyncio.Task[Any]:
-        if self._answer is None:
+    def _started(self) -> asyncio.Task[Any]:
+        if self._task is None:
             raise RuntimeError("enter the stream first: async with runtime.stream(message, agent) as parts")
-        return self._answer
+        return self._task
 
 
 # -- the handler's end -------------------------------------------------------------------------------------------------
@@ -178,33 +178,33 @@ class Stream:
 class LocalPartSender:
     """To a reader in the same process, who gets the objects themselves."""
 
-    def __init__(self, inbox: PartQueue) -> None:
-        self._inbox = inbox
+    def __init__(self, queue: PartQueue) -> None:
+        self._queue = queue
         self._turn = asyncio.Lock()
-        self._room = asyncio.Event()
+        self._has_capacity = asyncio.Event()
         self._left = False
-        inbox.taken = lambda _: self._room.set()
-        inbox.read = lambda part: part  # an earlier attempt in another process has set a decoder
-        inbox.left = self.leave
+        queue.taken = lambda _: self._has_capacity.set()
+        queue.read = lambda part: part  # an earlier attempt in another process has set a decoder
+        queue.left = self.leave
 
     def leave(self) -> None:
         """Nobody reads any more: what the handler still sends is dropped."""
         self._left = True
-        self._room.set()
+        self._has_capacity.set()
 
     async def send(self, part: Any) -> None:
         """See ``send_part``."""
         if self._left:
             await asyncio.sleep(0)  # so that a handler that does nothing else can be cancelled
             return
-        if self._turn.locked() or len(self._inbox.waiting) >= MAX_BUFFERED_PARTS:
+        if self._turn.locked() or len(self._queue.waiting) >= MAX_BUFFERED_PARTS:
             async with self._turn:
-                while len(self._inbox.waiting) >= MAX_BUFFERED_PARTS and not self._left:
-                    self._room.clear()
-                    await self._room.wait()
-                self._inbox.add(part)
+                while len(self._queue.waiting) >= MAX_BUFFERED_PARTS and not self._left:
+                    self._has_capacity.clear()
+                    await self._has_capacity.wait()
+                self._queue.add(part)
         else:
-            self._inbox.add(part)
+            self._queue.add(part)
 
 
 class PartTransmitter:

@@ -1,12 +1,10 @@
-"""Calls that come again: the agent's handler runs once, and every copy gets its outcome.
+"""Deduplicates calls to persisted agents: the handler runs once, and every duplicate gets its outcome.
 
-That needs a state store, and a call that can be repeated: one to which the application has given a message id of its
-own, or one to an ``@idempotent`` handler, which the runtime sends again when a process is lost. The outcome is kept in
-the same commit as the state that the handler has left. So it makes no difference to the caller when a process is killed
-between that and its answer.
+A call can be repeated if the application has given it a message id, or if its handler is ``@idempotent``, so that the
+runtime retries it when a process is lost. Its outcome is committed with the state that the handler has left. A process
+that is killed between the commit and the response therefore makes no difference to the caller.
 
-Agents may pass their message id on, so one id can stand for several calls. The message is therefore part of the
-identity.
+Agents may pass their message id on, so one id can stand for several calls. The payload is part of the identity.
 """
 
 from __future__ import annotations
@@ -20,132 +18,110 @@ from typing import Any
 import msgspec
 from autogen_core import Agent
 
-from zmqagents.errors import SerializationError, StateError, StoreError
+from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.placement import idempotent_messages
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
+from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
 from zmqagents.runtime.identities import is_generated_id
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.tasks import STOPPED
-from zmqagents.state.store import Store
 
 
-class _Answer(msgspec.Struct, array_like=True, tag=1):
+class _StoredResponse(msgspec.Struct, array_like=True, tag=1):
     type_name: str
     content_type: str
     payload: bytes
 
 
-class _Failure(msgspec.Struct, array_like=True, tag=2):
+class _StoredException(msgspec.Struct, array_like=True, tag=2):
     exception: str
     text: str
     payload: bytes
 
 
-_decode = msgspec.msgpack.Decoder(_Answer | _Failure).decode
+_decode = msgspec.msgpack.Decoder(_StoredResponse | _StoredException).decode
 _idempotent_messages = cache(idempotent_messages)
 
 
 class Deduplicator:
-    """Handles calls that may be repeated."""
+    """Commits the state after each call, with the outcome if the call can be repeated."""
 
-    def __init__(
-        self, state_manager: StateManager, store: Store, payloads: PayloadRegistry, exceptions: ExceptionRegistry
-    ) -> None:
-        self._state_manager = state_manager
-        self._store = store
+    def __init__(self, states: StateManager, payloads: PayloadRegistry, exceptions: ExceptionRegistry) -> None:
+        self._states = states
         self._payloads = payloads
         self._exceptions = exceptions
         self._running: dict[tuple[AgentKey, str], asyncio.Event] = {}
-        """Calls of which a copy is being handled."""
 
     async def handle(
-        self,
-        activation: Activation,
-        message: Any,
-        message_id: str,
-        is_first: bool,  # noqa: FBT001 - the order is that of Handling.call, and names cost time
-        starting: Callable[[], None] | None,
-        run: Callable[[], Awaitable[Any]],
-    ) -> Any:
-        """The answer of ``run``, or that of an earlier copy of the call, once the agent's state is durable.
+        self, activation: Activation, call: Delivery, invoke: Callable[[], Awaitable[Outcome]], *, is_first: bool
+    ) -> Outcome:
+        """The outcome of ``invoke``, or of an earlier duplicate, once the agent's state is committed.
 
-        ``is_first`` says that no copy can have run elsewhere. ``starting`` is called just before ``run``, and can
-        prevent it by raising. Raises what the call ended with, or StateError.
+        ``is_first`` says that no duplicate can have run elsewhere. Raises StateError.
         """
-        identity = self._identity(activation.agent, message, message_id)
+        message_id = call.deduplication_id or call.context.message_id
+        identity = self._identity(activation.agent, call.message, message_id)
         if identity is None:
-            return await self._run(activation, None, starting, run)
+            return await self._run(activation, None, invoke)
         name = activation.key, identity
         is_first = is_first and is_generated_id(message_id) and name not in self._running
         while name in self._running:
             await self._running[name].wait()
         ended = self._running[name] = asyncio.Event()
         try:
-            if self._state_manager.is_committing(
-                activation, identity
-            ):  # the caller of the copy before did not wait for that
-                await self._state_manager.commit(activation)
-            known = None if is_first else await self._lookup(activation.key, identity)
-            return self._read(known) if known is not None else await self._run(activation, identity, starting, run)
+            stored = None if is_first else await self._lookup(activation, identity)
+            return await self._run(activation, identity, invoke) if stored is None else self._decode(stored)
         finally:
             del self._running[name]
             ended.set()
 
     def _identity(self, agent: Agent, message: Any, message_id: str) -> str | None:
-        """What all copies of the call have in common; None if nobody repeats it."""
+        """What all duplicates of the call have in common; None if nobody repeats it."""
         if is_generated_id(message_id) and type(message) not in _idempotent_messages(type(agent)):
             return None
         try:
             type_name, payload = self._payloads.fingerprint(message)
-        except SerializationError:  # it has not left this process, and can't be told from others
+        except SerializationError:  # it has not left this process, and can't be distinguished from others
             return None
         digest = hashlib.blake2b(payload, key=type_name.encode()[:64], digest_size=8).hexdigest()
         return f"{message_id} {digest}"
 
-    async def _lookup(self, key: AgentKey, identity: str) -> bytes | None:
-        try:
-            [known] = await self._store.outcomes([(key, identity)])
-        except StoreError as error:
-            raise StateError(f"{key} can't be loaded, and its handler did not run: {error}", executed=False) from error
-        return known
+    async def _lookup(self, activation: Activation, identity: str) -> bytes | None:
+        uncommitted = activation.uncommitted_outcome(identity)
+        if uncommitted is None:
+            return await self._states.outcome(activation.key, identity)
+        await self._states.commit(activation)  # the earlier caller has given up, or the agent commits periodically
+        return uncommitted
 
     async def _run(
-        self,
-        activation: Activation,
-        identity: str | None,
-        starting: Callable[[], None] | None,
-        run: Callable[[], Awaitable[Any]],
-    ) -> Any:
-        if starting is not None:
-            starting()
+        self, activation: Activation, identity: str | None, invoke: Callable[[], Awaitable[Outcome]]
+    ) -> Outcome:
         try:
-            answer = await run()
-        except STOPPED:  # nobody waits any more
-            self._state_manager.touch(activation)
+            outcome = await invoke()
+        except STOPPED:  # nobody waits for the commit
+            self._states.touch(activation)
             raise
-        except BaseException as error:
-            await self._state_manager.commit(activation, identity, b"" if identity is None else self._failure(error))
-            raise
-        await self._state_manager.commit(activation, identity, b"" if identity is None else self._answer(answer))
-        return answer
+        if outcome.status is not Status.REFUSED:
+            await self._states.commit(activation, identity, b"" if identity is None else self._encode(outcome))
+        return outcome
 
-    def _answer(self, answer: Any) -> bytes:
-        try:
-            type_name, content_type, payload = self._payloads.encode(answer, {})
-        except SerializationError as error:
-            return self._failure(error)
-        return msgspec.msgpack.encode(_Answer(type_name, content_type, bytes(payload)))
-
-    def _failure(self, error: BaseException) -> bytes:
+    def _encode(self, outcome: Outcome) -> bytes:
+        error = outcome.error
+        if error is None:
+            try:
+                type_name, content_type, payload = self._payloads.encode(outcome.response, {})
+                return msgspec.msgpack.encode(_StoredResponse(type_name, content_type, bytes(payload)))
+            except SerializationError as unserializable:
+                error = unserializable
         frame = self._exceptions.encode(0, ErrorCode.RAISED, error)
-        return msgspec.msgpack.encode(_Failure(frame.exception, frame.text, frame.payload))
+        return msgspec.msgpack.encode(_StoredException(frame.exception, frame.text, frame.payload))
 
-    def _read(self, known: bytes) -> Any:
-        outcome = _decode(known)
-        if isinstance(outcome, _Answer):
-            return self._payloads.decode(outcome.type_name, outcome.content_type, outcome.payload)
-        frame = Error(0, ErrorCode.RAISED, outcome.exception, outcome.text, outcome.payload)
-        raise self._exceptions.decode(frame, "the process that handled the call first")
+    def _decode(self, encoded: bytes) -> Outcome:
+        stored = _decode(encoded)
+        if isinstance(stored, _StoredResponse):
+            return Outcome(Status.HANDLED, self._payloads.decode(stored.type_name, stored.content_type, stored.payload))
+        frame = Error(0, ErrorCode.RAISED, stored.exception, stored.text, stored.payload)
+        return Outcome(Status.RAISED, None, self._exceptions.decode(frame, "the process that handled the call first"))

@@ -1,234 +1,253 @@
-"""Calls the handlers of agents, with AutoGen's log records, spans and interventions around each call.
+"""The one path from an accepted message to its handler, for local calls, remote calls, events, jobs and reminders.
 
-It is the same for messages from this process and from others, so that an agent can't tell the difference.
+::
+
+    decode ─▶ causal order ─▶ interventions ─▶ turn ─▶ gate ─▶ activate ─▶ deduplicate ─▶ handler ─▶ commit
+    UNREADABLE └───────────────────── REFUSED ─────────────┘   NOT_ACTIVATED              RAISED     STORE_FAILED
+
+The dispatcher classifies a failure, and its caller decides what follows: an error response, a retry or a dead letter.
+An agent can't tell where its message came from.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from autogen_core import Agent, AgentId, MessageContext
+from autogen_core import Agent, AgentId, MessageContext, UnknownPayload
 from autogen_core.exceptions import MessageDroppedException
 from autogen_core.logging import DeliveryStage, MessageKind
 
-from zmqagents._logging import get_logger
-from zmqagents._text import printable
-from zmqagents.errors import StateError
+from zmqagents.errors import CallTimeoutError, SerializationError, StateError
+from zmqagents.protocol.wire.frames import MessagePayload
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.autogen_compat import enter_handler
-from zmqagents.runtime.context import running_handler
+from zmqagents.runtime.context import RunningHandler, set_deadline
+from zmqagents.runtime.dispatch.causality import Causality
 from zmqagents.runtime.dispatch.deduplication import Deduplicator
+from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
 from zmqagents.runtime.dispatch.execution import mark_executed
-from zmqagents.runtime.dispatch.inbox import EventIdentity, Inbox
+from zmqagents.runtime.dispatch.inbox import Inbox, identity_of
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
 from zmqagents.runtime.dispatch.lanes import Lanes
 from zmqagents.runtime.identities import agent_id
-from zmqagents.runtime.serialization.exceptions import cancelled_itself
+from zmqagents.runtime.limits.pool import RedirectedError
+from zmqagents.runtime.limits.turns import Turns
+from zmqagents.runtime.serialization.lookup import how_to_register
+from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.tasks import STOPPED
+from zmqagents.runtime.telemetry.counters import Counts
 from zmqagents.runtime.telemetry.event_log import EventLog
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
-logger = get_logger("autogen_core")
+# Bound here because attribute access on an enum is slow.
+_HANDLED, _UNREADABLE, _REFUSED = Status.HANDLED, Status.UNREADABLE, Status.REFUSED
+_NOT_ACTIVATED = Status.NOT_ACTIVATED
 
 
 class Dispatcher:
-    """Calls handlers. ``unhandled`` gets the exceptions of event handlers, which nobody waits for."""
+    """Runs the handlers of one started runtime."""
 
     def __init__(
         self,
         catalog: Catalog,
+        causality: Causality,
+        turns: Turns,
+        *,
+        deduplicator: Deduplicator,
+        inbox: Inbox,
+        interventions: Interventions,
+        payloads: PayloadRegistry,
+        counts: Counts,
         log: EventLog,
         telemetry: Telemetry,
-        interventions: Interventions,
-        unhandled: Callable[[BaseException], None],
-        deduplicator: Deduplicator | None = None,
-        *,
-        inbox: Inbox | None = None,
     ) -> None:
-        """``deduplicator`` and ``inbox`` are None without a state store."""
         self._catalog = catalog
+        self._states = catalog.states
+        self._causality = causality
+        self._turns = turns
         self._deduplicator = deduplicator
         self._inbox = inbox
-        self.lanes = Lanes()
-        """Events that are about to start. Calls don't overtake them, since they may have caused the calls."""
+        self._interventions = interventions
+        self._is_intervened = bool(interventions)
+        self._payloads = payloads
+        self._counts = counts
         self._log = log
         self._telemetry = telemetry
-        self._interventions = interventions
-        self._intervened = bool(interventions)
-        self._unhandled = unhandled
+        self._loop = asyncio.get_running_loop()
+        self.lanes = Lanes()
+        """Events that are about to start. Calls don't overtake them, since they may have caused the calls."""
 
-    async def call(
-        self,
-        key: AgentKey,
-        message: Any,
-        context: MessageContext,
-        carrier: dict[str, str] | None,
-        starting: Callable[[], None] | None = None,
-        losses: int = 0,
-    ) -> Any:
-        """The handler's answer. Raises what the handler raised, or MessageDroppedException.
+    async def dispatch(self, handler: RunningHandler, delivery: Delivery) -> Outcome:
+        """Run the message's handler in this task. It never raises.
 
-        ``starting`` is called just before the handler, and can prevent the call by raising. ``losses`` is the number of
-        processes that may have handled the call before.
+        The caller calls ``handler.end()`` once it has acted on the outcome, which releases the agent's turn.
         """
-        identity = agent_id(key)
-        logged = self._log.enabled()
-        if logged:
-            self._log.message(message, context.sender, identity, MessageKind.DIRECT, DeliveryStage.DELIVER)
+        key, context, logged = handler.key, delivery.context, self._log.enabled()
+        failure = _UNREADABLE
         try:
-            if key in self.lanes.busy:
-                await self.lanes.follow(key)
-            if self._inbox is not None and key in self._inbox.lines:
-                await self._inbox.follow(key)
-            if self._catalog.state_manager is not None and _is_exclusive():
-                await self._catalog.state_manager.settle(key)
-            ready = self._catalog.ready(key)
-            agent = ready or await self._catalog.get(key)
-            activation = None if self._deduplicator is None else self._catalog.activation(key)
-            if activation is not None and self._deduplicator is not None:
-                # Had the agent to be loaded, another process may have had it, and this call, meanwhile.
-                is_first = not losses and ready is not None
-                run = partial(self._on_message, agent, identity, message, context, carrier)
-                response = await self._deduplicator.handle(
-                    activation, message, context.message_id, is_first, starting, run
-                )
+            if delivery.message is None and delivery.payload is not None:
+                delivery.message = self._decode(key, delivery.payload, context)
+            failure = _REFUSED
+            set_deadline(delivery.deadline_s)
+            is_in_order = self._causality.enter(handler, delivery.cause, delivery.stamp)
+            if not is_in_order or self._is_intervened or self._turns.limits:
+                await self._admit(handler, delivery, is_in_order=is_in_order)
+            delivery.payload = None
+            if (gate := delivery.gate()) is not None:
+                await gate
+            identity = agent_id(key)
+            handler.begin(self._counts, identity.type, delivery.message, context)
+            if logged:
+                self._log_delivery(identity, delivery)
+            failure = _NOT_ACTIVATED
+            if self._states.has_store or key in self.lanes.busy or (agent := self._catalog.ready(key)) is None:
+                outcome = await self._activate_and_invoke(identity, handler, delivery)
             else:
-                if starting is not None:
-                    starting()
-                response = await self._on_message(agent, identity, message, context, carrier)
-        except BaseException as error:
-            self._log.handler_exception(message, identity, error)
-            raise
-        if logged:
-            self._log.message(response, identity, context.sender, MessageKind.RESPOND, DeliveryStage.SEND)
-        if self._intervened:
-            response = await self._intervene(response, identity, context.sender)
-        return response
+                outcome = await self._invoke(agent, identity, delivery.message, handler, delivery)
+        except BaseException as error:  # noqa: BLE001 - user code may raise anything, and the message must still end
+            is_store = failure is _NOT_ACTIVATED and self._states.has_store and isinstance(error, StateError)
+            outcome = _failed(Status.STORE_FAILED if is_store else failure, error)
+        if (
+            failure is _NOT_ACTIVATED
+            and context.is_rpc
+            and (logged or self._is_intervened or outcome.error is not None)
+        ):
+            outcome = await self._respond(handler, delivery, outcome)
+        handler.error = outcome.error
+        return outcome
 
-    async def attempt(
-        self, agent: Agent, key: AgentKey, message: Any, context: MessageContext, carrier: dict[str, str] | None
-    ) -> Any:
-        """As ``call``, for a job: the caller commits the agent's state, together with the outcome."""
-        identity, logged = agent_id(key), self._log.enabled()
-        if logged:
-            self._log.message(message, context.sender, identity, MessageKind.DIRECT, DeliveryStage.DELIVER)
+    def _decode(self, key: AgentKey, payload: tuple[str, str, MessagePayload], context: MessageContext) -> Any:
+        """As in AutoGen, an event of an unknown class reaches its agent as an ``UnknownPayload``."""
+        message = self._payloads.decode(*payload)
+        if type(message) is UnknownPayload and context.is_rpc:
+            type_name, content_type, _ = payload
+            raise SerializationError(
+                f"message type {type_name!r} as {content_type} is not known to the process that hosts {key}: in that"
+                f" process, {how_to_register(type_name, content_type)}"
+            )
+        return message
+
+    async def _admit(self, handler: RunningHandler, delivery: Delivery, *, is_in_order: bool) -> None:
+        if not is_in_order:
+            await self._causality.wait_for_causes(handler)
+        if self._is_intervened and delivery.is_incoming:
+            delivery.message = await self._interventions.incoming.intercept(handler.key, delivery)
+        delivery.payload = None  # not retained while the message is queued
+        if self._turns.limits:
+            await self._turns.take(
+                handler,
+                delivery.message,
+                delivery.context,
+                refusable=delivery.refusable,
+                movable=delivery.movable,
+                first=delivery.resumed,
+            )
+
+    async def _activate_and_invoke(self, identity: AgentId, handler: RunningHandler, delivery: Delivery) -> Outcome:
+        key, context = handler.key, delivery.context
+        if context.is_rpc and key in self.lanes.busy:
+            await self.lanes.follow(key)
+        if context.is_rpc and key in self._inbox.queues:
+            await self._inbox.follow(key)
+        if handler.is_exclusive:
+            await self._states.settle(key)
+        if not context.is_rpc and self._inbox.is_needed(key):
+            event = identity_of(handler.token, delivery.stamp, context, is_first=not delivery.redelivered)
+            outcome = await self._inbox.handle(key, event, partial(self._invoke_event, identity, handler, delivery))
+            return outcome or Outcome(_HANDLED)
+        ready = self._catalog.ready(key)
+        agent = ready or await self._catalog.get(key)
+        activation = self._states.get(key)
+        if activation is not None and delivery.defers_commit:
+            if handler.is_exclusive and (activation.every_s or key in self._catalog.pinned):
+                await self._states.flush(key)  # the state that a rollback returns to
+            delivery.activation = activation
+        elif activation is not None:
+            # If the agent had to be loaded, another process may have had it, and this call, meanwhile.
+            is_first = ready is not None and not delivery.redelivered
+            invoke = partial(self._invoke, agent, identity, delivery.message, handler, delivery)
+            return await self._deduplicator.handle(activation, delivery, invoke, is_first=is_first)
+        return await self._invoke(agent, identity, delivery.message, handler, delivery)
+
+    async def _invoke_event(
+        self, identity: AgentId, handler: RunningHandler, delivery: Delivery, agent: Agent
+    ) -> Outcome:
+        """The inbox calls this again after a lost commit."""
+        activation, handler.published = self._states.get(handler.key), None
         try:
-            response = await self._on_message(agent, identity, message, context, carrier)
-        except BaseException as error:
-            self._log.handler_exception(message, identity, error)
-            raise
-        if logged:
-            self._log.message(response, identity, context.sender, MessageKind.RESPOND, DeliveryStage.SEND)
-        if not self._intervened:
-            return response
-        state_manager, activation = self._catalog.state_manager, self._catalog.activation(key)
-        if state_manager is None or activation is None or not _is_exclusive():
-            return await self._intervene(response, identity, context.sender)
-        activation.in_turn = True  # no snapshot before the outcome is known
-        try:
-            return await self._intervene(response, identity, context.sender)
-        finally:
-            state_manager.end_turn(activation)
-
-    async def _intervene(self, response: Any, sender: AgentId, recipient: AgentId | None) -> Any:
-        changed = await self._interventions.on_response(response, sender, recipient)
-        if changed is DROPPED:
-            self._log.dropped(response, sender, recipient, MessageKind.RESPOND)
-            raise MessageDroppedException
-        return changed
-
-    async def event(
-        self,
-        key: AgentKey,
-        message: Any,
-        context: MessageContext,
-        carrier: dict[str, str] | None,
-        identity: EventIdentity | None = None,
-    ) -> BaseException | None:
-        """Let the agent handle an event. Returns its exception, which was logged.
-
-        With an ``identity``, it goes through the ``Inbox``. Raises STOPPED if the task was cancelled; the
-        caller decides what that means. Raises StateError if the state can't be saved, however often that is tried.
-        """
-        if self._log.enabled():
-            self._log.message(message, context.sender, None, MessageKind.PUBLISH, DeliveryStage.DELIVER)
-        agent, inbox, state_manager = None, self._inbox, self._catalog.state_manager
-        try:
-            if identity is not None and inbox is not None and state_manager is not None:
-                if _is_exclusive():
-                    await state_manager.settle(key)
-                return await inbox.handle(key, identity, partial(self._persisted_event, message, context, carrier, key))
-            agent = self._catalog.ready(key) or await self._catalog.get(key)
-            await self._on_message(agent, agent_id(key), message, context, carrier)
-        except STOPPED:
-            raise
-        except BaseException as error:
-            if agent is not None:
-                self.event_failed(key, message, error)
-            elif identity is not None and isinstance(error, StateError):
-                raise
-            else:  # of the agent's factory
-                self._unhandled(error)
-            return error
-        return None
-
-    async def _persisted_event(
-        self, message: Any, context: MessageContext, carrier: dict[str, str] | None, key: AgentKey, agent: Agent
-    ) -> BaseException | None:
-        state_manager, activation = self._catalog.state_manager, self._catalog.activation(key)
-        if (handler := running_handler()) is not None:
-            handler.published = None  # after a lost commit, it publishes the same events again
-        try:
-            await self._on_message(agent, agent_id(key), message, context, carrier)
+            return await self._invoke(agent, identity, delivery.message, handler, delivery)
         except asyncio.CancelledError:  # it runs again elsewhere
-            if state_manager is not None and activation is not None and not activation.every_s and _is_exclusive():
-                state_manager.discard(activation, "an event was interrupted, and its changes were rolled back")
+            if activation is not None and not activation.every_s and handler.is_exclusive:
+                self._states.discard(activation, "an event was interrupted, and its changes were rolled back")
             raise
-        except GeneratorExit:
-            raise
-        except BaseException as error:  # noqa: BLE001 - nobody waits for an event: ``unhandled`` decides
-            self.event_failed(key, message, error)
-            return error
-        return None
 
-    async def _on_message(
-        self, agent: Agent, identity: AgentId, message: Any, context: MessageContext, carrier: dict[str, str] | None
-    ) -> Any:
-        """The one place where handlers are called. The watchdog reads the first three arguments from the stack."""
+    async def _invoke(
+        self, agent: Agent, identity: AgentId, message: Any, handler: RunningHandler, delivery: Delivery
+    ) -> Outcome:
+        """Call the handler. Raises only STOPPED. The watchdog reads the first three arguments from the stack."""
+        if delivery.cancelled:
+            raise asyncio.CancelledError
+        if delivery.deadline_s is not None and delivery.deadline_s <= self._loop.time():
+            text = f"the deadline of a call to {identity} passed before its handler started"
+            return Outcome(_REFUSED, None, CallTimeoutError(text, executed=False))
+        delivery.started = True
         enter_handler(identity)
-        usage = self._catalog.usage
+        usage, context, carrier = self._catalog.usage, delivery.context, delivery.carrier
         if usage.expire_ms:
-            usage.mark(str(identity))
-        state_manager = self._catalog.state_manager
-        activation = state_manager.get(str(identity)) if state_manager is not None and _is_exclusive() else None
+            usage.mark(handler.key)
+        activation = self._states.get(handler.key) if handler.turn is not None and handler.is_exclusive else None
         if activation is not None:
             activation.in_turn = True
         try:
             if self._telemetry.enabled and not self._telemetry.passes_on(carrier):
                 with self._telemetry.handling(agent, identity, message, context, carrier, self._log.text_of):
-                    return await agent.on_message(message, ctx=context)
-            return await agent.on_message(message, ctx=context)
-        except Exception as error:
-            mark_executed(error)
+                    return Outcome(_HANDLED, await agent.on_message(message, ctx=context))
+            return Outcome(_HANDLED, await agent.on_message(message, ctx=context))
+        except STOPPED:
             raise
+        except BaseException as error:  # noqa: BLE001 - AutoGen's ToolException is no Exception
+            mark_executed(error)
+            return Outcome(Status.RAISED, None, error)
         finally:
             if usage.expire_ms:
-                usage.mark(str(identity))
-            if state_manager is not None and activation is not None:
-                state_manager.end_turn(activation)
+                usage.mark(handler.key)
+            if activation is not None:
+                self._states.end_turn(activation)
 
-    def event_failed(self, key: AgentKey, message: Any, error: BaseException) -> None:
-        """Log the exception of an event handler, and pass it to ``unhandled``."""
-        logger.error("Error processing publish message for %s", printable(key), exc_info=error)
-        self._log.handler_exception(message, agent_id(key), error)
-        self._unhandled(cancelled_itself(error) if isinstance(error, asyncio.CancelledError) else error)
+    def _log_delivery(self, identity: AgentId, delivery: Delivery) -> None:
+        context = delivery.context
+        recipient, kind = (identity, MessageKind.DIRECT) if context.is_rpc else (None, MessageKind.PUBLISH)
+        self._log.message(delivery.message, context.sender, recipient, kind, DeliveryStage.DELIVER)
+
+    async def _respond(self, handler: RunningHandler, delivery: Delivery, outcome: Outcome) -> Outcome:
+        """Log how a call ended, and pass its response through the intervention handlers."""
+        identity, caller = agent_id(handler.key), delivery.context.sender
+        if outcome.error is not None:
+            self._log.handler_exception(delivery.message, identity, outcome.error)
+            return outcome
+        if self._log.enabled():
+            self._log.message(outcome.response, identity, caller, MessageKind.RESPOND, DeliveryStage.SEND)
+        if not self._is_intervened:
+            return outcome
+        uncommitted = delivery.activation if handler.is_exclusive else None
+        if uncommitted is not None:
+            uncommitted.in_turn = True  # no snapshot before the outcome is known
+        try:
+            response = await self._interventions.on_response(outcome.response, identity, caller)
+        except BaseException as error:  # noqa: BLE001 - as a handler's exception
+            return _failed(Status.RAISED, error)
+        finally:
+            if uncommitted is not None:
+                self._states.end_turn(uncommitted)
+        if response is DROPPED:
+            self._log.dropped(outcome.response, identity, caller, MessageKind.RESPOND)
+            return Outcome(Status.RAISED, None, MessageDroppedException())
+        return Outcome(_HANDLED, response)
 
 
-def _is_exclusive() -> bool:
-    """Whether the running handler has its agent to itself."""
-    handler = running_handler()
-    return handler is not None and handler.turn is not None and handler.turn.exclusive
+def _failed(status: Status, error: BaseException) -> Outcome:
+    """An interruption can happen in any stage."""
+    return Outcome(Status.INTERRUPTED if isinstance(error, (*STOPPED, RedirectedError)) else status, None, error)

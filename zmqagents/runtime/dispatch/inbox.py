@@ -1,14 +1,18 @@
 """Events for persisted agents: each changes the state once, and they start in order, also when the store fails.
 
-An event that can't start at once waits in its agent's *line*. One task for each line loads the agent, looks up the
+An agent commits a *receipt* for each event with the state that its handler has left. An event with a token may be
+published again much later, so its receipt is a record that lasts ``event_retention_s``. Any other event is redelivered
+only from its publisher's memory, and an outcome of the agent's row is enough.
+
+An event that can't start at once waits in its agent's queue. One task for each queue activates the agent, looks up the
 receipts of all that wait, and starts them in order. While the store is down it retries without limit; the events stay
-unacknowledged, which slows their publishers. An event whose commit fails returns to its place in the line.
+unacknowledged, which slows their publishers. An event whose commit fails returns to its place in the queue.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
+import hashlib
 from bisect import insort
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
@@ -17,14 +21,14 @@ from itertools import count, takewhile
 from typing import NamedTuple, TypeVar
 from zlib import crc32
 
-from autogen_core import Agent
+from autogen_core import Agent, MessageContext
 
 from zmqagents._tasks import create_task, raise_if_interrupted
 from zmqagents.errors import StateError, StoreError
+from zmqagents.protocol.wire.frames import Stamp
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
-from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord, Write
 
 T = TypeVar("T")
@@ -34,7 +38,82 @@ BATCH = 512  # receipts in one lookup
 ALONE_AFTER = 3  # lost commits; then an event runs alone, since its neighbour may be what spoils the state
 MAX_LOST_COMMITS = 8  # an outage costs one; more mean that the state can't be saved at all
 MAX_BACKOFF = 16  # times the duration of the handler
-PATIENCE_S = 90.0  # for the handlers that a line waits for, which may in turn wait for a later event
+PATIENCE_S = 90.0  # for the handlers that a queue waits for, which may in turn wait for a later event
+
+RECEIPT_QUEUE = "receipts"
+_HANDLED = b"\x01"
+
+
+class EventIdentity(NamedTuple):
+    """What all duplicates of an event have in common."""
+
+    name: str
+    is_token: bool
+    is_first: bool
+    """Whether no duplicate can have reached the agent yet."""
+    is_unique: bool = True
+    """False if the name derives from a message id, which other events may share."""
+
+
+def identity_of(token: str | None, stamp: Stamp | None, context: MessageContext, *, is_first: bool) -> EventIdentity:
+    """The best identity that an event has. ``is_first`` says that it was neither forwarded nor redelivered."""
+    if token is not None:
+        return EventIdentity(base_of(token), is_token=True, is_first=False)
+    if stamp is not None:
+        return EventIdentity(f"{stamp.node.hex()}:{stamp.number}", is_token=False, is_first=is_first)
+    name = digest_of(context.message_id, str(context.topic_id), str(context.sender))
+    return EventIdentity(name, is_token=False, is_first=is_first, is_unique=False)
+
+
+def base_of(token: str) -> str:
+    """A token without the suffix that a retried dead letter has."""
+    return token.partition("#")[0]
+
+
+def digest_of(*fields: str | int | None, payload: bytes = b"") -> str:
+    """The hash from which tokens and identities are derived."""
+    digest = hashlib.blake2b(ascii(fields).encode(), digest_size=16)
+    digest.update(payload)
+    return digest.hexdigest()
+
+
+def receipt_prefix(key: AgentKey) -> str:
+    """The prefix of the keys of this agent's receipts, and of no others."""
+    return f"receipt/{len(key)}/{key}/"
+
+
+class Receipts:
+    """Writes and looks up receipts."""
+
+    def __init__(self, states: StateManager, retention_s: float) -> None:
+        self._states = states
+        self._retention_ms = int(retention_s * 1_000)
+
+    async def commit(self, activation: Activation, event: EventIdentity) -> None:
+        """Commit the agent's state with a receipt. Raises StateError."""
+        if self._is_record(event):
+            key, due_ms = receipt_prefix(activation.key) + event.name, self._states.store.now_ms() + self._retention_ms
+            write = Write(key, None, StoredRecord(key, 1, RECEIPT_QUEUE, due_ms, _HANDLED, b""))
+            await self._states.commit(activation, writes=[write])
+        elif activation.every_s:  # it is redelivered only after a crash, which loses the receipt with its effect
+            await self._states.commit(activation)
+        else:
+            await self._states.commit(activation, event.name, _HANDLED)
+
+    async def find(self, activation: Activation, events: Sequence[EventIdentity]) -> set[str]:
+        """The names of those that the agent has handled. Raises StoreError."""
+        key, prefix, store = activation.key, receipt_prefix(activation.key), self._states.store
+        records = [event.name for event in events if self._is_record(event)]
+        outcomes = [event.name for event in events if not self._is_record(event)]
+        deferred = {name for name in records if activation.every_s and activation.has_uncommitted_record(prefix + name)}
+        found: list[object] = []
+        if records:
+            found += await store.get_records([prefix + name for name in records])
+        found += await store.outcomes([(key, name) for name in outcomes])
+        return deferred | {name for name, receipt in zip(records + outcomes, found, strict=True) if receipt is not None}
+
+    def _is_record(self, event: EventIdentity) -> bool:
+        return event.is_token and self._states.has_records
 
 
 @dataclass(slots=True, eq=False)
@@ -44,12 +123,12 @@ class _Entry:
     lost_commits: int = 0
     takeovers: int = 0
     activation: Activation | None = None
-    copies: asyncio.Event | None = None
-    """Set at its end, for copies that came meanwhile."""
+    duplicates: asyncio.Event | None = None
+    """Set at its end, for duplicates that arrived meanwhile."""
 
 
 @dataclass(slots=True, eq=False)
-class _Line:
+class _EventQueue:
     """The unfinished events of one agent."""
 
     entries: dict[str, _Entry] = field(default_factory=dict)
@@ -71,49 +150,51 @@ class _Line:
 
 
 class Inbox:
-    """The lines of one process."""
+    """The event queues of one process."""
 
     def __init__(self, catalog: Catalog, receipts: Receipts) -> None:
         self._catalog = catalog
         self._receipts = receipts
         self._ranks = count()
-        self.lines: dict[AgentKey, _Line] = {}
+        self.queues: dict[AgentKey, _EventQueue] = {}
 
     async def handle(self, key: AgentKey, event: EventIdentity, run: Callable[[Agent], Awaitable[T]]) -> T | None:
         """The result of ``run`` once the state is committed; None if the agent has handled the event before.
 
         Raises what creating the agent raises, or StateError if its state can't be saved although the store works.
         """
-        while key in self.lines and (first := self.lines[key].entries.get(event.name)) is not None:
+        while key in self.queues and (first := self.queues[key].entries.get(event.name)) is not None:
             if event.is_first and not event.is_unique:
                 event = event._replace(name=f"{event.name} {next(self._ranks)}")
             else:
                 event = event._replace(is_first=False)
-                first.copies = first.copies or asyncio.Event()
-                await first.copies.wait()
-        line = self.lines.get(key) or self.lines.setdefault(key, _Line())
-        entry = line.entries[event.name] = _Entry(next(self._ranks), event)
+                first.duplicates = first.duplicates or asyncio.Event()
+                await first.duplicates.wait()
+        queue = self.queues.get(key) or self.queues.setdefault(key, _EventQueue())
+        entry = queue.entries[event.name] = _Entry(next(self._ranks), event)
         try:
-            return await self._handle(key, line, entry, run)
+            return await self._handle(key, queue, entry, run)
         finally:
-            del line.entries[event.name]
-            line.running.pop(entry, None)
-            if entry.copies is not None:
-                entry.copies.set()
-            if not line.entries:
-                del self.lines[key]
-                _release_calls(line)
-                if line.task is not None:
-                    line.task.cancel()
+            del queue.entries[event.name]
+            queue.running.pop(entry, None)
+            if entry.duplicates is not None:
+                entry.duplicates.set()
+            if not queue.entries:
+                del self.queues[key]
+                _release_calls(queue)
+                if queue.task is not None:
+                    queue.task.cancel()
 
     async def _handle(
-        self, key: AgentKey, line: _Line, entry: _Entry, run: Callable[[Agent], Awaitable[T]]
+        self, key: AgentKey, queue: _EventQueue, entry: _Entry, run: Callable[[Agent], Awaitable[T]]
     ) -> T | None:
-        agent = self._catalog.ready(key) if entry.event.is_first and line.task is None and not line.is_blocked else None
-        entry.activation = self._catalog.activation(key)
-        while (agent := agent or await self._wait(key, line, entry)) is not None:
-            line.running[entry] = None
-            began_s = asyncio.get_running_loop().time()
+        agent = (
+            self._catalog.ready(key) if entry.event.is_first and queue.task is None and not queue.is_blocked else None
+        )
+        entry.activation = self._catalog.states.get(key)
+        while (agent := agent or await self._wait(key, queue, entry)) is not None:
+            queue.running[entry] = None
+            started_s = asyncio.get_running_loop().time()
             result = await run(agent)
             try:
                 if entry.activation is not None:
@@ -122,152 +203,101 @@ class Inbox:
                 entry.event = entry.event._replace(is_first=False)
                 if entry.activation is not None and entry.activation.replaced:
                     entry.takeovers += 1
-                    await _give_way(entry.activation, entry.takeovers, began_s)
+                    await _back_off(entry.activation, entry.takeovers, started_s)
                 else:
                     entry.lost_commits += 1
                 if entry.lost_commits == MAX_LOST_COMMITS:
                     raise
-                line.running.pop(entry, None)
+                queue.running.pop(entry, None)
                 agent = None
             else:
                 return result
         return None
 
-    def _wait(self, key: AgentKey, line: _Line, entry: _Entry) -> asyncio.Future[Agent | None]:
+    def _wait(self, key: AgentKey, queue: _EventQueue, entry: _Entry) -> asyncio.Future[Agent | None]:
         started: asyncio.Future[Agent | None] = asyncio.get_running_loop().create_future()
-        insort(line.waiting, (entry, started), key=lambda one: one[0].rank)
-        if line.task is None:
-            line.task = create_task(self._serve(key, line))
+        insort(queue.waiting, (entry, started), key=lambda one: one[0].rank)
+        if queue.task is None:
+            queue.task = create_task(self._serve(key, queue))
         return started
 
     def is_needed(self, key: AgentKey) -> bool:
         """Whether the agent's events go through ``handle``: it may be persisted, or earlier ones still wait."""
-        return self._catalog.may_persist(key) or (key in self.lines and self.lines[key].task is not None)
+        return self._catalog.may_persist(key) or (key in self.queues and self.queues[key].task is not None)
 
     async def follow(self, key: AgentKey) -> None:
         """Let a call wait for the events that came before it, which may have caused it, unless they are stalled."""
-        line = self.lines.get(key)
-        if line is not None and line.task is not None and not line.stalled:
-            line.calls.append((next(self._ranks), asyncio.get_running_loop().create_future()))
-            await line.calls[-1][1]
+        queue = self.queues.get(key)
+        if queue is not None and queue.task is not None and not queue.stalled:
+            queue.calls.append((next(self._ranks), asyncio.get_running_loop().create_future()))
+            await queue.calls[-1][1]
 
-    async def _serve(self, key: AgentKey, line: _Line) -> None:
+    async def _serve(self, key: AgentKey, queue: _EventQueue) -> None:
         pause_s = FIRST_PAUSE_S
-        while line.waiting:
-            await _wait_for_handlers(line)
+        while queue.waiting:
+            await _wait_for_handlers(queue)
             try:
-                await self._start_batch(key, line)
+                await self._start_batch(key, queue)
             except BaseException as error:  # noqa: BLE001 - whatever the factory or load_state() raises
                 raise_if_interrupted(error)
                 if isinstance(error, StoreError) or isinstance(error.__cause__, StoreError):
-                    await _stall(line, pause_s)
+                    await _stall(queue, pause_s)
                     pause_s = min(2 * pause_s, MAX_PAUSE_S)
                 else:
-                    _, started = line.waiting.pop(0)
+                    _, started = queue.waiting.pop(0)
                     if not started.done():
                         started.set_exception(error)
-            await asyncio.sleep(0)  # the handlers start before anything can pass the line
-        line.task, line.stalled = None, False
-        _release_calls(line)
+            await asyncio.sleep(0)  # the handlers start before anything can pass the queue
+        queue.task, queue.stalled = None, False
+        _release_calls(queue)
 
-    async def _start_batch(self, key: AgentKey, line: _Line) -> None:
-        before = self._catalog.activation(key)
+    async def _start_batch(self, key: AgentKey, queue: _EventQueue) -> None:
+        before = self._catalog.states.get(key)
         agent = await self._catalog.get(key)
-        activation = self._catalog.activation(key)
-        if activation is not before:  # another process may have had the agent, and copies of these events
-            for entry, _ in line.waiting:
+        activation = self._catalog.states.get(key)
+        if activation is not before:  # another process may have had the agent, and duplicates of these events
+            for entry, _ in queue.waiting:
                 entry.event = entry.event._replace(is_first=entry.event.is_first and not entry.event.is_unique)
-        batch = list(takewhile(lambda one: one[0].lost_commits < ALONE_AFTER, line.waiting[:BATCH])) or line.waiting[:1]
+        batch = (
+            list(takewhile(lambda one: one[0].lost_commits < ALONE_AFTER, queue.waiting[:BATCH])) or queue.waiting[:1]
+        )
         doubtful = [entry.event for entry, _ in batch if not entry.event.is_first]
-        handled = set() if activation is None else await self._receipts.find(key, doubtful)
-        is_lost = self._catalog.instances.get(key) is not agent or line.is_blocked
-        if is_lost or line.waiting[: len(batch)] != batch:
+        handled = set() if activation is None else await self._receipts.find(activation, doubtful)
+        is_lost = self._catalog.instances.get(key) is not agent or queue.is_blocked
+        if is_lost or queue.waiting[: len(batch)] != batch:
             return
-        del line.waiting[: len(batch)]
-        line.stalled = False
+        del queue.waiting[: len(batch)]
+        queue.stalled = False
         for entry, started in batch:
             entry.activation = activation
             if not started.done():
                 started.set_result(None if entry.event.name in handled else agent)
-        _release_calls(line, line.waiting[0][0].rank if line.waiting else None)
+        _release_calls(queue, queue.waiting[0][0].rank if queue.waiting else None)
 
 
-async def _give_way(activation: Activation, takeovers: int, began_s: float) -> None:
+async def _back_off(activation: Activation, takeovers: int, started_s: float) -> None:
     """Another process has claimed the agent. If both retried at once, each would keep failing the other's commit."""
-    took_s = max(asyncio.get_running_loop().time() - began_s, FIRST_PAUSE_S)
+    took_s = max(asyncio.get_running_loop().time() - started_s, FIRST_PAUSE_S)
     jitter = crc32(str(activation.version).encode()) / (1 << 32)
     await asyncio.sleep(took_s * min(1 << takeovers, MAX_BACKOFF) * (1 + jitter) / 2)
 
 
-async def _wait_for_handlers(line: _Line) -> None:
+async def _wait_for_handlers(queue: _EventQueue) -> None:
     for _ in range(int(PATIENCE_S / FIRST_PAUSE_S)):
-        if not line.is_blocked:
+        if not queue.is_blocked:
             return
-        await _stall(line, FIRST_PAUSE_S)
-    line.running.clear()
+        await _stall(queue, FIRST_PAUSE_S)
+    queue.running.clear()
 
 
-async def _stall(line: _Line, pause_s: float) -> None:
-    line.stalled = True
-    _release_calls(line)
+async def _stall(queue: _EventQueue, pause_s: float) -> None:
+    queue.stalled = True
+    _release_calls(queue)
     await asyncio.sleep(pause_s)
 
 
-def _release_calls(line: _Line, below_rank: int | None = None) -> None:
-    while line.calls and (below_rank is None or line.calls[0][0] < below_rank):
-        _, call = line.calls.pop(0)
+def _release_calls(queue: _EventQueue, below_rank: int | None = None) -> None:
+    while queue.calls and (below_rank is None or queue.calls[0][0] < below_rank):
+        _, call = queue.calls.pop(0)
         if not call.done():
             call.set_result(None)
-
-
-RECEIPT_QUEUE = "receipts"
-_HANDLED = b"\x01"
-
-
-class EventIdentity(NamedTuple):
-    """What all copies of an event have in common."""
-
-    name: str
-    is_token: bool
-    is_first: bool
-    """Whether no other copy can have reached the agent yet."""
-    is_unique: bool = True
-    """False if the name is made of a message id, which other events may share."""
-
-
-class Receipts:
-    """Writes and looks up receipts."""
-
-    def __init__(self, state_manager: StateManager, store: GroupCommit, retention_s: float) -> None:
-        self._state_manager = state_manager
-        self._store = store
-        self._retention_s = retention_s
-
-    async def commit(self, activation: Activation, event: EventIdentity) -> None:
-        """Commit the agent's state with a receipt. Raises StateError."""
-        if activation.every_s:  # a receipt would force a write for each event
-            await self._state_manager.commit(activation)
-        elif self._is_record(event):
-            key, due_ms = receipt_prefix(activation.key) + event.name, int((time.time() + self._retention_s) * 1_000)
-            write = Write(key, None, StoredRecord(key, 1, RECEIPT_QUEUE, due_ms, _HANDLED, b""))
-            await self._state_manager.commit(activation, writes=[write])
-        else:
-            await self._state_manager.commit(activation, event.name, _HANDLED)
-
-    async def find(self, key: AgentKey, events: Sequence[EventIdentity]) -> set[str]:
-        """The names of those that the agent has handled. Raises StoreError."""
-        records = [event.name for event in events if self._is_record(event)]
-        outcomes = [event.name for event in events if not self._is_record(event)]
-        found: list[object] = []
-        if records:
-            found += await self._store.get_records([receipt_prefix(key) + name for name in records])
-        found += await self._store.outcomes([(key, name) for name in outcomes])
-        return {name for name, receipt in zip(records + outcomes, found, strict=True) if receipt is not None}
-
-    def _is_record(self, event: EventIdentity) -> bool:
-        return event.is_token and self._store.has_records
-
-
-def receipt_prefix(key: AgentKey) -> str:
-    """What the keys of this agent's receipts begin with, and no others."""
-    return f"receipt/{len(key)}/{key}/"

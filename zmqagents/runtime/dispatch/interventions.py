@@ -16,6 +16,7 @@ from autogen_core.logging import MessageKind
 
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.dispatch.delivery import Delivery
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.telemetry.event_log import EventLog
 from zmqagents.runtime.telemetry.tracing import Telemetry
@@ -27,9 +28,17 @@ DROPPED = object()
 class Interventions:
     """The intervention handlers, in the order in which they were given."""
 
-    def __init__(self, handlers: Sequence[InterventionHandler] | None, telemetry: Telemetry) -> None:
+    def __init__(
+        self,
+        handlers: Sequence[InterventionHandler] | None,
+        telemetry: Telemetry,
+        log: EventLog,
+        *,
+        intervene_incoming: bool | None,
+    ) -> None:
         self._handlers = tuple(handlers or ())
         self._telemetry = telemetry
+        self.incoming = IncomingInterventions(self, log, enabled=intervene_incoming)
 
     def __bool__(self) -> bool:
         return bool(self._handlers)
@@ -88,20 +97,27 @@ class _Decision:
 
 
 class IncomingInterventions:
-    """Runs the handlers if ``enabled``; else it only warns, once, of a message that they miss."""
+    """Shows messages from other processes to the handlers, if ``enabled``; if that is None, it warns once instead.
 
-    def __init__(self, interventions: Interventions, log: EventLog, *, enabled: bool) -> None:
-        self.enabled = enabled
+    The messages for one agent pass one at a time, in order. Those for other agents don't wait for them: an approval may
+    take as long as a person does.
+    """
+
+    def __init__(self, interventions: Interventions, log: EventLog, *, enabled: bool | None) -> None:
+        self.enabled = bool(enabled)
         self._interventions = interventions
         self._log = log
-        self._has_warned = False
+        self._has_warned = enabled is not None
         self._order: WeakValueDictionary[AgentKey, asyncio.Lock] = WeakValueDictionary()
         self._decisions: WeakValueDictionary[tuple[object, ...], _Decision] = WeakValueDictionary()
 
-    async def call(self, key: AgentKey, message: Any, context: MessageContext) -> Any:
+    async def intercept(self, key: AgentKey, delivery: Delivery) -> Any:
         """The message for the agent's handler. Raises what ``on_send`` raises, or MessageDroppedException."""
+        message, context = delivery.message, delivery.context
         if not self.enabled:
-            return self._unseen("on_send", message)
+            return self._unseen("on_send" if context.is_rpc else "on_publish", message)
+        if not context.is_rpc:
+            return await self._event(key, message, context, delivery.payload)
         async with self._order.setdefault(key, asyncio.Lock()):
             changed = await self._interventions.on_send(message, context, agent_id(key))
         if changed is DROPPED:
@@ -119,10 +135,8 @@ class IncomingInterventions:
             raise MessageDroppedException
         return changed
 
-    async def event(self, key: AgentKey, message: Any, context: MessageContext, payload: object) -> Any:
-        """The message for the agent's handler, or DROPPED. ``payload`` tells apart events that share a message id."""
-        if not self.enabled:
-            return self._unseen("on_publish", message)
+    async def _event(self, key: AgentKey, message: Any, context: MessageContext, payload: object) -> Any:
+        """``payload`` distinguishes events that share a message id."""
         identity = context.message_id, context.topic_id, context.sender, type(message)
         decision = self._decisions.get(identity)
         if decision is None or key in decision.recipients or decision.payload != payload:
@@ -132,6 +146,8 @@ class IncomingInterventions:
             if decision.message is _UNDECIDED:
                 decision.message = await self._decide(message, context)
                 asyncio.get_running_loop().call_later(SHARED_S, lambda: decision)  # keeps it in ``_decisions``
+        if decision.message is DROPPED:
+            raise MessageDroppedException
         return decision.message
 
     async def _decide(self, message: Any, context: MessageContext) -> Any:

@@ -11,15 +11,16 @@ from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.durable.message import Payload
 from zmqagents.runtime.flow_control import limit_bytes
-from zmqagents.runtime.registry import Registry
+from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
+from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 
 class Codec:
     """Payloads are limited to half of ``max_message_bytes``, since they travel inside JSON operations."""
 
-    def __init__(self, registry: Registry, max_message_bytes: int) -> None:
-        self._payloads = registry.payloads
-        self._exceptions = registry.exceptions
+    def __init__(self, payloads: PayloadRegistry, exceptions: ExceptionRegistry, max_message_bytes: int) -> None:
+        self._payloads = payloads
+        self._exceptions = exceptions
         self._max_message_bytes = max_message_bytes
         self.max_bytes = max_message_bytes // 2
 

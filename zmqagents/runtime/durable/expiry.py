@@ -19,7 +19,7 @@ from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.usage import PREFIX, usage_record
 from zmqagents.runtime.durable.message import prefix_of
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.storage import START, MessageStore, now_ms
+from zmqagents.runtime.durable.storage import START, MessageStore, clock_of
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
@@ -42,6 +42,7 @@ class Expiry:
         self._node = node
         self._catalog = catalog
         self._usage = catalog.usage
+        self._clock = clock_of(catalog.usage.store)
         self._scheduler = scheduler
         self._tasks = tasks
         self._drop = drop
@@ -57,7 +58,7 @@ class Expiry:
 
     async def _run(self, agent_type: str, expire_ms: int) -> None:
         store = self._usage.store
-        if store is None and self._catalog.state_manager is not None:
+        if store is None and self._catalog.states.has_store:
             logger.warning("agents of type %r never expire: the store lacks the methods of RecordStore", agent_type)
             return
         while not self._scheduler.closed:
@@ -65,7 +66,7 @@ class Expiry:
             if store is not None:
                 try:
                     await self._adopt_rows(store, agent_type, expire_ms)
-                    await self._delete_unused(store, agent_type, now_ms() - expire_ms)
+                    await self._delete_unused(store, agent_type, self._clock.now_ms() - expire_ms)
                 except StoreError as error:
                     self._scheduler.warn(error)
             await asyncio.sleep(min(expire_ms / 10_000, MAX_PAUSE_S))
@@ -76,12 +77,12 @@ class Expiry:
 
     async def _drop_unused(self, agent_type: str, expire_ms: int) -> None:
         """A long handler counts as a use, which is recorded well before another process could miss it."""
-        used, at_ms = self._usage.used_ms[agent_type], now_ms()
+        used, at_ms = self._usage.used_ms[agent_type], self._clock.now_ms()
         for key, used_ms in list(takewhile(lambda item: item[1] < at_ms - expire_ms // 2, used.items())):
             if self._is_busy(key):
                 self._usage.mark(key)
             elif used_ms < at_ms - expire_ms:
-                await self._catalog.flush_state(key)  # a pending job may keep the row
+                await self._catalog.states.flush(key)  # a pending job may keep the row
                 agents = self._node.agents
                 if used.get(key) == used_ms and (agents.activations.get(key) is None or agents.retire(key)):
                     self._drop(key)
@@ -100,7 +101,7 @@ class Expiry:
         used_ms = next((row.version // 1_000 for row in await store.rows(key, "", 1) if row.key == key), 0)
         async for page in MessageStore(store).with_prefix(prefix_of(key)):
             if any(message.is_pending for message in page):
-                used_ms = now_ms()
+                used_ms = self._clock.now_ms()
                 break
         if used_ms >= until_ms:
             await store.transact([Transaction([Write(record.key, record.version, usage_record(key, used_ms))])])
@@ -120,15 +121,17 @@ class Expiry:
         if not self._scheduler.is_home(prefix):
             return
         [scan] = await store.get_records([name])
-        if scan is not None and scan.due_ms > now_ms() - max(expire_ms, MIN_RESCAN_MS):
+        if scan is not None and scan.due_ms > self._clock.now_ms() - max(expire_ms, MIN_RESCAN_MS):
             return
         while rows := await store.rows(prefix, after, PAGE):
-            await store.transact([_adoption(row.key, row.version) for row in rows])
+            await store.transact([_adoption(row.key, row.version, store.now_ms()) for row in rows])
             after = rows[-1].key
-        await store.transact([Transaction([Write(name, None, StoredRecord(name, 1, _SCANS, now_ms(), b""))])])
+        await store.transact(
+            [Transaction([Write(name, None, StoredRecord(name, 1, _SCANS, self._clock.now_ms(), b""))])]
+        )
 
 
-def _adoption(key: AgentKey, version: int) -> Transaction:
+def _adoption(key: AgentKey, version: int, now_ms: int) -> Transaction:
     """Adds a missing usage record, unless another host has deleted or loaded the row since it was read."""
-    record = usage_record(key, now_ms())
+    record = usage_record(key, now_ms)
     return Transaction([Write(record.key, ABSENT, record)], [Change(key, version, None)])

@@ -12,6 +12,7 @@ before its handler runs: a message that is running in a process that is gone has
 
 from __future__ import annotations
 
+from datetime import datetime, timezone
 from enum import Enum
 from typing import Literal, TypeAlias
 
@@ -81,7 +82,7 @@ decode_body = msgspec.msgpack.Decoder(Body).decode
 
 
 class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
-    """A message in the store. Times are those of the wall clock, since they have to survive a restart."""
+    """A message in the store. Times are those of the store's clock."""
 
     kind: Kind
     agent: AgentKey
@@ -137,6 +138,19 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     def label(self) -> str:
         """Names it in logs and errors."""
         return f"{self.kind.value} {self.id!r} of {self.agent!r}"
+
+    @property
+    def message_id(self) -> str:
+        """What the handler sees as ``ctx.message_id``. It is the same in every retry."""
+        if self.kind is not Kind.REMINDER:
+            return self.id
+        planned = datetime.fromtimestamp(self.planned_ms / 1_000, timezone.utc).isoformat(timespec="milliseconds")
+        return f"reminder {self.id} {planned}"
+
+    @property
+    def attempt_id(self) -> str:
+        """Deduplicates a reminder, whose retry must not get the stored exception. Release 0.1.0 uses the same form."""
+        return f"{self.message_id} try {self.failures + 1}" if self.failures else self.message_id
 
     def header(self) -> DurableMessage:
         """Without the body."""

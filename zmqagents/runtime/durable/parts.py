@@ -14,10 +14,12 @@ from typing import Any
 
 from msgspec import Struct
 
-from zmqagents.runtime.durable.homes import LONG_POLL_S
+from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime.durable.message import Payload
+from zmqagents.runtime.operations import OperationSpec
 
-NUMBERS_PER_ATTEMPT = 1_000_000_000  # so that one number tells a reader's place, also across attempts
+LONG_POLL_S = 20.0  # a waiting request gets a response by then, so that none outlives its caller for long
+NUMBERS_PER_ATTEMPT = 1_000_000_000  # so that one number gives a reader's position, also across attempts
 MAX_JOB_BYTES = 8 << 20
 MAX_FINISHED_BYTES = 32 << 20  # of all finished attempts together; the oldest are dropped
 MAX_BATCH_BYTES = 256 << 10
@@ -40,6 +42,9 @@ class PartsBatch(Struct):
     parts: list[Payload]
     ended: bool
     """Whether this attempt has no further parts."""
+
+
+JOB_PARTS = OperationSpec[PartsRequest, PartsBatch](Operation.JOB_PARTS, PartsRequest, PartsBatch, background=True)
 
 
 class PartBuffer:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import secrets
-import time
 from collections.abc import AsyncIterator, Iterable
 from typing import NamedTuple, Protocol, TypeAlias
 
@@ -19,6 +18,8 @@ from zmqagents.runtime.durable.message import (
     encode,
     queue_of,
 )
+from zmqagents.state.clock import host_now_us
+from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
 
 logger = logging.getLogger("zmqagents")
@@ -31,6 +32,29 @@ NOTICE_MS = 15_000  # three sweeps
 Position: TypeAlias = tuple[int, str]
 """Due time and key."""
 START: Position = (0, "")
+
+
+class Clock(Protocol):
+    """The time for everything that is stored, since 1970."""
+
+    def now_us(self) -> int:
+        """In microseconds."""
+
+    def now_ms(self) -> int:
+        """In milliseconds."""
+
+
+class _HostClock:
+    def now_us(self) -> int:
+        return host_now_us()
+
+    def now_ms(self) -> int:
+        return host_now_us() // 1_000
+
+
+def clock_of(store: object) -> Clock:
+    """The store's clock; the host's if there is no store, or if it has none."""
+    return store if isinstance(store, GroupCommit) else _HostClock()
 
 
 class Page(NamedTuple):
@@ -54,6 +78,10 @@ class Storage(Protocol):
 
     name: str
     """Identifies it to another process."""
+    clock: Clock
+
+    def observe(self, key: str, message: DurableMessage | None) -> object:
+        """An attempt, perhaps in another process, has left this under the key."""
 
     async def get(self, key: str) -> DurableMessage | None:
         """The message with its body."""
@@ -72,6 +100,10 @@ class MessageStore:
 
     def __init__(self, store: RecordStore) -> None:
         self.store = store
+        self.clock = clock_of(store)
+
+    def observe(self, key: str, message: DurableMessage | None) -> None:
+        """See ``Storage``. Records need no index in memory."""
 
     async def get(self, key: str) -> DurableMessage | None:
         """See ``Storage``."""
@@ -129,7 +161,9 @@ class MessageStore:
 
     async def swap_with_notice(self, old: DurableMessage, new: DurableMessage | None) -> bool:
         """As ``swap``, for a tool outside the cluster: hosts learn of the change with their next sweep."""
-        notice = StoredRecord(NOTICE_PREFIX + old.key, old.version, NOTICE_QUEUE, now_ms(), encode(old.header()))
+        notice = StoredRecord(
+            NOTICE_PREFIX + old.key, old.version, NOTICE_QUEUE, self.clock.now_ms(), encode(old.header())
+        )
         return all(
             await self.store.transact([Transaction([replacement(old, new)[0], Write(notice.key, None, notice)])])
         )
@@ -188,13 +222,3 @@ def message_of(record: StoredRecord) -> DurableMessage | None:
 
 def _readable(records: list[StoredRecord]) -> list[DurableMessage]:
     return [message for message in map(message_of, records) if message is not None]
-
-
-def now_us() -> int:
-    """The wall clock, in microseconds since 1970."""
-    return time.time_ns() // 1_000
-
-
-def now_ms() -> int:
-    """The wall clock, in milliseconds since 1970."""
-    return now_us() // 1_000

@@ -1,4 +1,4 @@
-"""Publishing events (SPEC.md section 8.5). ``event_delivery.py`` runs their handlers."""
+"""Publishing events (SPEC.md section 8.5). ``delivery.py`` runs their handlers."""
 
 from __future__ import annotations
 
@@ -19,17 +19,19 @@ from zmqagents.errors import MessageTooLargeError, SerializationError
 from zmqagents.protocol.agents.locations import NOWHERE
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
+from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.context import RunningHandler, running_handler
 from zmqagents.runtime.dispatch.causality import Causality, Stamped
-from zmqagents.runtime.events import tokens as event_tokens
+from zmqagents.runtime.events import tokens
+from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.delivery import EventDelivery, Opened, frame_of
 from zmqagents.runtime.events.flow_control import EventQueues
 from zmqagents.runtime.events.recipients import Readers, RecipientFinder, Recipients
-from zmqagents.runtime.events.storage import Accepted
+from zmqagents.runtime.events.storage import Accepted, EventStorage
 from zmqagents.runtime.flow_control import Kind, SendQueues
 from zmqagents.runtime.identities import agent_key, check_topic
-from zmqagents.runtime.operations import Operations
-from zmqagents.runtime.registry import Registry
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.telemetry.tracing import Telemetry
 
 logger = logging.getLogger("zmqagents")
 
@@ -44,25 +46,30 @@ class Publisher:
         self,
         config: RuntimeConfig,
         driver: Driver,
-        registry: Registry,
-        operations: Operations,
+        recipients: RecipientFinder,
         delivery: EventDelivery,
         refresh_record: Callable[[], None],
         *,
+        storage: EventStorage,
+        dead_letters: DeadLetters,
         queues: SendQueues,
+        causality: Causality,
+        catalog: Catalog,
+        payloads: PayloadRegistry,
+        telemetry: Telemetry,
     ) -> None:
         self._driver = driver
         self._node = driver.node
-        self._recipients = RecipientFinder(config, driver.node, registry, operations)
-        self._registry = registry
-        self._payloads = registry.payloads
-        self._telemetry = registry.telemetry
+        self._recipients = recipients
+        self._catalog = catalog
+        self._payloads = payloads
+        self._telemetry = telemetry
         self._max_bytes = config.max_message_bytes
-        self._has_outbox = registry.store is not None and registry.store.has_records
+        self._has_outbox = catalog.states.has_records
         self._delivery = delivery
-        self._storage = delivery.storage
-        self.dead_letters = delivery.dead_letters
-        self._causality = Causality(driver)
+        self._storage = storage
+        self._dead_letters = dead_letters
+        self._causality = causality
         self._refresh_record = refresh_record
         self._burst = 0
         self._queues = queues
@@ -94,7 +101,7 @@ class Publisher:
                 message, context, recipients, named=named, durable=durable
             )
         if not recipients.keys and not (accepted and accepted.parked):
-            self.dead_letters.add_unsubscribed(topic, message_id, message)
+            self._dead_letters.add_unsubscribed(topic, message_id, message)
         if accepted is not None:
             recipients = self._recipients.without(recipients, accepted.parked)
         elif self._storage.has_absent_subscribers:
@@ -148,7 +155,7 @@ class Publisher:
     def _needs_token(self, recipients: Recipients) -> bool:
         """Only where a store can make use of it: a token costs a serialization and a hash."""
         handler = self._publisher()
-        return handler is not None and (recipients.persisted or self._registry.catalog.may_persist(handler.key))
+        return handler is not None and (recipients.persisted or self._catalog.may_persist(handler.key))
 
     async def _protect(
         self, message: Any, context: MessageContext, recipients: Recipients, *, named: bool, durable: bool
@@ -165,15 +172,15 @@ class Publisher:
                 logger.warning("an event is delivered, but would not survive a crash: %s", error)
             return context.message_id, None, None
         if handler is None or (durable and named):
-            token = event_tokens.named_token(event)
+            token = tokens.named_token(event)
         else:
-            token = event_tokens.derived_token(handler, event, self._registry)
-            event = event if named else replace(event, message_id=event_tokens.message_id_of(token))
-        event = replace(event, token=token + event_tokens.DURABLE if durable else token)
+            token = tokens.derived_token(handler, event, self._catalog.class_of(handler.key), self._payloads)
+            event = event if named else replace(event, message_id=tokens.message_id_of(token))
+        event = replace(event, token=token + tokens.DURABLE if durable else token)
         accepted = None
         if durable or handler is None:
             accepted = await self._storage.accept(event, None)
-        elif self._has_outbox and self._registry.catalog.may_persist(handler.key):
+        elif self._has_outbox and self._catalog.may_persist(handler.key):
             accepted = await self._storage.accept(event, handler.key)
         return event.message_id, event.token, accepted
 
@@ -189,7 +196,7 @@ class Publisher:
             try:
                 self._storage.give_up(frame_of(opened, [key], self._payloads, {}), reason)
             except SerializationError:
-                self.dead_letters.add_message(key, opened[0], opened[1], reason)
+                self._dead_letters.add_message(key, opened[0], opened[1], reason)
 
     async def _find(self, topic: TopicId, sender: AgentId | None) -> Recipients:
         with self._causality.sending():  # custom subscriptions may take a call to their owners

@@ -20,17 +20,19 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import IN_MEMORY
 from zmqagents.runtime.activations.placement import conflict_text
+from zmqagents.runtime.events.subscriptions import Subscriptions
 from zmqagents.runtime.flow_control import limit_bytes
 from zmqagents.runtime.identities import agent_key, is_agent_key
-from zmqagents.runtime.operations import Operations
-from zmqagents.runtime.registry import Registry
+from zmqagents.runtime.operations import Operations, OperationSpec
 from zmqagents.runtime.serialization.content_types import read_as
-from zmqagents.runtime.serialization.registry import Accepts
+from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
 
 logger = logging.getLogger("zmqagents")
 
 MAX_CACHED = 10_000  # topics
 RECIPIENTS_IN_EVENT = 128  # each has at most 4 KiB of UTF-8: keeps the header below its limit of 1 MiB
+
+MATCH = OperationSpec[tuple[str, str], list[AgentKey]](f.Operation.MATCH, tuple[str, str], list[str])
 
 _Versions: TypeAlias = tuple[int, int, int]
 
@@ -72,16 +74,24 @@ class Recipients(NamedTuple):
 class RecipientFinder:
     """Finds and caches the recipients of topics."""
 
-    def __init__(self, config: RuntimeConfig, node: Node, registry: Registry, operations: Operations) -> None:
+    def __init__(
+        self,
+        config: RuntimeConfig,
+        node: Node,
+        subscriptions: Subscriptions,
+        payloads: PayloadRegistry,
+        operations: Operations,
+    ) -> None:
         self._config = config
         self._node = node
         self._directory = node.directory
         self._membership = node.membership
-        self._catalog = node.agents
+        self._router = node.agents
         self._locations = node.agents.locations
-        self._subscriptions = registry.subscriptions
-        self._payloads = registry.payloads
+        self._subscriptions = subscriptions
+        self._payloads = payloads
         self._operations = operations
+        operations.serve(MATCH, self._match)
         self._found: dict[tuple[str, str, AgentKey | None], Recipients] = {}
         self._matches: dict[tuple[str, str], tuple[int, list[AgentKey]]] = {}
 
@@ -101,17 +111,17 @@ class RecipientFinder:
         check_text("the topic type", topic.type)
         check_text("the topic source", topic.source)
         keys = await self._subscribed(topic)
-        found = self._keep(topic, None, keys)
+        found = self._cache(topic, None, keys)
         if sender is not None and (own := agent_key(sender)) in keys:
-            return self._keep(topic, own, [key for key in keys if key != own])
+            return self._cache(topic, own, [key for key in keys if key != own])
         return found
 
     def _versions(self) -> _Versions:
         return self._directory.version, self._locations.version, self._membership.changes
 
-    def _keep(self, topic: TopicId, without: AgentKey | None, keys: list[AgentKey]) -> Recipients:
+    def _cache(self, topic: TopicId, without: AgentKey | None, keys: list[AgentKey]) -> Recipients:
         found = self._by_place(keys)
-        known = self._catalog.known
+        known = self._router.known
         # Not cached: what may differ for each message, such as random placement and custom subscriptions.
         if not found.dead and not self._directory.opaque_owners and all(known(key) is not None for key in keys):
             if len(self._found) >= MAX_CACHED:
@@ -132,7 +142,7 @@ class RecipientFinder:
             if isinstance(policy, PolicyConflict):
                 dead.append((key, conflict_text(policy, self._node.label)))
                 continue
-            node_id = self._catalog.event_target(key) or NOWHERE
+            node_id = self._router.event_target(key) or NOWHERE
             if node_id == self._node.node_id:
                 here.append(key)
             else:
@@ -202,9 +212,9 @@ class RecipientFinder:
         found: dict[AgentKey, None] = {}
         complete = True
         for owner in list(self._directory.opaque_owners):
-            answer = await self._ask(owner, topic)
-            complete = complete and answer is not None
-            found.update(dict.fromkeys(answer or ()))
+            matches = await self._ask(owner, topic)
+            complete = complete and matches is not None
+            found.update(dict.fromkeys(matches or ()))
         keys = list(found)
         if complete and version == self._directory.version:
             if len(self._matches) >= MAX_CACHED:
@@ -214,16 +224,15 @@ class RecipientFinder:
 
     async def _ask(self, owner: NodeId, topic: TopicId) -> list[AgentKey] | None:
         """The matches of one process's subscriptions. None, and a line in the log, if it can't be asked now."""
-        if owner == self._node.node_id:
-            return list(self._subscriptions.match(topic))
-        wait_s = self._config.call_timeout_s or self._config.send_timeout_s
-        question = [topic.type, topic.source]
+        timeout_s = self._config.call_timeout_s or self._config.send_timeout_s
         try:
-            answer = await self._operations.ask_node(owner, f.Operation.MATCH, question, wait_s)
+            return await self._operations.ask(owner, MATCH, (topic.type, topic.source), timeout_s=timeout_s)
         except (DeliveryError, UndeliverableException) as error:
             logger.warning("%s could not be asked for its subscriptions: %s", self._node.label(owner), error)
             return None
-        if not isinstance(answer, list):
+        except ValueError:
             logger.warning("%s gave no list of agents for its subscriptions", self._node.label(owner))
             return []
-        return list(map(str, answer))
+
+    async def _match(self, topic: tuple[str, str]) -> list[AgentKey]:
+        return self._subscriptions.match(TopicId(*topic))

@@ -10,10 +10,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 from autogen_core.exceptions import UndeliverableException
-from msgspec import convert, to_builtins
 
 from zmqagents.errors import PeerLost, ZmqAgentsError
 from zmqagents.protocol.node import Node
@@ -21,7 +20,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.protocol.wire.records import Phase, SubscriptionEntry, SubscriptionKind
 from zmqagents.runtime.events.subscriptions import Subscriptions
-from zmqagents.runtime.operations import Operations
+from zmqagents.runtime.operations import Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")
@@ -30,6 +29,9 @@ TIMEOUT_S = 30.0  # for a busy process; a dead one ends the operation sooner
 
 _Batch: TypeAlias = dict[str, tuple[SubscriptionEntry, AgentKey]]
 """Subscriptions by id, each with the agent that added it."""
+
+SUBSCRIBE = OperationSpec[_Batch, bool](Operation.SUBSCRIBE, _Batch, bool)
+UNSUBSCRIBE = OperationSpec[tuple[str, bool], bool](Operation.UNSUBSCRIBE, tuple[str, bool], bool)
 
 
 class SubscriptionHandoff:
@@ -51,8 +53,8 @@ class SubscriptionHandoff:
         self._refusing: set[NodeId] = set()
         self._handed_over: set[str] = set()
         self._handing_over: asyncio.Task[None] | None = None
-        operations.serve(Operation.SUBSCRIBE, self._adopt)
-        operations.serve(Operation.UNSUBSCRIBE, self._unsubscribe)
+        operations.serve(SUBSCRIBE, self._adopt)
+        operations.serve(UNSUBSCRIBE, self._unsubscribe)
 
     # -- handing over ------------------------------------------------------------------------------------------
 
@@ -81,7 +83,7 @@ class SubscriptionHandoff:
 
     async def _send(self, node_id: NodeId, batch: _Batch) -> None:
         try:
-            accepted = await self._operations.ask_node(node_id, Operation.SUBSCRIBE, to_builtins(batch), TIMEOUT_S)
+            accepted = await self._operations.ask(node_id, SUBSCRIBE, batch, timeout_s=TIMEOUT_S)
         except (ZmqAgentsError, UndeliverableException) as error:
             logger.info("%s did not take over subscriptions: %s", self._node.label(node_id), error)
             accepted = False
@@ -93,10 +95,10 @@ class SubscriptionHandoff:
             self._handed_over.add(identity)
         self._changed()
 
-    async def _adopt(self, batch: Any) -> bool:
+    async def _adopt(self, batch: _Batch) -> bool:
         if self._node.record.phase is not Phase.ACTIVE:
             return False
-        for identity, (entry, owner) in convert(batch, _Batch).items():
+        for identity, (entry, owner) in batch.items():
             if entry.kind is not SubscriptionKind.OPAQUE:
                 self._subscriptions.adopt(identity, entry, owner)
         self._changed()
@@ -132,16 +134,15 @@ class SubscriptionHandoff:
             if holder is None:
                 return was_ours
             asked.add(holder.node_id)
-            argument = [identity, was_ours]
             try:
-                if await self._operations.ask_node(holder.node_id, Operation.UNSUBSCRIBE, argument, TIMEOUT_S):
+                if await self._operations.ask(holder.node_id, UNSUBSCRIBE, (identity, was_ours), timeout_s=TIMEOUT_S):
                     break
             except (UndeliverableException, PeerLost):  # it has gone, or is too old to have such subscriptions
                 continue
         return True
 
-    async def _unsubscribe(self, argument: Any) -> bool:
-        identity, if_adopted = convert(argument, tuple[str, bool])
+    async def _unsubscribe(self, argument: tuple[str, bool]) -> bool:
+        identity, if_adopted = argument
         return (not if_adopted or identity in self._subscriptions.adopted) and await self._remove_owned(identity)
 
     async def _remove_owned(self, identity: str) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from types import NoneType
 
 from autogen_core.exceptions import UndeliverableException
 
@@ -19,9 +20,11 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime.dispatch.lanes import Lanes
 from zmqagents.runtime.dispatch.quarantine import Quarantine
 from zmqagents.runtime.events.storage import EventStorage
-from zmqagents.runtime.operations import Operations
+from zmqagents.runtime.operations import Operations, OperationSpec
 
 REPORT_S = 5.0  # a sender that is busy for longer doesn't count this attempt
+
+EVENT_STARTING = OperationSpec[tuple[str, int], None](Operation.EVENT_STARTING, tuple[str, int], NoneType)
 
 
 class Suspects:
@@ -38,7 +41,7 @@ class Suspects:
         self._reports = reports
         self.waiting = 0
         """While it is above 0, every event has to pass ``admit``, so that none overtakes a suspect."""
-        operations.serve(Operation.EVENT_STARTING, self._count)
+        operations.serve(EVENT_STARTING, self._count)
 
     async def admit(
         self, key: AgentKey, peer: NodeId, receipt: Receipt | None, event: Event | None
@@ -66,8 +69,8 @@ class Suspects:
             await self._storage.count_attempt(event)
             return
         with suppress(ZmqAgentsError, UndeliverableException):
-            argument = [self._node.node_id.hex(), receipt.number]
-            await self._operations.ask_node(peer, Operation.EVENT_STARTING, argument, REPORT_S)
+            argument = self._node.node_id.hex(), receipt.number
+            await self._operations.ask(peer, EVENT_STARTING, argument, timeout_s=REPORT_S)
 
     async def _count(self, argument: tuple[str, int]) -> None:
         receiver, number = argument

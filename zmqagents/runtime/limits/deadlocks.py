@@ -14,7 +14,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Iterable
 from contextvars import Context
-from typing import Any
+from types import NoneType
 
 import msgspec
 from autogen_core.exceptions import UndeliverableException
@@ -25,9 +25,10 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import LINEAGE
-from zmqagents.runtime.limits.pool import Lineage, fail
+from zmqagents.runtime.context import Lineage
+from zmqagents.runtime.limits.pool import fail
 from zmqagents.runtime.limits.turns import Turns
-from zmqagents.runtime.operations import Operations
+from zmqagents.runtime.operations import Operations, OperationSpec
 
 ROUND_S = 1.0
 RESPONSE_S = 2.0  # a process that is slower is left out of this round
@@ -43,6 +44,9 @@ class Wait(msgspec.Struct, frozen=True, array_like=True):
     holders: frozenset[int]
 
 
+WAITS = OperationSpec[None, set[Wait]](Operation.WAITS, NoneType, set[Wait])
+
+
 class DeadlockDetector:
     """Runs only while a message with a lineage is queued in this process."""
 
@@ -50,7 +54,7 @@ class DeadlockDetector:
         self._node = node
         self._turns = turns
         self._operations = operations
-        operations.serve(Operation.WAITS, self._report)
+        operations.serve(WAITS, self._report)
         turns.on_nested_wait.append(self._wake)
         self._task: asyncio.Task[None] | None = None
 
@@ -83,14 +87,14 @@ class DeadlockDetector:
                 waits.add(Wait("slot" if for_slot else "turn", (*turn.lineage, turn.id), holder_ids))
         return waits
 
-    async def _report(self, _argument: Any) -> bytes:
-        return msgspec.json.encode(self._own_waits())
+    async def _report(self, _argument: None) -> set[Wait]:
+        return self._own_waits()
 
-    async def _waits_of(self, peer: NodeId) -> list[Wait]:
+    async def _waits_of(self, peer: NodeId) -> set[Wait]:
         try:
-            return msgspec.convert(await self._operations.ask_node(peer, Operation.WAITS, None, RESPONSE_S), list[Wait])
-        except (ZmqAgentsError, UndeliverableException, msgspec.ValidationError, ValueError):
-            return []
+            return await self._operations.ask(peer, WAITS, None, timeout_s=RESPONSE_S)
+        except (ZmqAgentsError, UndeliverableException, ValueError):
+            return set()
 
     def _resolve(self, turn_ids: set[int]) -> None:
         label = self._node.label(self._node.node_id)

@@ -31,11 +31,10 @@ from msgspec import Struct, field
 
 from zmqagents.config import Concurrency
 from zmqagents.protocol.wire.ids import AgentKey, ChainId
+from zmqagents.runtime.context import Lineage
 from zmqagents.runtime.limits.cluster_share import ClusterShare
 from zmqagents.runtime.telemetry.counters import Tally
 from zmqagents.runtime.telemetry.stats import Queue
-
-Lineage: TypeAlias = tuple[int, ...]
 
 UNKNOWN = 0
 """In a lineage: the call has passed through a process that drops lineages, so only its chain is known."""
@@ -71,7 +70,19 @@ class Turn(Struct, eq=False):
     per_agent: int | None = None
     """Overrides the pool's limit, for a type that shares the slots of another."""
     first: bool = False
-    """Whether it goes to the head of the line for slots."""
+    """Whether it goes to the head of the queue for slots."""
+
+    def suspend(self, *, give_up_slot: bool) -> bool:
+        """See ``Pool.suspend``."""
+        return self.pool.suspend(self, give_up_slot=give_up_slot)
+
+    async def resume(self, *, at_once: bool) -> None:
+        """See ``Pool.resume``."""
+        await self.pool.resume(self, at_once=at_once)
+
+    def end(self) -> None:
+        """See ``Pool.remove``."""
+        self.pool.remove(self)
 
 
 _Line: TypeAlias = "OrderedDict[Turn, None]"

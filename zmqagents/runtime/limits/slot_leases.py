@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextvars import Context
 from itertools import count
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 from autogen_core.exceptions import UndeliverableException
@@ -18,13 +18,16 @@ from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import LINEAGE
 from zmqagents.runtime.limits.pool import Pool
 from zmqagents.runtime.limits.turns import Turns
-from zmqagents.runtime.operations import Operations
+from zmqagents.runtime.operations import Operations, OperationSpec
 
 ROUND_S = 0.1  # little beside a call to a model
 RESPONSE_S = 1.0  # well below LEASE_S, so that one slow host doesn't let the leases of others expire
 ASKED_PER_ROUND = 2  # besides renewals: the traffic of a host must not grow with the cluster
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
+_Request = tuple[str, str, _Count, _Count]
+"""Agent type, the tenant's node id in hexadecimal, and how many slots it wants and holds."""
+LEASE_SLOTS = OperationSpec[_Request, int](Operation.LEASE_SLOTS, _Request, _Count, background=True)
 
 
 class SlotLeases:
@@ -35,7 +38,7 @@ class SlotLeases:
         self._turns = turns
         self._operations = operations
         self._tasks: dict[Pool, asyncio.Task[None]] = {}
-        operations.serve(Operation.LEASE_SLOTS, self._grant, background=True)
+        operations.serve(LEASE_SLOTS, self._grant)
         turns.on_queued.append(self._wake)
 
     def close(self) -> None:
@@ -66,17 +69,16 @@ class SlotLeases:
     async def _request(self, pool: Pool, owner: NodeId) -> None:
         wanted, held = pool.share.request(owner, demand=pool.demand, running=pool.running)
         pool.resize()
-        argument = [pool.agent_type, self._node.node_id.hex(), wanted, held]
+        request = pool.agent_type, self._node.node_id.hex(), wanted, held
         try:
-            response = await self._operations.ask_node(owner, Operation.LEASE_SLOTS, argument, RESPONSE_S)
-            granted = min(msgspec.convert(response, _Count), wanted)
-        except (ZmqAgentsError, UndeliverableException, msgspec.ValidationError, ValueError):
+            granted = min(await self._operations.ask(owner, LEASE_SLOTS, request, timeout_s=RESPONSE_S), wanted)
+        except (ZmqAgentsError, UndeliverableException, ValueError):
             granted = 0
         pool.share.accept(owner, granted)
         pool.resize()
 
-    async def _grant(self, argument: Any) -> int:
-        agent_type, tenant, wanted, held = msgspec.convert(argument, tuple[str, str, _Count, _Count])
+    async def _grant(self, request: _Request) -> int:
+        agent_type, tenant, wanted, held = request
         pool, tenant_id = self._turns.shared_pool(agent_type), bytes.fromhex(tenant)
         if pool is None or self._node.membership.get(tenant_id) is None:
             return 0

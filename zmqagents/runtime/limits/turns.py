@@ -15,12 +15,10 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import LEAVING, LINEAGE, Record
-from zmqagents.runtime.context import RunningHandler, running_handler
+from zmqagents.runtime.context import HeldTurn, Lineage, RunningHandler, running_handler
 from zmqagents.runtime.limits.concurrency import TypeLimits
-from zmqagents.runtime.limits.pool import UNKNOWN, Lineage, Pool, RedirectedError, Turn
+from zmqagents.runtime.limits.pool import UNKNOWN, Pool, Turn
 from zmqagents.runtime.tasks import STOPPED
-
-__all__ = ["RedirectedError", "Turns", "await_call", "job_marker"]
 
 T = TypeVar("T")
 
@@ -148,15 +146,15 @@ def job_marker(agent: AgentKey, job_id: str) -> int:
     return int.from_bytes(digest, "big") >> 1
 
 
-async def await_call(turn: Turn, response: Awaitable[T]) -> T:
+async def await_call(turn: HeldTurn, response: Awaitable[T]) -> T:
     """Await a call that the handler of ``turn`` makes. Its slot can be borrowed meanwhile."""
     async with _suspended(turn, give_up_slot=False):
         return await response
 
 
 @asynccontextmanager
-async def _suspended(turn: Turn | None, *, give_up_slot: bool) -> AsyncIterator[None]:
-    if turn is None or not turn.pool.suspend(turn, give_up_slot=give_up_slot):
+async def _suspended(turn: HeldTurn | None, *, give_up_slot: bool) -> AsyncIterator[None]:
+    if turn is None or not turn.suspend(give_up_slot=give_up_slot):
         yield
         return
     cancelled = False
@@ -166,22 +164,22 @@ async def _suspended(turn: Turn | None, *, give_up_slot: bool) -> AsyncIterator[
         cancelled = True
         raise
     finally:
-        await turn.pool.resume(turn, at_once=cancelled)
+        await turn.resume(at_once=cancelled)
 
 
-_KEY = "zmqagents-lineage"
+_LINEAGE_KEY = "zmqagents-lineage"
 
 
 def add_lineage(context: f.Context, lineage: Lineage, receiver: Record) -> f.Context:
     """The context of a request, with the lineage if its receiver reads that."""
     if LINEAGE not in receiver.features:
         return context
-    return {**(context or {}), _KEY: " ".join(f"{turn_id:x}" for turn_id in lineage)}
+    return {**(context or {}), _LINEAGE_KEY: " ".join(f"{turn_id:x}" for turn_id in lineage)}
 
 
 def take_lineage(request: f.Request, sender: Record | None) -> Lineage:
     """Remove the lineage from the context of a nested request, and return it."""
-    text = request.context.pop(_KEY, "") if request.context else ""
+    text = request.context.pop(_LINEAGE_KEY, "") if request.context else ""
     if sender is None or LINEAGE not in sender.features:
         return (UNKNOWN,)
     try:

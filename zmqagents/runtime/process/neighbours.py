@@ -38,7 +38,7 @@ class Neighbour(Protocol):
     def loop(self) -> asyncio.AbstractEventLoop | None:
         """The event loop it runs in; None if it is stopped, or if that loop is closed."""
 
-    async def give_way(self) -> None:
+    async def stop_quickly(self) -> None:
         """Stop in favour of another runtime; handlers get little time."""
 
 
@@ -70,7 +70,7 @@ async def stop_conflicting(own: Neighbour) -> None:
                 other.config.instance_id,
                 why,
             )
-            await other.give_way()
+            await other.stop_quickly()
 
 
 def _older(own: Neighbour) -> Iterator[Neighbour]:

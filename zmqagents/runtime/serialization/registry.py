@@ -82,7 +82,8 @@ class _Entry(NamedTuple):
 class PayloadRegistry:
     """The serializers of one runtime."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_change: Callable[[], None] | None = None) -> None:
+        """``on_change`` is called whenever ``readable`` has changed, so that it can be published."""
         self._custom: dict[str, dict[str, MessageSerializer[Any]]] = {}
         self._builtin: dict[str, tuple[Codec, ...]] = {}
         self._classes: dict[str, type[Any]] = {}
@@ -92,8 +93,7 @@ class PayloadRegistry:
         self._entries: dict[type[Any], _Entry] = {}
         self._readers: dict[tuple[str, str], Callable[[Part], Any]] = {}
         self._readable: dict[str, tuple[str, ...]] = {}
-        self.on_change: Callable[[], None] = _ignore
-        """Called whenever ``readable`` has changed, so that it can be published."""
+        self._on_change = on_change
         for cls in VALUE_NAMES:
             self._prepare(cls)
 
@@ -367,7 +367,8 @@ class PayloadRegistry:
                 self._readable[name] = readable
             else:
                 del self._readable[name]
-            self.on_change()
+            if self._on_change is not None:
+                self._on_change()
 
     def _find_reader(self, name: str, content_type: str) -> Callable[[Part], Any] | None:
         """Look for an unregistered class. A failure is not cached, as the class may be loaded later."""
@@ -409,10 +410,6 @@ def _has_fields_of(cls: type[Any], content_type: str, payload: bytes) -> bool:
 
 def _is_autogens(message: Any, name: str) -> bool:
     return type(message) is autogen_class(name)
-
-
-def _ignore() -> None:
-    """The default for ``on_change``."""
 
 
 def _check(serializer: MessageSerializer[Any]) -> None:

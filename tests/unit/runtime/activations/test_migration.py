@@ -29,8 +29,8 @@ async def test_state_is_dropped_when_its_agent_migrates_again_before_creation(wi
     host = await wired.host(Counter)
     running = host._lifecycle.running
     assert running is not None
-    running.server.handoff.adopt("counter/a", b'{"total": 5}')
-    running.server.handoff.drop("counter/a")
+    running.handoff.adopt("counter/a", b'{"total": 5}')
+    running.handoff.drop("counter/a")
     await eventually(lambda: not running.tasks)
     assert await within(host.send_message(Number(1), agent("counter", "a"))) == Number(1)
 
@@ -38,7 +38,7 @@ async def test_state_is_dropped_when_its_agent_migrates_again_before_creation(wi
 async def test_no_more_states_are_saved_while_many_are_in_transit(
     wired: WiredCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(states, "MAX_ON_WAY_BYTES", 1)
+    monkeypatch.setattr(states, "MAX_IN_TRANSIT_BYTES", 1)
     monkeypatch.setattr(Saving, "saved", [])
     host = await wired.host(Saving, drain_timeout_s=10.0, zmtp_heartbeat_s=10.0)
     for key in "abcde":
@@ -54,4 +54,4 @@ async def test_no_more_states_are_saved_while_many_are_in_transit(
     wired.hub.thaw(node_of(heir).node_id)
     await within(stopping)
     assert sorted(Saving.saved) == ["a", "b", "c", "d", "e"]
-    assert running.server.handoff.packers == 0
+    assert running.handoff.packers == 0

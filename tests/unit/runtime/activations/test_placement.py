@@ -319,7 +319,7 @@ async def test_processes_that_disagree_about_a_policy_are_named_once_with_what_t
 async def test_conflicts_that_are_logged_are_bounded(
     wired: WiredCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(policies, "MAX_TOLD", 2)
+    monkeypatch.setattr(policies, "MAX_LOGGED", 2)
     one = await wired.host(Worker, Mover)
     await RoutedAgent.register(one, "third", lambda: RoutedAgent(""))
     two = await wired.host(placements=dict.fromkeys(("worker", "mover", "third"), "random"))

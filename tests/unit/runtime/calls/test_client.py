@@ -121,7 +121,7 @@ async def test_direct_call_after_the_sockets_are_closed_is_refused(wired: WiredC
     assert running is not None
     await within(caller.stop())
     with pytest.raises((RuntimeNotStartedError, UndeliverableException)):
-        await within(running.operations.ask_agent(f.Operation.METADATA, "echo/default"))
+        await within(running.agent_operations.ask(f.Operation.METADATA, "echo/default"))
 
 
 async def test_local_handler_that_exits_ends_its_call_and_not_the_event_loop(wired: WiredCluster) -> None:

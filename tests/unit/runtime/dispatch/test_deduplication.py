@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from functools import partial
 
 import pytest
 from autogen_core import CancellationToken, MessageContext, message_handler
@@ -15,6 +14,8 @@ from tests.integration.messages import Number, Text, Whatever
 from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import SerializationError, ZmqAgentRuntime, idempotent
+from zmqagents.runtime.context import RunningHandler
+from zmqagents.runtime.dispatch.delivery import Delivery
 from zmqagents.runtime.identities import MessageIds
 
 CAREFUL = agent("careful")
@@ -51,7 +52,16 @@ def store() -> FaultyStore:
 def once(host: ZmqAgentRuntime, message_id: str | None = None) -> Callable[..., Awaitable[Number]]:
     """Handles one call that may come again, as if it came from another process; ``losses=1`` says that it does."""
     context = MessageContext(None, None, True, CancellationToken(), message_id or MessageIds().next())
-    return partial(host._registry.dispatcher.call, "careful/default", Text("once"), context, None)
+    running = host._lifecycle.require_running()
+
+    async def handle(losses=0):
+        handler = RunningHandler(running.node.agents.chains, "careful/default", None)
+        outcome = await running.dispatcher.dispatch(handler, Delivery(context, Text("once"), redelivered=losses > 0))
+        handler.end()
+        assert outcome.error is None
+        return outcome.response
+
+    return handle
 
 
 async def test_repeated_call_gets_the_first_response_also_from_the_next_process(

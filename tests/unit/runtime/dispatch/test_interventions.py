@@ -8,6 +8,8 @@ import pytest
 from autogen_core import AgentId, CancellationToken, DefaultInterventionHandler, DropMessage, MessageContext
 
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.telemetry.event_log import EventLog
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
 CONTEXT = MessageContext(None, None, True, CancellationToken(), "m1")
@@ -29,7 +31,7 @@ class Handler(DefaultInterventionHandler):
 
 
 def chain(*handlers: Handler) -> Interventions:
-    return Interventions(handlers, Telemetry(None))
+    return Interventions(handlers, Telemetry(None), EventLog(PayloadRegistry()), intervene_incoming=None)
 
 
 async def sent(*handlers: Handler) -> Any:
@@ -37,7 +39,7 @@ async def sent(*handlers: Handler) -> Any:
 
 
 def test_chain_is_true_only_if_there_is_a_handler() -> None:
-    assert not Interventions(None, Telemetry(None))
+    assert not Interventions(None, Telemetry(None), EventLog(PayloadRegistry()), intervene_incoming=None)
     assert chain(Handler("x"))
 
 

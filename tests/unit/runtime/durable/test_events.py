@@ -14,7 +14,7 @@ from tests.unit.runtime.durable.books import BOOK, DESK, NOTES, Book, Desk, Mail
 from tests.unit.runtime.durable.workers import gates, started
 from zmqagents import SerializationError, StateError
 from zmqagents.runtime.durable.message import PREFIX
-from zmqagents.runtime.durable.storage import MessageStore, message_of, now_ms
+from zmqagents.runtime.durable.storage import MessageStore, message_of
 
 
 def booked(data, agent=BOOK):
@@ -176,7 +176,7 @@ async def test_durable_event_whose_handler_raises_can_be_retried(start_host, dat
     await within(host.publish_message(Note(-1), NOTES, message_id="n", durable=True))
     await eventually(lambda: [(one.id, one.dead) for one in stored(data)] == [("n", True)])
     [letter] = stored(data)
-    await MessageStore(MemoryRecordStore(data)).swap(letter, letter.requeued(now_ms()))
+    await MessageStore(MemoryRecordStore(data)).swap(letter, letter.requeued(0))
     await eventually(lambda: is_settled(data))
     assert booked(data) == [-1]
 

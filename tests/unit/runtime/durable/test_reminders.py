@@ -137,7 +137,8 @@ async def test_failing_reminder_is_retried_and_finally_given_up(
     host = await wired.host(Diary, state=store)
     await within(host.remind(DIARY, Number(-1), name="bad"))
     await eventually(lambda: "is a dead letter" in caplog.text)
-    assert len(values()) == len({message_id for _, message_id in Diary.seen}) == 8
+    assert len(values()) == 8
+    assert len({message_id for _, message_id in Diary.seen}) == 1
     assert await within(host.reminders(DIARY)) == []
 
 

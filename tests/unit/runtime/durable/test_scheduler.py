@@ -120,7 +120,7 @@ async def test_handler_is_stopped_when_an_operator_cancels_its_job_in_the_store(
     await eventually(lambda: started)
     records = storage.MessageStore(MemoryRecordStore(data))
     running = await records.get(message.key_of(str(SERIAL), message.Kind.JOB, job.id))
-    assert await records.swap_with_notice(running, running.cancelled(storage.now_ms()))
+    assert await records.swap_with_notice(running, running.cancelled(records.clock.now_ms()))
     with pytest.raises(JobCancelledError):
         await job.result()
     await host.send_message(Work("b"), SERIAL)

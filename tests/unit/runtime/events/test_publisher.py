@@ -145,7 +145,7 @@ async def test_publisher_learns_that_a_subscriber_uses_another_content_type(wire
     await subscribed(host, publisher, "noting")
     running = publisher._lifecycle.joined
     assert running is not None
-    recipients = running.pubsub._recipients
+    recipients = running.publisher._recipients
     for _ in range(2):  # the first one finds out where the agent is
         await within(publisher.publish_message(Text("hi"), NEWS))
         await eventually(lambda: not node_of(publisher).unfinished_events)

@@ -248,9 +248,8 @@ class TestRecord:
         assert registry.readable() == {"Message": (JSON, TAGGED_JSON), "Whole": (JSON, TAGGED_JSON)}
 
     def test_on_change_is_called_only_when_readable_changes(self) -> None:
-        registry = PayloadRegistry()
         told: list[dict[str, tuple[str, ...]]] = []
-        registry.on_change = lambda: told.append(registry.readable())
+        registry = PayloadRegistry(on_change=lambda: told.append(registry.readable()))
         steps: list[Callable[[], object]] = [
             lambda: registry.add_class(Message),
             lambda: registry.encode(Whole(Part(1)), {}),

@@ -57,9 +57,8 @@ def new_module(monkeypatch: pytest.MonkeyPatch) -> NewModule:
 
 
 def test_class_registered_twice_is_one(new_module: NewModule) -> None:
-    registry = PayloadRegistry()
     told: list[None] = []
-    registry.on_change = lambda: told.append(None)
+    registry = PayloadRegistry(on_change=lambda: told.append(None))
     for _ in range(2):
         registry.add_class(Greeting)
         registry.add(try_get_known_serializers_for_type(Greeting))

@@ -65,8 +65,7 @@ def test_value_has_a_reserved_name_and_plain_json(value: Any, expected: tuple[st
 
 
 def test_values_are_in_no_record() -> None:
-    registry = PayloadRegistry()
-    registry.on_change = lambda: pytest.fail("nothing has changed that others should know")
+    registry = PayloadRegistry(on_change=lambda: pytest.fail("nothing has changed that others should know"))
     registry.encode([1], {})
     assert registry.readable() == {}
 

@@ -9,12 +9,14 @@ Writes have no conditions, so they can't fail an agent's commit. The worst that 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from msgspec.structs import replace
 
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
+from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.durable.events.records import UNAVAILABLE, EventRecords, StoreRequest
 from zmqagents.runtime.durable.message import DurableMessage
 from zmqagents.runtime.durable.storage import record_of, versioned
@@ -44,7 +46,8 @@ class HeldEvent:
 class Outbox:
     """The held events of one started runtime."""
 
-    def __init__(self, node_id: NodeId, records: EventRecords, tasks: Tasks) -> None:
+    def __init__(self, node_id: NodeId, records: EventRecords, states: StateManager, tasks: Tasks) -> None:
+        self._states = states
         self._node_id = node_id
         self._records = records
         self._tasks = tasks
@@ -55,7 +58,6 @@ class Outbox:
         """Those of their records."""
         self.left_behind: set[tuple[str, AgentKey]] = set()
         """What ``release_all`` has released, by token and recipient."""
-        self._uncommitted: dict[AgentKey, dict[str, HeldEvent]] = {}
 
     def hold(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> HeldEvent:
         """Without a ``publisher``, the caller writes the record. Holding an event twice changes nothing."""
@@ -66,33 +68,13 @@ class Outbox:
             self._held[token, message.agent] = held
             self.keys.add(message.key)
             if publisher is not None:
-                self._uncommitted.setdefault(publisher, {})[message.key] = held
+                self._states.attach(publisher, message.key, partial(_write_with_state, held))
         return held
-
-    # -- an agent's commits ------------------------------------------------------------------------------------
-
-    def writes_for(self, agent: AgentKey) -> list[Write]:
-        """The records of the agent's unfinished events, for the transaction that commits its state."""
-        writes = []
-        for key, held in self._uncommitted.get(agent, {}).items():
-            held.is_written = True
-            writes.append(Write(key, None, record_of(versioned(held.message))))
-        return writes
-
-    def committed(self, agent: AgentKey, keys: Iterable[str]) -> None:
-        """A transaction with these records has succeeded."""
-        if (uncommitted := self._uncommitted.get(agent)) is not None:
-            for key in keys:
-                uncommitted.pop(key, None)
-            if not uncommitted:
-                del self._uncommitted[agent]
-
-    # -- how a delivery goes on --------------------------------------------------------------------------------
 
     def finish(self, held: HeldEvent) -> None:
         """It needs no record any more."""
         held.is_finished = True
-        self.committed(held.publisher or "", [held.message.key])
+        self._states.detach(held.publisher or "", held.message.key)
         if held.is_written:
             self._write_soon(held)
         else:
@@ -142,8 +124,13 @@ class Outbox:
         if not held.ended.is_set():
             del self._held[held.token, held.message.agent]
             self.keys.discard(held.message.key)
-            self.committed(held.publisher or "", [held.message.key])
+            self._states.detach(held.publisher or "", held.message.key)
             held.ended.set()
+
+
+def _write_with_state(held: HeldEvent) -> Write:
+    held.is_written = True
+    return Write(held.message.key, None, record_of(versioned(held.message)))
 
 
 def _request_for(held: HeldEvent) -> StoreRequest:

@@ -19,20 +19,20 @@ from msgspec.structs import replace
 from zmqagents.errors import MessageTooLargeError, StateError, StoreError
 from zmqagents.protocol.agents.event_order import POISON
 from zmqagents.protocol.members.membership import Change, MemberChange
-from zmqagents.protocol.wire.frames import Event, Operation
+from zmqagents.protocol.node import Node
+from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.durable.events.outbox import RETRY_S, HeldEvent, Outbox
-from zmqagents.runtime.durable.events.records import UNAVAILABLE, EventRecords, StoreRequest
+from zmqagents.runtime.durable.events.records import ABSENT_SUBSCRIBERS, UNAVAILABLE, EventRecords, StoreRequest
 from zmqagents.runtime.durable.events.subscribers import Subscribers
 from zmqagents.runtime.durable.events.upkeep import EventUpkeep
-from zmqagents.runtime.durable.homes import UNREACHABLE, Channel
 from zmqagents.runtime.durable.message import DurableMessage
-from zmqagents.runtime.durable.storage import now_ms
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.storage import Accepted
 from zmqagents.runtime.events.tokens import new_token, revived
 from zmqagents.runtime.identities import is_agent_key
+from zmqagents.runtime.operations import UNREACHABLE, Operations
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")
@@ -50,7 +50,8 @@ class DurableEvents:
 
     def __init__(
         self,
-        channel: Channel,
+        node: Node,
+        operations: Operations,
         records: EventRecords,
         outbox: Outbox,
         subscribers: Subscribers,
@@ -59,8 +60,8 @@ class DurableEvents:
         dead_letters: DeadLetters,
         tasks: Tasks,
     ) -> None:
-        self._channel = channel
-        self._node = channel.node
+        self._node = node
+        self._operations = operations
         self._records = records
         self._outbox = outbox
         self._subscribers = subscribers
@@ -130,7 +131,7 @@ class DurableEvents:
         cache = self._absent
         if topic_type not in cache:
             node_id = self._records.any_store()
-            cache[topic_type] = await self._channel.ask(node_id, Operation.ABSENT_SUBSCRIBERS, topic_type, list[str])
+            cache[topic_type] = await self._operations.ask(node_id, ABSENT_SUBSCRIBERS, topic_type)
         return [*cache[topic_type], *self._subscribers.stored(topic_type)]
 
     async def _put(self, message: DurableMessage) -> None:
@@ -220,7 +221,7 @@ class DurableEvents:
         )
         earlier = event.crashes or 0  # the frame is that of the last attempt
         message = replace(message, attempts=earlier + 1, crashes=earlier + (reason == POISON))
-        request, tries = StoreRequest(put=message.dead_lettered(reason, now_ms())), 0
+        request, tries = StoreRequest(put=message.dead_lettered(reason, self._records.clock.now_ms())), 0
         while True:
             try:
                 await self._records.ask(key, request)

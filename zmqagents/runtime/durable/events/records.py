@@ -7,13 +7,14 @@ from msgspec import Struct
 
 from zmqagents.errors import MessageTooLargeError, StateError, ZmqAgentsError
 from zmqagents.protocol.causality.ancestry import DETACHED
+from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Event, Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import STORES_EVENTS, Phase, Record
-from zmqagents.runtime.durable.homes import Channel
 from zmqagents.runtime.durable.message import Body, DurableMessage, EventHeader, Kind, decode_body, encode
-from zmqagents.runtime.durable.storage import now_us
+from zmqagents.runtime.durable.storage import Clock
 from zmqagents.runtime.flow_control import limit_bytes
+from zmqagents.runtime.operations import Operations, OperationSpec
 
 UNAVAILABLE = (ZmqAgentsError, UndeliverableException)
 """What reaching a record raises."""
@@ -29,12 +30,19 @@ class StoreRequest(Struct, omit_defaults=True):
     """Whether earlier events for the type were stored without the receiver's knowledge."""
 
 
+STORE_EVENT = OperationSpec[StoreRequest, bool](Operation.STORE_EVENT, StoreRequest, bool, background=True)
+ABSENT_SUBSCRIBERS = OperationSpec[str, list[str]](Operation.ABSENT_SUBSCRIBERS, str, list[str], background=True)
+
+
 class EventRecords:
     """``identity`` is that of this process's store; None if it has none with records."""
 
-    def __init__(self, channel: Channel, identity: str | None, max_message_bytes: int) -> None:
-        self._channel = channel
-        self._node = channel.node
+    def __init__(
+        self, node: Node, operations: Operations, clock: Clock, identity: str | None, max_message_bytes: int
+    ) -> None:
+        self._node = node
+        self._operations = operations
+        self.clock = clock
         self._max_message_bytes = max_message_bytes
         self.has_store = identity is not None
         self._feature = STORES_EVENTS + (identity or "")
@@ -85,11 +93,11 @@ class EventRecords:
             if not self.has_store:
                 raise MessageTooLargeError(request.put.size_bytes, limit)
             node_id = self._node.node_id
-        return await self._channel.ask(node_id, Operation.STORE_EVENT, request, bool)
+        return await self._operations.ask(node_id, STORE_EVENT, request)
 
     def message_of(self, event: Event, recipient: AgentKey, record_id: str) -> DurableMessage:
         """An event for one recipient, queued behind all that this process has made before."""
-        self._created_us = max(now_us(), self._created_us + 1)
+        self._created_us = max(self.clock.now_us(), self._created_us + 1)
         payload = bytes(event.payload)
         header = EventHeader(event.topic_type, event.topic_source, event.message_id, event.token or record_id)
         body = Body((event.type_name, event.content_type, payload), event.sender, event.context, event=header)

@@ -15,14 +15,13 @@ from zmqagents.driver import Driver
 from zmqagents.errors import SerializationError, StoreError
 from zmqagents.protocol.agents.event_order import MAX_CRASHES, MAX_REPORTED_LOSSES, POISON
 from zmqagents.protocol.wire.frames import Event
-from zmqagents.runtime.dispatch.inbox import receipt_prefix
+from zmqagents.runtime.dispatch.inbox import base_of, receipt_prefix
 from zmqagents.runtime.dispatch.lanes import Lanes
 from zmqagents.runtime.durable.events.outbox import RETRY_S, Outbox
 from zmqagents.runtime.durable.events.records import EventRecords, event_of
 from zmqagents.runtime.durable.message import DurableMessage
-from zmqagents.runtime.durable.storage import MessageStore, Swap, now_ms
+from zmqagents.runtime.durable.storage import MessageStore, Swap
 from zmqagents.runtime.events.dead_letters import DeadLetters
-from zmqagents.runtime.events.tokens import base_of
 from zmqagents.runtime.serialization.content_types import read_as
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.tagged.document import simplified
@@ -104,7 +103,7 @@ class EventRelay:
     async def dead_letter(self, message: DurableMessage, reason: str) -> Swap:
         """Make a stored event, which has its body, a dead letter. Raises StoreError."""
         released = replace(message, runner=b"", attempts=max(message.starts, message.crashes))
-        swap = await self._store.swap(message, released.dead_lettered(reason, now_ms()))
+        swap = await self._store.swap(message, released.dead_lettered(reason, self._store.clock.now_ms()))
         if swap.applied:
             try:
                 self._dead_letters.add_event(event_of(message), reason)

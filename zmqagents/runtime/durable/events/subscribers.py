@@ -18,7 +18,7 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.protocol.wire.records import Record, SubscriptionEntry, SubscriptionKind
 from zmqagents.runtime.durable.message import encode
-from zmqagents.runtime.durable.storage import PAGE, new_version, now_ms
+from zmqagents.runtime.durable.storage import PAGE, Clock, new_version
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
 
@@ -41,7 +41,8 @@ class _Known(NamedTuple):
 class Subscribers:
     """What this process knows of them, from the store and from the members that it has seen go."""
 
-    def __init__(self, node: Node, retention_ms: int) -> None:
+    def __init__(self, node: Node, clock: Clock, retention_ms: int) -> None:
+        self._clock = clock
         self._node = node
         self._retention_ms = retention_ms
         self.known: dict[str, _Known] = {}
@@ -95,14 +96,14 @@ class Subscribers:
                 and name not in directory.agent_types(topic_type)
                 and any(_is_match(entry, topic_type) for entry in known.entries)
             ]
-        return names and [name for name in names if self.known[name].until_ms > now_ms()]
+        return names and [name for name in names if self.known[name].until_ms > self._clock.now_ms()]
 
     def left(self, record: Record, *, is_stored: bool) -> None:
         """A member is leaving, or gone."""
-        self.known = {name: known for name, known in self.known.items() if known.until_ms > now_ms()}
+        self.known = {name: known for name, known in self.known.items() if known.until_ms > self._clock.now_ms()}
         for name, entries in _subscriptions(record, [record]).items():
             if entries:
-                self.known[name] = _Known(entries, now_ms() + self._retention_ms, is_stored)
+                self.known[name] = _Known(entries, self._clock.now_ms() + self._retention_ms, is_stored)
             else:
                 self.known.pop(name, None)
         self._matches.clear()
@@ -125,15 +126,15 @@ class Subscribers:
     async def save(self, store: RecordStore) -> None:
         """Write the subscriptions of the types hosted here, if they have changed or are due. Raises StoreError."""
         renewal_ms, version = self._retention_ms // RENEWALS, self._node.directory.version
-        if abs(now_ms() - self._saved_ms) >= renewal_ms:
-            self._saved, self._saved_ms, self._saved_version = {}, now_ms(), -1
+        if abs(self._clock.now_ms() - self._saved_ms) >= renewal_ms:
+            self._saved, self._saved_ms, self._saved_version = {}, self._clock.now_ms(), -1
         own = self._node.record
         current = {} if version == self._saved_version else _subscriptions(own, [own, *self._node.membership.live()])
         changed = {name: entries for name, entries in current.items() if self._saved.get(name) != entries}
         others: dict[str, Entries] = dict.fromkeys(self.recipients - self._saved.keys() - changed.keys(), frozenset())
         transactions = []
         for name, entries in (changed | others).items():
-            until_ms = now_ms() + self._retention_ms + renewal_ms
+            until_ms = self._clock.now_ms() + self._retention_ms + renewal_ms
             record = StoredRecord(PREFIX + name, new_version(), QUEUE, until_ms, encode(entries), b"")
             if name in others:
                 transactions.append(Transaction([Write(record.key, ABSENT, record)]))

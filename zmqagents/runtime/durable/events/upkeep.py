@@ -1,4 +1,8 @@
-"""Serves the operations on stored events (SPEC.md section 8.5), for this process and for those without a store."""
+"""What a process with the store does for stored events (SPEC.md section 8.5).
+
+It serves their operations, also for processes without a store, persists subscriptions, recovers the events of lost
+holders, and expires old ones.
+"""
 
 from __future__ import annotations
 
@@ -9,28 +13,29 @@ from msgspec.structs import replace
 
 from zmqagents.errors import StoreError
 from zmqagents.protocol.node import Node
-from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.dispatch.inbox import RECEIPT_QUEUE
-from zmqagents.runtime.durable.events.records import EventRecords, StoreRequest
+from zmqagents.runtime.durable.events.records import ABSENT_SUBSCRIBERS, STORE_EVENT, EventRecords, StoreRequest
 from zmqagents.runtime.durable.events.relay import EventRelay
 from zmqagents.runtime.durable.events.subscribers import Subscribers, hosted_types
-from zmqagents.runtime.durable.homes import Channel
 from zmqagents.runtime.durable.message import DurableMessage, Kind, queue_of
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.storage import MessageStore, now_ms
+from zmqagents.runtime.durable.storage import MessageStore
+from zmqagents.runtime.operations import Operations
 from zmqagents.state.records import Transaction, Write
 
 
 class EventServer:
     """The receiving end of ``EventRecords``."""
 
-    def __init__(self, channel: Channel, store: MessageStore, scheduler: Scheduler, subscribers: Subscribers) -> None:
+    def __init__(
+        self, operations: Operations, store: MessageStore, scheduler: Scheduler, subscribers: Subscribers
+    ) -> None:
         self._store = store
         self._scheduler = scheduler
         self._subscribers = subscribers
-        channel.serve(Operation.STORE_EVENT, StoreRequest, self._perform)
-        channel.serve(Operation.ABSENT_SUBSCRIBERS, str, self._absent)
+        operations.serve(STORE_EVENT, self._perform)
+        operations.serve(ABSENT_SUBSCRIBERS, self._absent)
 
     async def _absent(self, topic_type: str) -> list[str]:
         return self._subscribers.stored_for_peer(topic_type)
@@ -85,7 +90,7 @@ class EventUpkeep:
         self._scheduler = scheduler
         self._relay = relay
         self._retention_ms = retention_ms
-        self._expired_ms = now_ms()
+        self._expired_ms = self._store.clock.now_ms()
         self._has_lost_member = False
         self._changed = asyncio.Event()
 
@@ -125,21 +130,21 @@ class EventUpkeep:
             if record.node_id not in members:
                 types |= hosted_types(record)
         await self._subscribers.save(self._store.store)
-        sizes = await self._store.store.queue_sizes([queue_of(name) for name in types], now_ms())
+        sizes = await self._store.store.queue_sizes([queue_of(name) for name in types], self._store.clock.now_ms())
         for name, size in zip(types, sizes, strict=True):
             if size.length:
                 self._scheduler.queue(self._store, name).rescan()
         if has_lost_member:
             await self.load()
-        if is_first and abs(now_ms() - self._expired_ms) >= min(EXPIRY_MS, self._retention_ms):
-            self._expired_ms = now_ms()
+        if is_first and abs(self._store.clock.now_ms() - self._expired_ms) >= min(EXPIRY_MS, self._retention_ms):
+            self._expired_ms = self._store.clock.now_ms()
             await self._expire()
 
     async def _expire(self) -> None:
-        await self._store.purge_queue(RECEIPT_QUEUE, now_ms())
+        await self._store.purge_queue(RECEIPT_QUEUE, self._store.clock.now_ms())
         for name, record in (await self._subscribers.load(self._store.store)).items():
             is_absent = not self._node.directory.process_count(name)
-            if is_absent and await self._expire_events(name) and record.due_ms <= now_ms():
+            if is_absent and await self._expire_events(name) and record.due_ms <= self._store.clock.now_ms():
                 await self._store.store.transact([Transaction([Write(record.key, record.version, None)])])
 
     async def _expire_events(self, agent_type: str) -> bool:
@@ -149,7 +154,7 @@ class EventUpkeep:
             for header in page:
                 if header.kind is not Kind.EVENT:
                     continue
-                if header.due_ms > now_ms() - self._retention_ms or self._relay.is_held(header):
+                if header.due_ms > self._store.clock.now_ms() - self._retention_ms or self._relay.is_held(header):
                     return False
                 message = await self._store.get(header.key)
                 if message is not None and message.version == header.version:

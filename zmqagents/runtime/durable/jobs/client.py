@@ -9,21 +9,26 @@ from typing import Any, TypeVar
 from autogen_core import AgentId, CancellationToken, MessageContext
 from autogen_core.exceptions import MessageDroppedException
 
-from zmqagents.errors import CallTimeoutError, StateError, StoreError
+from zmqagents.errors import CallTimeoutError, StateStoreError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.context import current_deadline_s
-from zmqagents.runtime.dispatch.interventions import DROPPED
+from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
 from zmqagents.runtime.durable.codec import Codec
-from zmqagents.runtime.durable.homes import UNREACHABLE, Channel
-from zmqagents.runtime.durable.jobs.server import POLL_S, JobReport, JobRequest, Submission
-from zmqagents.runtime.durable.message import Body, RetryPolicy
-from zmqagents.runtime.registry import Registry
+from zmqagents.runtime.durable.homes import Homes
+from zmqagents.runtime.durable.jobs.options import JobOptions
+from zmqagents.runtime.durable.jobs.server import JOB_STATUS, POLL_S, SUBMIT_JOB, JobReport, JobRequest, Submission
+from zmqagents.runtime.durable.message import Body
+from zmqagents.runtime.limits.turns import Turns
+from zmqagents.runtime.operations import UNREACHABLE, Operations, OperationSpec
 from zmqagents.runtime.serialization.exceptions import AgentNotFound
+from zmqagents.runtime.telemetry.tracing import Telemetry
 
 logger = logging.getLogger("zmqagents")
 
 T = TypeVar("T")
+RequestT = TypeVar("RequestT")
+JobRequestT = TypeVar("JobRequestT", JobRequest, Submission)
 
 MAX_LOST_HOMES = 8
 
@@ -32,57 +37,60 @@ class JobClient:
     """The caller's end of jobs. ``has_store`` says whether this process can stand in for a home."""
 
     def __init__(
-        self, channel: Channel, registry: Registry, codec: Codec, *, has_store: bool, timeout_s: float | None
+        self,
+        homes: Homes,
+        operations: Operations,
+        codec: Codec,
+        turns: Turns,
+        *,
+        interventions: Interventions,
+        telemetry: Telemetry,
+        has_store: bool,
+        timeout_s: float | None,
     ) -> None:
-        self.channel = channel
+        self.homes = homes
+        self.operations = operations
         self.codec = codec
-        self._node = channel.node
-        self._registry = registry
+        self.turns = turns
+        self._node = homes.node
+        self._interventions = interventions
+        self._telemetry = telemetry
         self._has_store = has_store
         self._timeout_s = timeout_s
         self._unhosted: set[str] = set()
 
     async def submit(
-        self,
-        message: Any,
-        recipient: AgentId,
-        job_id: str,
-        *,
-        sender: AgentId | None,
-        in_ms: int,
-        retry: RetryPolicy,
-        retention_ms: int,
+        self, message: Any, recipient: AgentId, job_id: str, sender: AgentId | None, options: JobOptions
     ) -> None:
         """Return once the job is stored."""
-        agent, registry = str(recipient), self._registry
-        if registry.interventions:
+        agent = str(recipient)
+        if self._interventions:
             context = MessageContext(sender, None, True, CancellationToken(), job_id)
-            message = await registry.interventions.on_send(message, context, recipient)
+            message = await self._interventions.on_send(message, context, recipient)
             if message is DROPPED:
                 raise MessageDroppedException
         payload = self.codec.encode(message, self._node.membership.get(await self._home_of(agent)))
         self._check_hosts(agent)
-        body = Body(payload, None if sender is None else str(sender), registry.telemetry.carrier(), self._node.node_id)
-        submission = Submission(agent, job_id, body, in_ms, retry, retention_ms)
-        await self.ask(Operation.SUBMIT_JOB, submission, type(None))
+        body = Body(payload, None if sender is None else str(sender), self._telemetry.carrier(), self._node.node_id)
+        await self.ask(SUBMIT_JOB, Submission(agent, job_id, body, options.in_ms, options.retry, options.retention_ms))
 
     def _check_hosts(self, agent: AgentKey) -> None:
         directory, agent_type = self._node.directory, agent_type_of(agent)
         for host in directory.hosts(agent_type):
-            if host not in directory.quiet and self.channel.lacks_jobs(host):
-                raise self.channel.unsupported(host, agent)
+            if host not in directory.quiet and self.homes.lacks_jobs(host):
+                raise self.homes.unsupported(host, agent)
         if directory.home(agent) is None and agent_type not in self._unhosted:
             self._unhosted.add(agent_type)
             logger.warning("no process hosts agent type %r: its jobs wait in the store until one does", agent_type)
 
-    async def ask(self, operation: Operation, request: JobRequest | Submission, response: type[T]) -> T:
+    async def ask(self, operation: OperationSpec[JobRequestT, T], request: JobRequestT) -> T:
         """Perform an operation at the job's home. Raises StateError if the store fails."""
         try:
-            return await self.at_home(request.agent, operation, request, response)
+            return await self.at_home(request.agent, operation, request)
         except StoreError as error:
-            if operation is Operation.JOB_STATUS:
-                raise StateError(f"could not read job {request.id!r} of {request.agent!r}: {error}") from error
-            raise StateError(
+            if operation.code is Operation.JOB_STATUS:
+                raise StateStoreError(f"could not read job {request.id!r} of {request.agent!r}: {error}") from error
+            raise StateStoreError(
                 f"the store failed during a request for job {request.id!r} of {request.agent!r}, which may have taken"
                 f" effect; it is safe to retry with that job_id: {error}"
             ) from error
@@ -92,30 +100,30 @@ class JobClient:
         warned = False
         while True:
             try:
-                return await self._ask(request.agent, Operation.JOB_STATUS, request, JobReport)
+                return await self._ask(request.agent, JOB_STATUS, request)
             except (StoreError, *UNREACHABLE) as error:
                 if not warned:
                     logger.warning("still waiting for job %r of %r: %s", request.id, request.agent, error)
                 warned = True
             await asyncio.sleep(POLL_S)
 
-    async def at_home(self, agent: AgentKey, operation: Operation, request: object, response: type[T]) -> T:
+    async def at_home(self, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
         """Perform an operation at an agent's home, within the deadline that a call would have."""
         now_s = asyncio.get_running_loop().time()
         deadline_s = current_deadline_s(None, self._timeout_s, now_s)
-        asking = self._ask(agent, operation, request, response)
+        asking = self._ask(agent, operation, request)
         try:
             return await (asking if deadline_s is None else asyncio.wait_for(asking, deadline_s - now_s))
         except asyncio.TimeoutError:
             text = f"the home of {agent!r} did not respond before the deadline: the request may have taken effect"
             raise CallTimeoutError(text) from None
 
-    async def _ask(self, agent: AgentKey, operation: Operation, request: object, response: type[T]) -> T:
+    async def _ask(self, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
         losses = 0
         while True:
             home = await self._home_of(agent)
             try:
-                return await self.channel.ask(home, operation, request, response)
+                return await self.operations.ask(home, operation, request)
             except UNREACHABLE:
                 losses += 1
                 if losses == MAX_LOST_HOMES:
@@ -123,13 +131,13 @@ class JobClient:
             await asyncio.sleep(POLL_S)
 
     async def _home_of(self, agent: AgentKey) -> NodeId:
-        home = self.channel.known_home(agent)
+        home = self.homes.known_home(agent)
         if home is None and self._has_store:
             return self._node.node_id
         try:
-            home = home or await self.channel.home_of(agent)
+            home = home or await self.homes.home_of(agent)
         except AgentNotFound as error:
             raise AgentNotFound(f"{error} With the setting `state`, a caller needs no host for jobs.") from None
-        if self.channel.lacks_jobs(home):
-            raise self.channel.unsupported(home, agent)
+        if self.homes.lacks_jobs(home):
+            raise self.homes.unsupported(home, agent)
         return home

@@ -13,58 +13,21 @@ from autogen_core import AgentId
 
 from zmqagents._text import check_text
 from zmqagents.errors import CallTimeoutError, JobCancelledError, JobFailedError
-from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import current_deadline_s, running_handler
-from zmqagents.runtime.durable.homes import UNREACHABLE
 from zmqagents.runtime.durable.jobs.client import JobClient
-from zmqagents.runtime.durable.jobs.server import POLL_S, JobReport, JobRequest
-from zmqagents.runtime.durable.message import RetryPolicy, State
-from zmqagents.runtime.durable.parts import NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
+from zmqagents.runtime.durable.jobs.server import CANCEL_JOB, JOB_STATUS, POLL_S, RETRY_JOB, JobReport, JobRequest
+from zmqagents.runtime.durable.message import State
+from zmqagents.runtime.durable.parts import JOB_PARTS, NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
 from zmqagents.runtime.durable.scheduler.attempt import current_attempt
 from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.limits.turns import job_marker
-from zmqagents.runtime.serialization.remote_errors import qualified_names
+from zmqagents.runtime.operations import UNREACHABLE, OperationSpec
 
 T = TypeVar("T")
 
-MAX_ATTEMPTS = 1_000_000
 FIRST_POLL_S = 0.005  # of a reader of parts, until the job runs
 LOOKUP_S = 2.0  # to fetch the outcome of a finished job, however short the timeout is
-
-
-@dataclass(frozen=True, slots=True)
-class Retry:
-    """When a job is retried after its handler has raised. Raises TypeError or ValueError for an invalid argument."""
-
-    attempts: int = 3
-    """How often the handler may raise before the job fails."""
-    on: type[BaseException] | tuple[type[BaseException], ...] = Exception
-    """The exceptions to retry, including their subclasses."""
-    backoff_s: float = 1.0
-    """The initial backoff. It doubles with each retry, with up to 25% jitter."""
-    max_backoff_s: float = 300.0
-    """The backoff stops doubling at this value."""
-
-    def __post_init__(self) -> None:
-        policy_of(self)
-
-
-def policy_of(retry: Retry | None) -> RetryPolicy:
-    """The stored form of the argument ``retry``."""
-    if retry is None:
-        return RetryPolicy()
-    validation.check("retry", retry, Retry, "Retry(attempts=3), or leave it out")
-    validation.check("attempts", retry.attempts, int, "a whole number, such as 3")
-    if not 1 <= retry.attempts <= MAX_ATTEMPTS:
-        raise ValueError(f"attempts={retry.attempts}: write a number from 1 to {MAX_ATTEMPTS:,}")
-    classes: tuple[Any, ...] = retry.on if isinstance(retry.on, (tuple, list)) else (retry.on,)
-    if not all(isinstance(cls, type) and issubclass(cls, BaseException) for cls in classes):
-        raise validation.wrong("on", retry.on, "an exception class, or a tuple of them")
-    backoff_ms = validation.as_milliseconds("backoff_s", retry.backoff_s)
-    max_backoff_ms = max(validation.as_milliseconds("max_backoff_s", retry.max_backoff_s), backoff_ms)
-    names = tuple(name for cls in classes for name in qualified_names(cls))
-    return RetryPolicy(retry.attempts, names, backoff_ms, max_backoff_ms)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,18 +79,18 @@ class Job:
 
     async def status(self) -> JobStatus:
         """The job's state, attempts and last error."""
-        job = (await self._ask(Operation.JOB_STATUS, JobReport)).job
+        job = (await self._ask(JOB_STATUS)).job
         due = datetime.fromtimestamp(job.due_ms / 1_000, timezone.utc) if job.state == "queued" else None
         submitted = datetime.fromtimestamp(job.created_us / 1_000_000, timezone.utc)
         return JobStatus(job.state, job.attempts, job.error, submitted, due)
 
     async def cancel(self) -> bool:
         """Cancel the job, and its handler if that runs. Returns False if the job has succeeded or failed already."""
-        return await self._ask(Operation.CANCEL_JOB, bool)
+        return await self._ask(CANCEL_JOB)
 
     async def retry(self) -> bool:
         """Queue a failed or cancelled job again, with all of its retries. Returns False for any other job."""
-        return await self._ask(Operation.RETRY_JOB, bool)
+        return await self._ask(RETRY_JOB)
 
     async def result(self, timeout_s: float | None = None) -> Any:
         """Wait for the job, across restarts of its hosts and of the store, and return what its handler returned.
@@ -186,7 +149,7 @@ class Job:
             batch = PartsBatch(0, [], ended=not runner)
             with suppress(*UNREACHABLE):
                 while not batch.parts and not batch.ended:
-                    batch = await client.channel.ask(runner, Operation.JOB_PARTS, wanted, PartsBatch)
+                    batch = await client.operations.ask(runner, JOB_PARTS, wanted)
             if batch.parts or (job is not None and job.state == "succeeded"):
                 return runner, batch
             if job is not None and not job.is_pending:
@@ -194,7 +157,7 @@ class Job:
             await asyncio.sleep(pause_s)
             pause_s = min(max(2 * pause_s, FIRST_POLL_S), POLL_S)
             job = (await client.follow(request)).job
-            runner = (client.channel.known_home(self._key) or b"") if job.state == "queued" else job.runner
+            runner = (client.homes.known_home(self._key) or b"") if job.state == "queued" else job.runner
 
     async def _finished(self, client: JobClient) -> JobReport:
         request = JobRequest(self._key, self.id, wait=True, nested=running_handler() is not None)
@@ -208,11 +171,11 @@ class Job:
             return await wait(client, *arguments)
         if (parent := current_attempt.get()) is not None:
             parent.leave_quarantine()
-        async with client.channel.client.turns.awaiting_job(job_marker(self._key, self.id)):
+        async with client.turns.awaiting_job(job_marker(self._key, self.id)):
             return await wait(client, *arguments)
 
-    async def _ask(self, operation: Operation, response: type[T]) -> T:
-        return await (await self._connect()).ask(operation, JobRequest(self._key, self.id), response)
+    async def _ask(self, operation: OperationSpec[JobRequest, T]) -> T:
+        return await (await self._connect()).ask(operation, JobRequest(self._key, self.id))
 
 
 async def _until(deadline_s: float | None, waiting: Awaitable[T]) -> T:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from types import NoneType
 
 from msgspec import Struct
 
@@ -11,7 +12,7 @@ from zmqagents.errors import JobConflictError, JobNotFoundError, StateError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.durable.codec import Codec
-from zmqagents.runtime.durable.homes import LONG_POLL_S, UNREACHABLE, Channel
+from zmqagents.runtime.durable.homes import Homes
 from zmqagents.runtime.durable.message import (
     Body,
     DurableMessage,
@@ -23,8 +24,11 @@ from zmqagents.runtime.durable.message import (
     key_of,
     prefix_of,
 )
-from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.storage import MessageStore, now_ms, now_us
+from zmqagents.runtime.durable.parts import LONG_POLL_S
+from zmqagents.runtime.durable.scheduler.executor import INTERRUPT_JOB
+from zmqagents.runtime.durable.scheduler.scheduler import MESSAGE_STORED, Scheduler
+from zmqagents.runtime.durable.storage import MessageStore
+from zmqagents.runtime.operations import UNREACHABLE, Operations, OperationSpec
 
 POLL_S = 0.25  # for a job that another process schedules
 
@@ -64,26 +68,35 @@ class JobReport(Struct, omit_defaults=True):
     exception: tuple[str, str, bytes] | None = None
 
 
+SUBMIT_JOB = OperationSpec[Submission, None](Operation.SUBMIT_JOB, Submission, NoneType, background=True)
+JOB_STATUS = OperationSpec[JobRequest, JobReport](Operation.JOB_STATUS, JobRequest, JobReport, background=True)
+CANCEL_JOB = OperationSpec[JobRequest, bool](Operation.CANCEL_JOB, JobRequest, bool, background=True)
+RETRY_JOB = OperationSpec[JobRequest, bool](Operation.RETRY_JOB, JobRequest, bool, background=True)
+
+
 class JobServer:
     """Serves the operations on jobs. ``records`` is None without a store that has them."""
 
-    def __init__(self, channel: Channel, scheduler: Scheduler, codec: Codec, records: MessageStore | None) -> None:
-        self._channel = channel
+    def __init__(
+        self, homes: Homes, operations: Operations, scheduler: Scheduler, codec: Codec, records: MessageStore | None
+    ) -> None:
+        self._homes = homes
+        self._operations = operations
         self._scheduler = scheduler
         self._codec = codec
         self._optional_records = records
         self._submitted_us = 0
-        channel.serve(Operation.SUBMIT_JOB, Submission, self._submit)
-        channel.serve(Operation.JOB_STATUS, JobRequest, self._status)
-        channel.serve(Operation.CANCEL_JOB, JobRequest, self._cancel)
-        channel.serve(Operation.RETRY_JOB, JobRequest, self._retry)
-        channel.serve(Operation.MESSAGE_STORED, str, self._stored_elsewhere)
+        operations.serve(SUBMIT_JOB, self._submit)
+        operations.serve(JOB_STATUS, self._status)
+        operations.serve(CANCEL_JOB, self._cancel)
+        operations.serve(RETRY_JOB, self._retry)
+        operations.serve(MESSAGE_STORED, self._stored_elsewhere)
 
     @property
     def _records(self) -> MessageStore:
         if self._optional_records is None:
             raise StateError(
-                f"{self._channel.node.record.instance_id} has no store for jobs: set `state` (ZMQAGENTS_STATE) to an"
+                f"{self._homes.node.record.instance_id} has no store for jobs: set `state` (ZMQAGENTS_STATE) to an"
                 " SQLite, Redis or PostgreSQL URL in all processes that host the agent's type. A custom store needs the"
                 " methods of zmqagents.state.RecordStore"
             )
@@ -93,7 +106,7 @@ class JobServer:
         records, payload = self._records, given.body.message
         if self._scheduler.is_home(given.agent):
             self._codec.decode(payload)  # the submitter gets the error, instead of an operator a dead letter
-        clock_us = now_us()
+        clock_us = self._records.clock.now_us()
         self._submitted_us = max(clock_us, self._submitted_us + 1)  # keeps the order where the clock is coarse
         job = DurableMessage(
             Kind.JOB,
@@ -148,7 +161,7 @@ class JobServer:
     async def _cancel(self, request: JobRequest) -> bool:
         while (job := await self._get(request)).is_pending:
             await self._interrupt(job)
-            applied, latest = await self._records.swap(job, job.cancelled(now_ms()))
+            applied, latest = await self._records.swap(job, job.cancelled(self._records.clock.now_ms()))
             if applied and latest is not None:
                 await self._scheduler.announce(self._records, latest)
         return job.state == "cancelled"
@@ -156,13 +169,13 @@ class JobServer:
     async def _interrupt(self, job: DurableMessage) -> None:
         if job.state == "running":
             with suppress(*UNREACHABLE):
-                await self._channel.ask(job.runner, Operation.INTERRUPT_JOB, job.key, type(None))
+                await self._operations.ask(job.runner, INTERRUPT_JOB, job.key)
 
     async def _retry(self, request: JobRequest) -> bool:
         job = await self._get(request)
         if job.state not in ("failed", "cancelled"):
             return False
-        applied, latest = await self._records.swap(job, job.requeued(now_ms()))
+        applied, latest = await self._records.swap(job, job.requeued(self._records.clock.now_ms()))
         if latest is not None:
             await self._scheduler.announce(self._records, latest)
         return applied

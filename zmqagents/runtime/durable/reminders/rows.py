@@ -23,7 +23,7 @@ from zmqagents.runtime.durable.message import (
     decode_body,
     split_key,
 )
-from zmqagents.runtime.durable.storage import PAGE, MessageStore, Page, Position, Swap, record_of, versioned
+from zmqagents.runtime.durable.storage import PAGE, MessageStore, Page, Position, Swap, clock_of, record_of, versioned
 from zmqagents.state import Change, Row, Store
 from zmqagents.state.records import Transaction, Write
 
@@ -95,6 +95,7 @@ class ReminderRows:
 
     def __init__(self, store: Store) -> None:
         self._store = store
+        self.clock = clock_of(store)
         self._headers: dict[str, DurableMessage] = {}
         self._positions: dict[str, list[Position]] = {}
         """Sorted, by agent type."""
@@ -103,7 +104,7 @@ class ReminderRows:
         """See ``Storage``."""
         name = _row_key(key)
         rows = await self._store.rows(name, "", 1)
-        return self.index(key, _read(rows[0]) if rows and rows[0].key == name else None)
+        return self.observe(key, _read(rows[0]) if rows and rows[0].key == name else None)
 
     async def put(self, message: DurableMessage) -> DurableMessage:
         """Store a reminder in place of any other with its name."""
@@ -113,7 +114,7 @@ class ReminderRows:
         """Delete reminders."""
         await self._store.forget([_row_key(key) for key in keys])
         for key in keys:
-            self.index(key, None)
+            self.observe(key, None)
 
     async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
         """See ``Storage``."""
@@ -127,9 +128,9 @@ class ReminderRows:
             if expected is not None and (found is None or found.version != expected):
                 if row.value is None:  # the claim has created it
                     await self._store.commit([Change(row.key, row.version, b"")])
-                return Swap(False, self.index(key, found))
+                return Swap(False, self.observe(key, found))
             if all(await self._store.commit([Change(row.key, row.version, value)])):
-                return Swap(True, self.index(key, _read(row._replace(value=value))))
+                return Swap(True, self.observe(key, _read(row._replace(value=value))))
 
     async def pending(self, agent_type: str, after: Position) -> Page:
         """See ``Storage``. It returns what has been indexed."""
@@ -138,8 +139,8 @@ class ReminderRows:
         page = positions[first : first + PAGE]
         return Page([self._headers[key] for _, key in page], page[-1] if len(page) == PAGE else None)
 
-    def index(self, key: str, message: DurableMessage | None) -> DurableMessage | None:
-        """Note what the store holds under a key, and return it."""
+    def observe(self, key: str, message: DurableMessage | None) -> DurableMessage | None:
+        """Index what the store holds under a key, and return it."""
         if (old := self._headers.pop(key, None)) is not None:
             positions = self._positions[agent_type_of(old.agent)]
             del positions[bisect_left(positions, (old.due_ms, key))]
@@ -165,7 +166,7 @@ class ReminderRows:
                 moves[key] = Transaction(writes, [Change(row.key, row.version, b"")])
         applied = dict(zip(moves, await records.store.transact(list(moves.values())), strict=True))
         for key in filter(applied.get, keys):
-            self.index(key, None)
+            self.observe(key, None)
         return [key for key in keys if not applied.get(key)]
 
 

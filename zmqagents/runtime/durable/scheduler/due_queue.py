@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.durable.message import DurableMessage
-from zmqagents.runtime.durable.storage import START, Page, Position, Storage, now_ms
+from zmqagents.runtime.durable.storage import START, Page, Position, Storage
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")
@@ -49,6 +49,7 @@ class DueQueue:
     ) -> None:
         self._agent_type = agent_type
         self._storage = storage
+        self._clock = storage.clock
         self._tasks = tasks
         self._is_ours = is_ours
         self._deliver = deliver
@@ -71,7 +72,7 @@ class DueQueue:
 
     def rescan(self) -> None:
         """Read the queue from its beginning."""
-        self.rescanned_ms = now_ms()
+        self.rescanned_ms = self._clock.now_ms()
         self._rewind = START
         self._scan_soon()
 
@@ -80,7 +81,7 @@ class DueQueue:
         if key in self._in_flight:
             self._in_flight[key] = True
         elif message is not None and message.is_pending and self._is_ours(message):
-            if message.due_ms <= now_ms() and not self._scanning and self._has_capacity():
+            if message.due_ms <= self._clock.now_ms() and not self._scanning and self._has_capacity():
                 self._admit(key, message)
             else:
                 position = message.due_ms, ""
@@ -89,7 +90,7 @@ class DueQueue:
 
     def expedite(self, message: DurableMessage) -> None:
         """Start a due message beyond the limits: a handler waits for it, and may be what fills them."""
-        if message.key not in self._in_flight and message.is_pending and message.due_ms <= now_ms():
+        if message.key not in self._in_flight and message.is_pending and message.due_ms <= self._clock.now_ms():
             self._start(message.agent, message.key, 0, message)
 
     def is_delivering(self, key: str) -> bool:
@@ -104,7 +105,7 @@ class DueQueue:
             self._timer.cancel()
 
     def _scan_at(self, due_ms: int) -> None:
-        wait_s = min((due_ms - now_ms()) / 1_000, MAX_SLEEP_S)
+        wait_s = min((due_ms - self._clock.now_ms()) / 1_000, MAX_SLEEP_S)
         if wait_s <= 0:
             self._scan_soon()
         elif not self._closed and (self._timer is None or due_ms < self._timer_ms):
@@ -125,7 +126,9 @@ class DueQueue:
     async def _scan(self) -> None:
         try:
             has_more = True
-            while not self._closed and (has_more or (self._rewind is not None and self._rewind[0] <= now_ms())):
+            while not self._closed and (
+                has_more or (self._rewind is not None and self._rewind[0] <= self._clock.now_ms())
+            ):
                 self._cursor, self._rewind = min(self._cursor, self._rewind or self._cursor), None
                 try:
                     has_more = await self._start_due(await self._storage.pending(self._agent_type, self._cursor))
@@ -138,7 +141,7 @@ class DueQueue:
 
     async def _start_due(self, page: Page) -> bool:
         """Start what is due on a page, and move the cursor. Returns whether the next page may have more."""
-        until_ms = now_ms()
+        until_ms = self._clock.now_ms()
         burst: list[asyncio.Task[None]] = []
         for message in sorted(page.messages, key=lambda one: (one.due_ms, one.created_us)):
             key = message.key
@@ -165,7 +168,7 @@ class DueQueue:
         if page.end[0] <= until_ms:
             self._cursor = page.end
         self._scan_at(page.end[0])
-        return page.end[0] <= now_ms()
+        return page.end[0] <= self._clock.now_ms()
 
     async def _pause(self, burst: list[asyncio.Task[None]]) -> None:
         """Slow handlers don't delay the next burst for long. A slow store does, since calls share it."""

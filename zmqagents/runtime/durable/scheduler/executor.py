@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable
+from types import NoneType
 
 from msgspec import Struct
 
 from zmqagents.errors import StateError
 from zmqagents.protocol.wire.frames import Operation
+from zmqagents.runtime.calls.client import RpcClient
+from zmqagents.runtime.durable.homes import Homes
 from zmqagents.runtime.durable.message import DurableMessage
-from zmqagents.runtime.durable.parts import PartsRequest
-from zmqagents.runtime.durable.scheduler.attempt import Attempt, Host, Interruption, Relay
+from zmqagents.runtime.durable.parts import JOB_PARTS
+from zmqagents.runtime.durable.scheduler.attempt import Attempt, AttemptServices, Dispatch, Interruption
 from zmqagents.runtime.durable.storage import Storage
+from zmqagents.runtime.operations import Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 
 RELEASE_S = 2.0  # at a stop, for interrupted handlers to end and for their messages to be queued again
@@ -34,20 +38,35 @@ class RunResponse(Struct):
     latest: DurableMessage | None
 
 
+RUN_MESSAGE = OperationSpec[RunRequest, RunResponse](
+    Operation.RUN_MESSAGE, RunRequest, RunResponse, background=True, detached=True
+)
+INTERRUPT_JOB = OperationSpec[str, None](Operation.INTERRUPT_JOB, str, NoneType, background=True)
+
+
 class Executor:
     """Runs at most one attempt at a message at a time."""
 
-    def __init__(self, host: Host, storages: Mapping[str, Storage], tasks: Tasks) -> None:
-        self._host = host
-        self._channel = host.channel
-        self._storages = storages
+    def __init__(
+        self,
+        services: AttemptServices,
+        homes: Homes,
+        client: RpcClient,
+        operations: Operations,
+        storages: Iterable[Storage],
+        tasks: Tasks,
+    ) -> None:
+        self._services = services
+        self._homes = homes
+        self._client = client
+        self._storages = {storage.name: storage for storage in storages}
         self._tasks = tasks
         self._attempts: dict[str, tuple[Attempt, asyncio.Task[DurableMessage | None]]] = {}
         self._reading = 0
         self._closed = False
-        host.channel.serve(Operation.RUN_MESSAGE, RunRequest, self._serve_run)
-        host.channel.serve(Operation.INTERRUPT_JOB, str, self._cancel)
-        host.channel.serve(Operation.JOB_PARTS, PartsRequest, host.parts.read)
+        operations.serve(RUN_MESSAGE, self._serve_run)
+        operations.serve(INTERRUPT_JOB, self._cancel)
+        operations.serve(JOB_PARTS, services.parts.read)
 
     def __len__(self) -> int:
         return len(self._attempts)
@@ -56,25 +75,27 @@ class Executor:
         """How many attempts are reading or writing their record."""
         return sum(not attempt.interruptible for attempt, _ in self._attempts.values())
 
-    async def run(self, storage: Storage, message: DurableMessage, relay: Relay | None = None) -> DurableMessage | None:
+    async def run(
+        self, storage: Storage, message: DurableMessage, dispatch: Dispatch | None = None
+    ) -> DurableMessage | None:
         """Make an attempt, or wait for the one under way. Returns what the store holds then; raises StoreError."""
         key = message.key
         if key not in self._attempts:
             if self._closed:
                 return message
-            attempt = Attempt(self._host, storage, message, relay)
+            attempt = Attempt(self._services, storage, message, dispatch)
             self._attempts[key] = attempt, self._tasks.spawn(self._run(attempt, storage, message), self._tasks.context)
         return await asyncio.shield(self._attempts[key][1])
 
     async def _run(self, attempt: Attempt, storage: Storage, asked: DurableMessage) -> DurableMessage | None:
-        node = self._channel.node
+        node = self._homes.node
         holds_agent = node.agents.enter_active(asked.agent)  # it must not move, also if the request is abandoned
         try:
             # A message that has its body doesn't overtake those that are being read.
             message = await self._read(storage, attempt.key) if asked.body is None or self._reading else asked
             if message is None or message.version != asked.version:
                 return message
-            if message.state != "running" or not self._channel.is_member(message.runner):
+            if message.state != "running" or not self._homes.is_member(message.runner):
                 return await attempt.run(message)
             if message.runner == node.node_id:  # the store applied its start, but the response was lost
                 return (await storage.swap(message, message.released())).latest
@@ -82,7 +103,7 @@ class Executor:
         finally:
             del self._attempts[attempt.key]
             if holds_agent:
-                self._channel.client.left(asked.agent)
+                self._client.left(asked.agent)
 
     async def _read(self, storage: Storage, key: str) -> DurableMessage | None:
         self._reading += 1
@@ -92,9 +113,9 @@ class Executor:
             self._reading -= 1
 
     async def _serve_run(self, request: RunRequest) -> RunResponse:
-        if request.store != self._host.registry.catalog.store_identity:
+        if request.store != self._services.states.store_identity:
             raise StateError(
-                f"{self._channel.node.record.instance_id} doesn't use the store that holds it: give all processes that"
+                f"{self._homes.node.record.instance_id} doesn't use the store that holds it: give all processes that"
                 " host the agent's type the same setting `state`"
             )
         latest = await self.run(self._storages[request.storage], request.message)

@@ -9,53 +9,75 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator
+import math
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-
-import msgspec
+from types import NoneType
+from typing import Protocol
 
 from zmqagents.errors import ZmqAgentsError
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
-from zmqagents.runtime.durable.events.relay import EventRelay
-from zmqagents.runtime.durable.homes import UNREACHABLE, Channel
+from zmqagents.runtime.calls.client import RpcClient
+from zmqagents.runtime.durable.homes import Homes
 from zmqagents.runtime.durable.message import DurableMessage, Kind
-from zmqagents.runtime.durable.scheduler.attempt import Relay
+from zmqagents.runtime.durable.scheduler.attempt import Dispatch
 from zmqagents.runtime.durable.scheduler.dispatch_order import DispatchOrder
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
-from zmqagents.runtime.durable.scheduler.executor import Executor, RunRequest, RunResponse
-from zmqagents.runtime.durable.storage import MessageStore, Storage, now_ms
+from zmqagents.runtime.durable.scheduler.executor import RUN_MESSAGE, Executor, RunRequest
+from zmqagents.runtime.durable.storage import MessageStore, Storage
+from zmqagents.runtime.operations import UNREACHABLE, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.05, 2.0  # while a message makes no progress
 NOTICE_S = 1.0  # the longest that a submitter waits for a busy home to be notified
-WARN_EVERY_MS = 60_000
+WARN_EVERY_S = 60.0
+
+MESSAGE_STORED = OperationSpec[str, None](f.Operation.MESSAGE_STORED, str, NoneType, background=True)
+
+
+class Relay(Protocol):
+    """Delivers stored events; see ``EventRelay``."""
+
+    def is_ours(self, message: DurableMessage) -> bool:
+        """Whether this process is to deliver it."""
+
+    async def deliver(self, message: DurableMessage) -> DurableMessage | None:
+        """Returns what the store holds afterwards."""
 
 
 class Scheduler:
-    """The queues of one process."""
+    """The queues of one process. ``send_as_call`` delivers a reminder to a host that can't make attempts."""
 
     def __init__(
-        self, channel: Channel, executor: Executor, tasks: Tasks, store_identity: str, relay: EventRelay | None
+        self,
+        homes: Homes,
+        client: RpcClient,
+        operations: Operations,
+        executor: Executor,
+        tasks: Tasks,
+        *,
+        store_identity: str,
+        relay: Relay | None,
+        send_as_call: Dispatch,
     ) -> None:
-        self._channel = channel
-        self._node = channel.node
+        self._homes = homes
+        self._node = homes.node
+        self._client = client
+        self._operations = operations
         self._executor = executor
         self._relay = relay
+        self._send_as_call = send_as_call
         self._tasks = tasks
         self._store_identity = store_identity
         self._queues: dict[tuple[str, str], DueQueue] = {}
         self._watchers: dict[str, set[asyncio.Future[DurableMessage | None]]] = {}
         self._order = DispatchOrder(self._node.node_id, self._node.directory.is_keyless)
-        self._warned_ms = 0
+        self._warned_s = -math.inf
         self.closed = False
-        self.fallbacks: dict[Kind, Relay] = {}
-        """How a kind reaches an agent whose process can't make attempts. Other kinds wait until the agent moves."""
-        self.on_delivered: dict[str, Callable[[str, DurableMessage | None], object]] = {}
-        """By the name of a storage: is told what an attempt has left under a key, perhaps in another process."""
 
     def is_home(self, agent: AgentKey) -> bool:
         """Whether this process schedules the agent's messages."""
@@ -91,11 +113,11 @@ class Scheduler:
         """As ``written``, for a request that may have reached a former home. The present one is notified."""
         self.written(storage, message)
         home = self._node.directory.home(message.agent)
-        if home is None or home == self._node.node_id or self._channel.lacks_jobs(home):
+        if home is None or home == self._node.node_id or self._homes.lacks_jobs(home):
             return
         if storage.name == MessageStore.name:
             with suppress(asyncio.TimeoutError, ZmqAgentsError, *UNREACHABLE):  # its next sweep finds the message
-                notice = self._channel.ask(home, f.Operation.MESSAGE_STORED, message.key, type(None))
+                notice = self._operations.ask(home, MESSAGE_STORED, message.key)
                 await asyncio.wait_for(notice, NOTICE_S)
 
     def invalidate(self, storage: Storage, message: DurableMessage) -> None:
@@ -138,8 +160,9 @@ class Scheduler:
 
     def warn(self, error: Exception) -> None:
         """Log why messages are late, at most once a minute."""
-        if now_ms() - self._warned_ms >= WARN_EVERY_MS:
-            self._warned_ms = now_ms()
+        now_s = asyncio.get_running_loop().time()
+        if now_s - self._warned_s >= WARN_EVERY_S:
+            self._warned_s = now_s
             logger.warning("jobs and reminders are delayed: %s", error)
 
     async def _deliver(self, storage: Storage, key: str, message: DurableMessage | None) -> DurableMessage | None:
@@ -147,8 +170,7 @@ class Scheduler:
             message = await self._run_while_due(storage, key, message)
         finally:
             self._order.remove(key)
-        if storage.name in self.on_delivered:
-            self.on_delivered[storage.name](key, message)
+        storage.observe(key, message)
         self._notify(key, message)
         return message
 
@@ -157,9 +179,9 @@ class Scheduler:
         while not self.closed:
             try:
                 before = message = message or await storage.get(key)
-                if message is not None and self._is_due(message):
+                if message is not None and self._is_due(storage, message):
                     message = await self._attempt(storage, message)
-                if before is None or message is None or not self._is_due(message):
+                if before is None or message is None or not self._is_due(storage, message):
                     break
                 if message.version != before.version and message.lost_commits == before.lost_commits:
                     continue
@@ -173,8 +195,8 @@ class Scheduler:
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
         return message
 
-    def _is_due(self, message: DurableMessage) -> bool:
-        return message.is_pending and message.due_ms <= now_ms() and self._is_ours(message)
+    def _is_due(self, storage: Storage, message: DurableMessage) -> bool:
+        return message.is_pending and message.due_ms <= storage.clock.now_ms() and self._is_ours(message)
 
     async def _attempt(self, storage: Storage, message: DurableMessage) -> DurableMessage | None:
         """Have the agent's process make an attempt, or wait for the one that is under way."""
@@ -186,19 +208,19 @@ class Scheduler:
         except UNREACHABLE:
             self._order.hold(message)
             raise
-        if latest is not None and self._is_due(latest):
+        if latest is not None and self._is_due(storage, latest):
             self._order.hold(latest)
         return latest
 
     async def _dispatch(self, storage: Storage, message: DurableMessage) -> DurableMessage | None:
         """A message that would overtake another is returned unchanged: waiting here could block its agent's move."""
-        channel, client, agent = self._channel, self._channel.client, message.agent
+        homes, client, agent = self._homes, self._client, message.agent
         request = RunRequest(self._store_identity, storage.name, message.header())
-        if message.state == "running" and channel.is_member(message.runner):
+        if message.state == "running" and homes.is_member(message.runner):
             self._order.hold(message)
             if not self._may_go(message, message.runner):
                 return message
-            return (await channel.ask(message.runner, f.Operation.RUN_MESSAGE, request, RunResponse)).latest
+            return (await self._operations.ask(message.runner, RUN_MESSAGE, request)).latest
         route = None if self._node.agents.enter_active(agent) else client.route_to(agent, None)
         while route is not None:
             self._order.hold(message)
@@ -206,13 +228,13 @@ class Scheduler:
                 break
             if not self._may_go(message, host.node_id):
                 return message
-            if channel.lacks_jobs(host.node_id):
-                if message.kind not in self.fallbacks:
-                    raise channel.unsupported(host.node_id, agent)
-                return await self._executor.run(storage, message, self.fallbacks[message.kind])
-            outcome = await channel.exchange(host.node_id, f.Operation.RUN_MESSAGE, agent, request)
+            if homes.lacks_jobs(host.node_id):
+                if message.kind is not Kind.REMINDER:
+                    raise homes.unsupported(host.node_id, agent)
+                return await self._executor.run(storage, message, self._send_as_call)
+            outcome = await self._operations.send(host, RUN_MESSAGE, request, agent=agent)
             if isinstance(outcome, f.Reply):
-                return msgspec.json.decode(bytes(outcome.payload), type=RunResponse).latest
+                return RUN_MESSAGE.decode(outcome).latest
             if not route.should_retry(host.node_id, outcome):
                 raise client.failure(outcome, agent, host)
         try:

@@ -1,0 +1,78 @@
+"""The dispatcher's input and output: an accepted message, and how its handling ended."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from enum import Enum, auto
+from typing import Any
+
+from autogen_core import MessageContext
+from msgspec import Struct
+
+from zmqagents.protocol.wire import frames as f
+from zmqagents.runtime.activations.state_manager import Activation
+
+
+class Delivery(Struct, eq=False):
+    """A call, event, job or reminder on its way to one agent of this process."""
+
+    context: MessageContext
+    message: Any = None
+    payload: tuple[str, str, f.MessagePayload] | None = None
+    """Type name, content type and bytes, unless it never left this process. Decoded if ``message`` is None."""
+    carrier: f.Context = None
+    """The trace context."""
+    cause: f.Cause | None = None
+    stamp: f.Stamp | None = None
+    deadline_s: float | None = None
+    is_incoming: bool = False
+    """Whether the intervention handlers of this process have yet to see it."""
+    redelivered: bool = False
+    """Whether another process may have handled it."""
+    deduplication_id: str | None = None
+    """Identifies the duplicates of a call, in place of its message id."""
+    refusable: bool = True
+    """Whether ``max_queued`` applies."""
+    movable: bool = True
+    """Whether it can be redirected to the agent's next host while it is queued."""
+    resumed: bool = False
+    """Whether it was interrupted before, and so goes to the head of the queue."""
+    defers_commit: bool = False
+    """Whether the caller commits ``activation``, together with its own record of the outcome."""
+    cancelled: bool = False
+    """Set by the caller to prevent the handler from starting."""
+    started: bool = False
+    """Set by the dispatcher just before the handler is called."""
+    activation: Activation | None = None
+    """Set by the dispatcher if the commit is deferred and the agent is persisted."""
+
+    def gate(self) -> Awaitable[None] | None:
+        """What to await last, once the message has its turn. An exception refuses the message."""
+        return None
+
+
+class Status(Enum):
+    """How the handling of a message ended. The handler has run only where that is stated."""
+
+    HANDLED = auto()
+    """The handler returned, now or for an earlier duplicate."""
+    RAISED = auto()
+    """The handler raised, or an intervention handler rejected its response."""
+    UNREADABLE = auto()
+    """This process can't decode the message."""
+    REFUSED = auto()
+    """It was not admitted: an intervention handler, a full queue, a deadlock, or its deadline."""
+    NOT_ACTIVATED = auto()
+    """The agent's factory or ``load_state`` raised, or its stored state is unreadable."""
+    STORE_FAILED = auto()
+    """The state could not be loaded or committed. The StateError says whether the handler ran."""
+    INTERRUPTED = auto()
+    """Its task was cancelled, before or during the handler, or it was redirected while this process drains."""
+
+
+class Outcome(Struct):
+    """The result of dispatching a message. ``error`` is None if, and only if, it was handled."""
+
+    status: Status
+    response: Any = None
+    error: BaseException | None = None
