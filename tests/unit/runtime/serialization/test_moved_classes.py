@@ -4,8 +4,10 @@ import sys
 from types import ModuleType
 
 import pytest
+from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from zmqagents import RemoteCallError, SerializationError
+from tests.twins.records import MemoryRecordStore, RecordData
+from zmqagents import RemoteCallError, Retry, SerializationError
 from zmqagents.protocol.wire.frames import ErrorCode
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry, ancestry_of
 from zmqagents.runtime.serialization.registry import PayloadRegistry
@@ -156,3 +158,21 @@ def test_retry_policy_covers_a_moved_exception(orders):
     for error in (orders.DeclinedError(), relayed):
         aliases = {"former_shop.DeclinedError", "former_shop.OtherError", "requests.ValueError"}
         assert ancestry_of(error, aliases) & aliases == {"former_shop.DeclinedError"}
+
+
+async def test_job_submitted_before_the_move_is_retried(wired, orders):
+    failures = [orders.DeclinedError()]
+
+    class Cashier(RoutedAgent):
+        def __init__(self):
+            super().__init__("Declines once")
+
+        @rpc
+        async def on_order(self, message: str, ctx: MessageContext) -> str:
+            if failures:
+                raise failures.pop()
+            return "paid"
+
+    host = await wired.host(Cashier, state=MemoryRecordStore(RecordData()))
+    retry = Retry(on=type("DeclinedError", (ValueError,), {"__module__": "former_shop"}), backoff_s=0.001)
+    assert await (await host.submit("tea", AgentId("cashier", "1"), retry=retry)).result() == "paid"
