@@ -1,7 +1,7 @@
 """The interface of discovery: how a node learns which peers may exist.
 
-A discovery advertises this node (:class:`Advertisement`) and reports others (:class:`DiscoveredPeer`). A report is only a
-hint: it is not authenticated, the peer may be gone, and may be reported twice. The node connects to it to find out.
+A discovery advertises this node (:class:`Advertisement`) and reports others (:class:`DiscoveredPeer`). A report is only
+a hint: it is not authenticated, the peer may be gone, and may be reported twice. The node connects to it to find out.
 Whether peers are alive is the failure detector's business, so nothing here reports a loss.
 
 ``tests/contract/test_discovery.py`` tests what every discovery promises; ``tests/twins/discovery.py`` works in memory.

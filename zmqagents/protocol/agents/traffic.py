@@ -82,7 +82,7 @@ class Traffic:
     ) -> bool:
         """Send a call whose id is ``pending.next_id()``. It ends with a CallEnded that has ``token``.
 
-        With ``in_parts``, each part of the response is a PartReceived; the node must have the feature STREAMS_RESPONSES.
+        With ``in_parts``, each part of the response is a PartReceived; the node needs the feature STREAMS_RESPONSES.
         Returns False, having done nothing, if the node is not a member.
         """
         peer = self._reachable(node_id, now_s)
