@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import re
 import traceback
+from difflib import SequenceMatcher
+from functools import lru_cache
 
 from zmqagents.errors import SerializationError
 
 MAX_MESSAGE_CHARS = 16_000  # of each exception in a traceback: Python takes 0.3 s to indent and join 10 MB
+MAX_LISTED_NAMES = 10
+MAX_COMPARED_CHARS, MAX_COMPARED_NAMES = 64, 200  # the exact comparison is quadratic, and runs in the event loop
 MAX_TEXT_CHARS = 1_024  # SPEC.md section 2, for agent ids; the same for message ids, topics and types
 
 # C0, DEL and C1; separators of lines and paragraphs, and what reverses the direction of writing; lone surrogates, which
@@ -56,6 +60,19 @@ def abridged(text: str, max_chars: int) -> str:
 def counted(number: int, noun: str) -> str:
     """Such as "1 process" or "2,000 agents"."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}{'es' if noun.endswith('s') else 's'}"
+
+
+@lru_cache(maxsize=16)  # many calls fail alike
+def closest_first(unknown: str, known: frozenset[str]) -> str:
+    """A few of the known names, sorted by their similarity to one that may be a typo."""
+    matcher = SequenceMatcher(b=unknown[:MAX_COMPARED_CHARS].lower())
+
+    def distance(name: str) -> tuple[float, str]:
+        matcher.set_seq1(name[:MAX_COMPARED_CHARS].lower())
+        return -(matcher.ratio() if len(known) <= MAX_COMPARED_NAMES else matcher.quick_ratio()), name
+
+    more = f" and {len(known) - MAX_LISTED_NAMES:,} more" if len(known) > MAX_LISTED_NAMES else ""
+    return printable(", ".join(sorted(known, key=distance)[:MAX_LISTED_NAMES])) + more
 
 
 def check_text(what: str, text: str) -> str:

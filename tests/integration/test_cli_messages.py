@@ -89,11 +89,11 @@ async def test_call_ignores_the_port_and_label_in_the_environment(cluster: Clust
 
 async def test_call_of_a_type_that_nobody_hosts_fails_and_names_what_is_hosted(cluster: Cluster) -> None:
     host = await cluster.host(Echo, Counter)
-    done = await run("call", "nobody/x", "{}", "--message-type", "Text", "--wait", "0.1", *at(host))
+    done = await run("call", "ecko/x", "{}", "--message-type", "Text", "--wait", "0.1", *at(host))
     assert done.status == 1
     assert done.stdout == ""
-    assert "hosts agent type 'nobody'" in done.stderr
-    assert "the cluster hosts counter, echo" in done.stderr
+    assert "hosts agent type 'ecko'" in done.stderr
+    assert "The cluster hosts echo, counter." in done.stderr
 
 
 async def test_call_in_an_empty_cluster_points_to_the_doctor() -> None:

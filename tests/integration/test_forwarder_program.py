@@ -149,7 +149,7 @@ async def test_program_reports_the_error_and_exits(lab: Lab) -> None:
         (["--bind", program.endpoint], 1, "the port is taken"),
         (["--bind", "tcp://127.0.0.1:0", "--health", program.health], 1, "can't listen there"),
         (["--bind", "tcp://0.0.0.0:0"], 2, "--insecure-lan"),
-        (["--key-file", "/nowhere"], 2, "--key-file '/nowhere' can't be read"),
+        (["--key-file", "/nowhere"], 2, "--key-file='/nowhere' can't be read"),
         (["--max-peers", "0"], 2, "--max-peers"),
     ):
         process = await asyncio.create_subprocess_exec(

@@ -33,7 +33,7 @@ NOBODY = "tcp://127.0.0.1:9"
 
 async def cause(runtime: ZmqAgentRuntime, seen: str) -> str:
     """What a call to a type that nobody hosts ends with, once its process has seen that."""
-    await eventually(lambda: seen in runtime._lifecycle.require_running().cluster.explain())
+    await eventually(lambda: seen in runtime._lifecycle.require_running().cluster.explain("echo"))
     with pytest.raises(UndeliverableException) as ended:
         await within(runtime.send_message(Text("hi"), agent("echo")))
     return str(ended.value)

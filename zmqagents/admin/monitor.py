@@ -11,6 +11,7 @@ from autogen_core.exceptions import UndeliverableException
 from msgspec import Struct, ValidationError, field
 
 from zmqagents.errors import CallTimeoutError, DeliveryError
+from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.peer_info import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.telemetry.histogram import merged, percentile_s
@@ -67,6 +68,7 @@ class TypeSummary(Struct):
     traffic: TrafficSummary
     agents: int = 0
     processes: int = 0
+    """Its hosts, with or without an active agent."""
     failure_ratio: float = 0.0
     """Of the messages that ended within ``WINDOW_S``."""
 
@@ -151,7 +153,7 @@ class ClusterMonitor:
         }
         return ClusterSummary(
             [self._process(peer, state) for peer, state in zip(peers, states, strict=True)],
-            self._types(),
+            self._types(peers),
             self._slowest(),
             self._queues(),
         )
@@ -194,8 +196,9 @@ class ClusterMonitor:
             now.lag.longest_s,
         )
 
-    def _types(self) -> list[TypeSummary]:
-        names = {row.to for samples in self._samples.values() for row in samples.now.handled}
+    def _types(self, peers: list[PeerInfo]) -> list[TypeSummary]:
+        hosts = Counter(name for peer in peers for name in hosted_types(peer))
+        names = {*hosts, *(row.to for samples in self._samples.values() for row in samples.now.handled)}
         names.update(name for samples in self._samples.values() for name in samples.now.agents)
         names.update(
             row.to for samples in self._samples.values() for row in samples.now.called if row.error in CALLER_ERRORS
@@ -206,7 +209,9 @@ class ClusterMonitor:
             counts = [samples.now.agents[name] for samples in self._samples.values() if name in samples.now.agents]
             traffic = _traffic(self._samples.values(), name)
             self._add_unhandled(traffic, name)
-            found.append(TypeSummary(name, traffic, sum(counts), len(counts), self._failure_ratio(name)))
+            found.append(
+                TypeSummary(name, traffic, sum(counts), max(hosts[name], len(counts)), self._failure_ratio(name))
+            )
         return sorted(found, key=lambda one: (-one.traffic.per_s, -one.traffic.handled, one.type))
 
     def _add_unhandled(self, traffic: TrafficSummary, name: str) -> None:
@@ -280,6 +285,11 @@ class ClusterMonitor:
         )
         pairs = zip_longest(failed, slow)  # a screen with few lines shows both
         return [call for pair in pairs for call in pair if call is not None][:MAX_CALLS]
+
+
+def hosted_types(peer: PeerInfo) -> set[str]:
+    """The agent types that a process hosts, named as in its statistics."""
+    return set(map(without_uuids, peer.agent_types))
 
 
 def _is_slow(run: Run) -> bool:

@@ -53,10 +53,9 @@ def _hint(peers: list[PeerInfo], agent_type: str, message_type: str) -> str:
     """A hint for a failed call."""
     if any(agent_type in peer.agent_types for peer in peers):
         return incompatible_hosts_hint(peers, {agent_type}, message_type)
-    hosted = sorted({name for peer in peers for name in peer.agent_types})
     if not peers:
         return "no other process is in the cluster; `zmqagents doctor` can diagnose why"
-    return f"the cluster hosts {', '.join(hosted) or 'no agents'}"
+    return "" if any(peer.agent_types for peer in peers) else "the cluster hosts no agents"  # or the error lists them
 
 
 def _print_response(agent: str, response: dict[str, Any], *, as_json: bool) -> None:

@@ -12,16 +12,20 @@ import typer
 
 from zmqagents._extras import importing_extra
 from zmqagents._secrets import masked
+from zmqagents.admin.inspection import ClusterInspector, InspectingRuntime
 from zmqagents.cli.output import print_note
 from zmqagents.cli.session import CommandError
+from zmqagents.cli.store import StoreTarget
 from zmqagents.cli.target import Target
 from zmqagents.discovery.interfaces import list_adapters
-from zmqagents.runtime.runtime import ZmqAgentRuntime
 
+MAX_PAYLOAD_CHARS = 20_000
 WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - the user chooses
 
 
-async def serve_dashboard(target: Target, *, host: str, port: int, allowed_hosts: Sequence[str]) -> None:
+async def serve_dashboard(
+    target: Target, store_url: str | None, *, host: str, port: int, allowed_hosts: Sequence[str], payloads: bool
+) -> None:
     """Serve the page until a signal arrives. Raises CommandError, or ImportError without the extra."""
     with importing_extra("dashboard"):
         from zmqagents.dashboard.feed import SampleFeed  # noqa: PLC0415
@@ -33,13 +37,15 @@ async def serve_dashboard(target: Target, *, host: str, port: int, allowed_hosts
     if host in WILDCARDS:
         hosts.add(socket.gethostname())
     with _listen(host, port) as listener:
-        async with ZmqAgentRuntime(**target.guest_settings()) as runtime:
+        async with InspectingRuntime(**target.guest_settings()) as runtime:
             cluster = runtime.config.cluster
             for one in shown:
                 typer.echo(f"http://{one}:{listener.getsockname()[1]}/?token={token}")
             which = "this address" if len(shown) == 1 else "one of these addresses"
             print_note(f"open {which} to see cluster {cluster!r}; Ctrl-C stops the dashboard")
-            await serve(SampleFeed(runtime, cluster), listener, hosts, token)
+            store = StoreTarget(store_url, target.cluster)
+            inspector = ClusterInspector(runtime, store.opened, payload_chars=MAX_PAYLOAD_CHARS if payloads else 0)
+            await serve(SampleFeed(runtime, cluster), inspector, listener, hosts, token)
 
 
 def _reachable_at(host: str) -> list[str]:

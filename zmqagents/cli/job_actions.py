@@ -2,30 +2,30 @@
 
 from __future__ import annotations
 
-import base64
 import heapq
 import json
 import textwrap
 from collections.abc import AsyncIterator, Callable
-from datetime import datetime, timezone
 from enum import Enum
-from typing import Any
 
 import msgspec
 import typer
 
-from zmqagents._text import counted, printable
+from zmqagents._text import abridged, counted, printable
 from zmqagents.admin import durable
 from zmqagents.admin.durable import MessageFilter
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.messages import read_id
-from zmqagents.cli.output import print_json, print_note, print_table, progress
+from zmqagents.cli.output import format_duration, format_time, print_json, print_note, print_table, progress
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
-from zmqagents.runtime.durable.message import DurableMessage, Kind, Payload, decode_body, key_of
+from zmqagents.runtime.durable.message import DurableMessage, Kind, key_of
 from zmqagents.runtime.durable.storage import MessageStore
-from zmqagents.runtime.serialization.tagged.document import simplified
+from zmqagents.runtime.inspection.reports import TimelineEntry
+from zmqagents.runtime.inspection.stored import details_of, iso_time, readable, summary_of
 from zmqagents.state.records import RecordStore
+
+MAX_DETAIL_CHARS = 60
 
 
 class Subject(Enum):
@@ -63,7 +63,8 @@ class Actions:
                     heapq.heappop(newest)
         found = [one for _, _, one in sorted(newest)]
         if self._as_json:
-            print_json({"store": name, "total": total, self._subject.name.lower(): [_summary(one) for one in found]})
+            summaries = [msgspec.to_builtins(summary_of(one)) for one in found]
+            print_json({"store": name, "total": total, self._subject.name.lower(): summaries})
             return
         if found:
             status = "KIND" if self._subject is Subject.DEAD_LETTERS else "STATE"
@@ -83,9 +84,9 @@ class Actions:
                 yield message
 
     def _row(self, one: DurableMessage) -> tuple[str, ...]:
-        submitted = _time(one.created_us // 1_000).astimezone().strftime("%Y-%m-%d %H:%M:%S")
+        submitted = format_time(iso_time(one.created_us // 1_000))
         status = one.kind.value if self._subject is Subject.DEAD_LETTERS else one.state
-        error = textwrap.shorten(one.error or "-", 60, placeholder=" ...")
+        error = textwrap.shorten(one.error or "-", MAX_DETAIL_CHARS, placeholder=" ...")
         return submitted, one.agent, one.id, one.type_name, status, str(one.attempts), error
 
     async def change_all(self, selection: MessageFilter, *, retry: bool) -> None:
@@ -112,17 +113,21 @@ class Actions:
             print_note(f"skipped {len(found) - count:,} that had changed meanwhile")
 
     async def show(self, agent: str, message_id: str) -> None:
-        """Print one message with its payloads."""
+        """Print one message with its payloads, and a job's timeline."""
         async with self._target.opened() as (store, name):
             message = await self._find(MessageStore(store), name, agent, message_id)
-        document = _summary(message) | _contents(message.body or b"")
+            details = details_of(message, readable)
+        document = msgspec.to_builtins(details)
         if self._as_json:
             print_json(document)
             return
         for field, value in document.items():
-            if value is not None:
+            if value is not None and field != "timeline" and (field, value) != ("dead", False):
                 text = value if isinstance(value, str) else json.dumps(value, indent=2, ensure_ascii=False)
                 typer.echo(f"{field:<14}" + printable(text.rstrip(), lines=True).replace("\n", "\n" + " " * 14))
+        if message.kind is Kind.JOB:
+            typer.echo()
+            print_table(("TIME", "EVENT", "DURATION", "STATUS", "DETAIL"), [*map(_timeline_row, details.timeline)])
 
     async def cancel(self, agent: str, message_id: str) -> None:
         """Cancel a job."""
@@ -167,46 +172,8 @@ class Actions:
         raise CommandError(f"{store_name} has no {self._noun} {message_id!r} of {key}")
 
 
-def _time(time_ms: int) -> datetime:
-    return datetime.fromtimestamp(time_ms / 1_000, timezone.utc)
-
-
-def _summary(message: DurableMessage) -> dict[str, Any]:
-    due = _time(message.due_ms).isoformat(timespec="milliseconds")
-    return {
-        "agent": message.agent,
-        "id": message.id,
-        "kind": message.kind.value,
-        "message_type": message.type_name,
-        "state": message.state,
-        "attempts": message.attempts,
-        "crashes": message.crashes,
-        "last_error": message.error,
-        "submitted": _time(message.created_us // 1_000).isoformat(timespec="milliseconds"),
-        "due": due if message.is_pending else None,
-        "expires": None if message.is_pending else due,
-    }
-
-
-def _contents(encoded: bytes) -> dict[str, Any]:
-    try:
-        body = decode_body(encoded)
-    except msgspec.DecodeError:
-        return {"damaged": {"base64": base64.b64encode(encoded).decode()}}
-    detail = json.loads(body.exception[2] or b"{}") if body.exception else {}
-    result = None if body.result is None else _readable(body.result)
-    return {
-        "sender": body.sender,
-        "message": _readable(body.message),
-        "result": result,
-        "traceback": detail.get("traceback"),
-    }
-
-
-def _readable(payload: Payload) -> Any:
-    content_type, data = simplified(*payload[1:])
-    opaque = {"content_type": content_type, "base64": base64.b64encode(data).decode()}
-    try:
-        return json.loads(data) if content_type.endswith("json") else opaque
-    except (ValueError, RecursionError):
-        return opaque
+def _timeline_row(entry: TimelineEntry) -> tuple[str, ...]:
+    duration = "" if entry.duration_s is None else format_duration(entry.duration_s)
+    payload = "" if entry.payload is None else json.dumps(entry.payload, ensure_ascii=False)
+    detail = abridged(" ".join(filter(None, (entry.detail, payload))), MAX_DETAIL_CHARS)
+    return format_time(entry.started), f"{entry.kind} {entry.name}".strip(), duration, entry.status, detail

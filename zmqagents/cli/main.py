@@ -88,6 +88,11 @@ Examples:
   zmqagents top --cluster shop --key-file cluster.key
   zmqagents top --json | jq '.types[] | {type, failed: .traffic.failed}'
 """
+_INSPECT_EXAMPLES = """\b
+Examples:
+  zmqagents inspect researcher/alice
+  zmqagents inspect cart/4711 --cluster shop --json | jq '.hosts[].live.handlers'
+"""
 _CALL_EXAMPLES = """\b
 Examples:
   zmqagents call worker/default '{"text": "hello"}' --message-type Ask
@@ -137,6 +142,10 @@ SubscriberWait = Annotated[
     float, typer.Option("--wait", metavar="S", min=0.0, help="Seconds to wait for a subscriber.")
 ]
 DiscoveryWait = Annotated[float, typer.Option("--wait", metavar="S", min=0.0, help="Discovery timeout in seconds.")]
+FallbackStore = Annotated[
+    str | None,
+    typer.Option("--state", metavar="URL", help="The store to read if no host can. Default: as for `zmqagents state`."),
+]
 Message = Annotated[str, typer.Argument(metavar="MESSAGE", help="The message as JSON; - reads the standard input.")]
 
 
@@ -263,6 +272,29 @@ def top(*, target: Target, wait: DiscoveryWait = 3.0, as_json: AsJson = False, v
     run(show_top(target, wait_s=wait, as_json=as_json), as_json=as_json, verbose=verbose)
 
 
+@app.command(epilog=_INSPECT_EXAMPLES)
+@takes_target
+def inspect(
+    *,
+    agent: AgentArgument,
+    target: Target,
+    url: FallbackStore = None,
+    wait: DiscoveryWait = 3.0,
+    as_json: AsJson = False,
+    verbose: Verbose = False,
+) -> None:
+    """Show what one agent is doing and waiting for.
+
+    Prints where the agent is, its running handlers with the line at which each awaits, its queue, its jobs and
+    reminders, and the size of its state. Does not activate the agent.
+    """
+    from zmqagents.cli.inspection import inspect_agent
+    from zmqagents.cli.store import StoreTarget
+
+    work = inspect_agent(target, StoreTarget(url, target.cluster), agent, wait_s=wait, as_json=as_json)
+    run(work, as_json=as_json, verbose=verbose)
+
+
 @app.command(epilog=_CALL_EXAMPLES)
 @takes_target
 def call(
@@ -333,18 +365,23 @@ def dashboard(
         list[str] | None,
         typer.Option(metavar="NAME", help="Another host name to accept, such as a proxy's; repeatable."),
     ] = None,
+    show_payloads: Annotated[
+        bool, typer.Option("--show-payloads", help="Also show states, messages and results, with any secrets in them.")
+    ] = False,
     target: Target,
+    url: FallbackStore = None,
     verbose: Verbose = False,
 ) -> None:
     """Show a cluster live in a browser.
 
-    Shows traffic, latency, queues and failures. Joins the cluster as a guest and prints the URL of a read-only page,
-    including its access token.
-    Needs: pip install 'zmqagents[dashboard]'
+    Shows traffic, latency, queues and failures, and single agents and jobs. Joins the cluster as a guest and prints the
+    URL of a read-only page, including its access token. Needs the extra dashboard:
+    pip install 'zmqagents[dashboard]'
     """
     from zmqagents.cli.dashboard import serve_dashboard
 
-    run(serve_dashboard(target, host=host, port=port, allowed_hosts=allowed_host or ()), verbose=verbose)
+    work = serve_dashboard(target, url, host=host, port=port, allowed_hosts=allowed_host or (), payloads=show_payloads)
+    run(work, verbose=verbose)
 
 
 @app.command(epilog=_DOCTOR_EXAMPLES)

@@ -9,6 +9,7 @@ import json
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from datetime import datetime
 from typing import Any
 
 import typer
@@ -32,6 +33,19 @@ def print_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     widths = [max(len(line[column]) for line in lines) for column in range(len(headings))]
     for line in lines:
         typer.echo("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
+
+
+def format_duration(seconds: float) -> str:
+    """In the largest unit that leaves two digits or so."""
+    for unit, unit_s in (("d", 86_400), ("h", 3_600), ("min", 60)):
+        if seconds >= 2 * unit_s:
+            return f"{seconds / unit_s:.{seconds < 10 * unit_s:d}f} {unit}".replace(".0 ", " ")
+    return f"{seconds * 1_000:.0f} ms" if seconds < 0.9995 else f"{seconds:.{seconds < 10:d}f} s"
+
+
+def format_time(iso_time: str) -> str:
+    """A time in ISO 8601 as local time, to the second."""
+    return datetime.fromisoformat(iso_time).astimezone().strftime("%Y-%m-%d %H:%M:%S")
 
 
 def print_note(text: str) -> None:

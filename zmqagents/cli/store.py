@@ -8,9 +8,13 @@ from dataclasses import dataclass
 
 from zmqagents.cli.session import CommandError
 from zmqagents.config import make_config
-from zmqagents.errors import ConfigError
+from zmqagents.errors import ConfigError, StoreError
 from zmqagents.state import default_url, describe_store, file_of, open_store
 from zmqagents.state.group_commit import GroupCommit
+
+
+class MissingStoreError(CommandError, StoreError):
+    """The SQLite file does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,13 +40,15 @@ class StoreTarget:
     async def opened(self, *, new: bool = False) -> AsyncIterator[tuple[GroupCommit, str]]:
         """The store, and its name without credentials. An SQLite file must exist already, unless ``new``.
 
-        Raises ConfigError, or CommandError if there is no file.
+        Raises ConfigError, or MissingStoreError.
         """
         url = self.url()
         store = open_store(url)
         file = file_of(url)
         if file is not None and not new and not file.exists():
-            raise CommandError(f"{file} does not exist: no state has been persisted there; --state names another store")
+            raise MissingStoreError(
+                f"{file} does not exist: no state has been persisted there; --state names another store"
+            )
         try:
             yield store, describe_store(url)
         finally:

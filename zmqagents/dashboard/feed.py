@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct
 
 from zmqagents._tasks import create_task
-from zmqagents.admin.monitor import POLL_ERRORS
+from zmqagents.admin.monitor import POLL_ERRORS, hosted_types
 from zmqagents.runtime.peer_info import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.telemetry.stats import Stats
@@ -37,6 +37,8 @@ class ProcessSample(Struct, omit_defaults=True):
     node: str
     state: str
     path: str
+    types: list[str] = []
+    """Those that it hosts, named as in its statistics."""
     late_s: float = 0.0
     """For how long its response is overdue; 0 if it has responded."""
     stats: Stats | None = msgspec.field(default=None, name="figures")
@@ -143,7 +145,7 @@ class SampleFeed:
         return ClusterSample(self._cluster, time.time() * 1_000, processes)
 
     def _sample_of(self, peer: PeerInfo) -> ProcessSample:
-        process = ProcessSample(peer.instance_id, peer.node_id, peer.state, peer.path)
+        process = ProcessSample(peer.instance_id, peer.node_id, peer.state, peer.path, sorted(hosted_types(peer)))
         since_s, task = self._pending[peer.node_id]
         if task.done():
             del self._pending[peer.node_id]
@@ -151,28 +153,6 @@ class SampleFeed:
         else:
             process.late_s = asyncio.get_running_loop().time() - since_s
         return process
-
-    async def place_of(self, agent: str) -> str:
-        """Where an agent lives, in words. Asking doesn't create it."""
-        agent = agent if "/" in agent else f"{agent}/default"
-        agent_type = agent.partition("/")[0]
-        hosts = [peer for peer in self._runtime.peers() if agent_type in peer.agent_types]
-        if not hosts:
-            return f"no process hosts agents of type {agent_type}"
-        answers = await asyncio.gather(*(self._has(peer, agent) for peer in hosts))
-        places = [peer.instance_id for peer, has in zip(hosts, answers, strict=True) if has]
-        if places:
-            return f"{agent} is active on {' and '.join(places)}"
-        silent = [peer.instance_id for peer, has in zip(hosts, answers, strict=True) if has is None]
-        unsure = f"; {', '.join(silent)} did not respond" if silent else ""
-        return f"{agent} is not active: its next message activates it{unsure}"
-
-    async def _has(self, peer: PeerInfo, agent: str) -> bool | None:
-        """Whether the process has the agent; None if it doesn't say."""
-        try:
-            return (await self._runtime.stats(peer, agent=agent)).has_agent
-        except POLL_ERRORS:
-            return None
 
     async def _stats_of(self, peer: PeerInfo) -> Stats | None:
         """None for a process that can't report: it has just left, or is of another version or language."""

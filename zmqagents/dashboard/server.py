@@ -1,4 +1,4 @@
-"""The page's HTTP server: the page itself, its files, and a stream of samples of the cluster.
+"""The page's HTTP server: its files, a stream of samples of the cluster, and views of agents and jobs.
 
 Whoever can open the page sees the names of agents and the texts of exceptions. So a request must carry the token of
 the printed URL, and a known Host header, which defeats DNS rebinding.
@@ -15,6 +15,7 @@ from contextlib import aclosing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import msgspec
 import uvicorn
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
@@ -22,10 +23,14 @@ from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
+from zmqagents._text import MAX_TEXT_CHARS
+from zmqagents.admin.raw import DEFAULT
+
 if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.types import ASGIApp, Receive, Scope, Send
 
+    from zmqagents.admin.inspection import ClusterInspector
     from zmqagents.dashboard.feed import SampleFeed
 
 STATIC = Path(__file__).with_name("static")
@@ -85,7 +90,7 @@ def _name_of(host: str) -> str:
     return name if name and port.isdigit() else host.lower()
 
 
-def create_app(feed: SampleFeed, hosts: Collection[str], token: str) -> Starlette:
+def create_app(feed: SampleFeed, inspector: ClusterInspector, hosts: Collection[str], token: str) -> Starlette:
     """The server's ASGI application, for requests to these hosts."""
 
     async def page(request: Request) -> Response:
@@ -97,13 +102,21 @@ def create_app(feed: SampleFeed, hosts: Collection[str], token: str) -> Starlett
         return StreamingResponse(_events(feed), media_type="text/event-stream")
 
     async def agent(request: Request) -> Response:
-        return PlainTextResponse(await feed.place_of(request.query_params.get("id", "")))
+        name = request.query_params.get("id", "")
+        return PlainTextResponse(await inspector.location(name if "/" in name else f"{name}/{DEFAULT}"))
+
+    async def inspect(request: Request) -> Response:
+        name, job = request.query_params.get("agent", ""), request.query_params.get("job")
+        if not name or max(len(name), len(job or "")) > MAX_TEXT_CHARS:
+            return PlainTextResponse(f"an agent and a job id have 1 to {MAX_TEXT_CHARS:,} characters\n", 400)
+        return Response(msgspec.json.encode(await inspector.view(name, job)), media_type="application/json")
 
     return Starlette(
         routes=[
             Route("/", page),
             Route("/looks", samples),
             Route("/agent", agent),
+            Route("/inspect", inspect),
             Mount("/static", StaticFiles(directory=STATIC)),
         ],
         middleware=[Middleware(_Guard, hosts=hosts, token=token)],
@@ -124,11 +137,16 @@ class _Server(uvicorn.Server):
         yield
 
 
-async def serve(feed: SampleFeed, listener: socket.socket, hosts: Collection[str], token: str) -> None:
+async def serve(
+    feed: SampleFeed, inspector: ClusterInspector, listener: socket.socket, hosts: Collection[str], token: str
+) -> None:
     """Serve the page on this socket until the task is cancelled."""
     mimetypes.add_type("text/javascript", ".js")  # the Windows registry may say text/plain, which browsers won't run
     config = uvicorn.Config(
-        create_app(feed, hosts, token), log_level="warning", timeout_graceful_shutdown=SHUTDOWN_S, lifespan="off"
+        create_app(feed, inspector, hosts, token),
+        log_level="warning",
+        timeout_graceful_shutdown=SHUTDOWN_S,
+        lifespan="off",
     )
     server = _Server(config)
     serving = asyncio.create_task(server.serve([listener]))

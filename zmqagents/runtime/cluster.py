@@ -14,7 +14,7 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from zmqagents._text import printable
+from zmqagents._text import closest_first, printable
 from zmqagents.config import RuntimeConfig
 from zmqagents.discovery import CombinedDiscovery, DiscoveredPeer, Discovery, StaticDiscovery
 from zmqagents.driver import Application, Driver
@@ -24,7 +24,7 @@ from zmqagents.protocol.connections.idle import CLOSES_IDLE
 from zmqagents.protocol.link.fragments import BufferFactory
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.state import NodeLimits
-from zmqagents.protocol.wire.ids import make_node_id
+from zmqagents.protocol.wire.ids import agent_type_of, make_node_id
 from zmqagents.protocol.wire.records import (
     CAUSALITY,
     CHUNKED_STATES,
@@ -192,7 +192,15 @@ class Cluster:
             self.driver.node.add_forwarder(endpoint, self.driver.now_s)
         self.driver.perform()
 
-    def explain(self) -> str:
+    def explain(self, agent_type: str) -> str:
+        """Why no host of the type may have been found, and the types that there are instead."""
+        records = self.driver.node.membership.live()
+        hosted = frozenset(name for one in records for name in (*one.types, *map(agent_type_of, one.pinned)))
+        if not hosted or agent_type in hosted:
+            return self._connection_clues()
+        return f"{self._connection_clues()} The cluster hosts {closest_first(agent_type, hosted)}."
+
+    def _connection_clues(self) -> str:
         """What may explain why an agent or a process is not found, or else what to check."""
         node = self.driver.node
         clues = self.driver.drop_log.refusals(self.driver.now_s)
@@ -220,7 +228,7 @@ class Cluster:
             "Still waiting for a process that hosts agent type %r: there is none in cluster %r. %s",
             agent_type,
             self._config.cluster,
-            self.explain(),
+            self.explain(agent_type),
         )
 
     def announce_leaving(self) -> None:

@@ -30,7 +30,7 @@ from zmqagents.protocol.causality.idle import Activity
 from zmqagents.protocol.wire.frames import Cause, Stamp
 from zmqagents.protocol.wire.ids import AgentKey, ChainId
 from zmqagents.runtime.telemetry.counters import Counts, Tally
-from zmqagents.runtime.telemetry.runs import Runs
+from zmqagents.runtime.telemetry.runs import RunRecorder
 
 DEADLINE_SKEW_S = 0.1  # a remote caller's deadline is earlier than ours by the request's time in transit
 
@@ -80,7 +80,7 @@ class RunningHandler(Struct, eq=False):
     """What it ended with; to be set before ``end``."""
     tally: Tally | None = None
     """Where it is counted."""
-    runs: Runs | None = None
+    runs: RunRecorder | None = None
     """Where it is recorded for viewers."""
     began_s: float = 0.0
     lineage: Lineage = ()

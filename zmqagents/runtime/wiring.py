@@ -46,6 +46,7 @@ from zmqagents.runtime.events.publisher import Publisher
 from zmqagents.runtime.events.recipients import RecipientFinder
 from zmqagents.runtime.events.subscription_handoff import SubscriptionHandoff
 from zmqagents.runtime.events.suspects import Suspects
+from zmqagents.runtime.inspection.inspector import INSPECT, Inspector
 from zmqagents.runtime.legacy.reminders import ReminderMigration, send_as_call
 from zmqagents.runtime.limits.deadlocks import DeadlockDetector
 from zmqagents.runtime.limits.slot_leases import SlotLeases
@@ -89,6 +90,9 @@ class Services:
             backlogs=self.durable.backlogs,
         )
         self.operations.serve(STATS, self.stats.serve)
+        self.operations.serve(
+            INSPECT, Inspector(registry.catalog, registry.counts.runs, self.turns, registry.store).serve
+        )
         self._conflicts = ConflictLog(self.node)
         self.application = RuntimeApplication(
             self.node,

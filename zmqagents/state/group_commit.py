@@ -51,7 +51,7 @@ class GroupCommit(Store, RecordStore):
         self._now_us = host_now_us if self.engine is None else self.engine.clock.now_us
         self.responses = self.failures = 0
         """How many calls to the store have returned or were rejected, and how many have failed or timed out."""
-        self._name = name
+        self.name = name
         self._timeout_s = timeout_s
         self._is_open = False
         self._identity = ""
@@ -95,7 +95,7 @@ class GroupCommit(Store, RecordStore):
             logger.warning(
                 "%s is used by the cluster %r and also by %s. Agents with the same id share one state and take it from"
                 " each other: give each cluster its own store",
-                self._name,
+                self.name,
                 cluster,
                 ", ".join(map(repr, others[:5])),
             )
@@ -198,7 +198,7 @@ class GroupCommit(Store, RecordStore):
 
     def _records(self) -> RecordStore:
         if not self.has_records:
-            raise StoreError(f"{self._name} lacks the methods of zmqagents.state.records.RecordStore", committed=False)
+            raise StoreError(f"{self.name} lacks the methods of zmqagents.state.records.RecordStore", committed=False)
         return cast("RecordStore", self._store)
 
     async def _forget(self, keys: Sequence[str]) -> Sequence[str]:
@@ -297,7 +297,7 @@ class GroupCommit(Store, RecordStore):
         if isinstance(error, ConfigError) and not self._identity:
             for request in batch + self._awaiting_open:
                 if not request.future.done():
-                    request.future.set_exception(ConfigError(f"state={self._name!r}: {error}"))
+                    request.future.set_exception(ConfigError(f"state={self.name!r}: {error}"))
         committed = error.committed if isinstance(error, StoreError) else None
         self._fail(batch + self._awaiting_open, _reason(error), committed=committed if self._is_open else False)
         await self._close_store(_CLOSE_S)
@@ -343,7 +343,7 @@ class GroupCommit(Store, RecordStore):
         """If a write is in doubt, the queued writes of its keys fail too, because it could be applied after them."""
         for request in requests:
             if not request.future.done():
-                request.future.set_exception(StoreError(f"{self._name}: {reason}", committed=committed))
+                request.future.set_exception(StoreError(f"{self.name}: {reason}", committed=committed))
         if committed is None:
             doubtful = {key for request in requests if _is_write(request) for key in request.keys}
             after = [one for one in self._batches if _is_write(one) and not doubtful.isdisjoint(one.keys)]
@@ -366,7 +366,7 @@ class GroupCommit(Store, RecordStore):
         if not done:
             self._abandon(closing)
         elif not closing.cancelled() and (error := closing.exception()) is not None:
-            logger.debug("%s: closing failed: %s", self._name, _reason(error))
+            logger.debug("%s: closing failed: %s", self.name, _reason(error))
 
     def _abandon(self, task: asyncio.Task[None]) -> None:
         task.cancel()

@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from tests.unit.cli.builders import a_peer
 from zmqagents import ZmqAgentRuntime
 from zmqagents.admin.monitor import ClusterMonitor, ClusterSummary
 from zmqagents.errors import CallTimeoutError
@@ -29,7 +30,7 @@ class Cluster:
     def __init__(self, *names: str) -> None:
         self.runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
         self.runtime.peers.return_value = [
-            mock.Mock(node_id=name, instance_id=name, state="up", guest=name == "guest") for name in names
+            a_peer(node_id=name, instance_id=name, agent_types=("browser",), guest=name == "guest") for name in names
         ]
         self.monitor = ClusterMonitor(self.runtime)
 
@@ -141,3 +142,8 @@ async def test_call_that_took_minutes_is_listed_after_its_end():
     run = Run("browser/1", "Fetch", "call", began_ms=0, taken_s=120.0, number=1)
     summary = await Cluster("field-1").poll(stats_of(121.0, 1, runs=Runs(1, [run], [], 0)))
     assert [call.run for call in summary.calls] == [run]
+
+
+async def test_hosts_of_a_type_count_also_without_an_active_agent():
+    summary = await Cluster("field-1", "field-2", "field-3").poll(stats_of(1.0, 5), *[Stats("idle", "2")] * 2)
+    assert [(one.type, one.processes) for one in summary.types] == [("browser", 3)]

@@ -13,6 +13,7 @@ import pytest
 from autogen_core.exceptions import UndeliverableException
 
 from tests.timeouts import DEADLINE_S
+from tests.unit.cli.builders import a_peer
 from zmqagents import ZmqAgentRuntime
 from zmqagents.dashboard import feed
 from zmqagents.dashboard.feed import ClusterSample, SampleFeed
@@ -44,7 +45,7 @@ async def test_first_viewer_gets_no_stale_data() -> None:
 @pytest.mark.parametrize("error", [UndeliverableException("gone"), msgspec.ValidationError("of another version")])
 async def test_process_that_reports_nothing_is_shown_without_statistics(error: Exception) -> None:
     runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
-    runtime.peers.return_value = [mock.Mock(node_id="1", instance_id="edge", state="up", path="direct", guest=False)]
+    runtime.peers.return_value = [a_peer(node_id="1", instance_id="edge")]
     runtime.stats.side_effect = error
     [edge] = (await first_sample(SampleFeed(runtime, "shop"))).processes
     assert (edge.process, edge.stats) == ("edge", None)
@@ -60,7 +61,7 @@ async def test_process_that_reports_nothing_is_shown_without_statistics(error: E
 )
 async def test_idle_cluster_is_polled_less_often(monkeypatch: pytest.MonkeyPatch, runs: Runs, pause: str) -> None:
     runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
-    runtime.peers.return_value = [mock.Mock(node_id="1", instance_id="edge", state="up", path="direct", guest=False)]
+    runtime.peers.return_value = [a_peer(node_id="1", instance_id="edge")]
     runtime.stats.return_value = Stats("edge", "1", runs=runs)
     for name in ("IDLE_INTERVAL_S", "INTERVAL_S"):
         monkeypatch.setattr(feed, name, 0.0 if name == pause else 3_600.0)
@@ -71,7 +72,7 @@ async def test_idle_cluster_is_polled_less_often(monkeypatch: pytest.MonkeyPatch
 
 async def test_departure_from_an_idle_cluster_is_noticed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     runtime = mock.create_autospec(ZmqAgentRuntime, instance=True)
-    runtime.peers.return_value = [mock.Mock(node_id="1", instance_id="edge", state="up", path="direct", guest=False)]
+    runtime.peers.return_value = [a_peer(node_id="1", instance_id="edge")]
     runtime.stats.return_value = Stats("edge", "1", runs=Runs(last=7, ended=[], running=[], left_out=0))
     monkeypatch.setattr(feed, "INTERVAL_S", 0.0)
     monkeypatch.setattr(feed, "IDLE_INTERVAL_S", 3_600.0)

@@ -30,8 +30,17 @@ export function percent(part) {
 
 export function duration(seconds) {
   if (seconds === null || seconds === undefined) return "–";
-  const [value, unit] = seconds < 0.001 ? [seconds * 1e6, "µs"] : seconds < 1 ? [seconds * 1e3, "ms"] : seconds < 120 ? [seconds, "s"] : [seconds / 60, "min"];
+  const [value, unit] = seconds < 0.001 ? [seconds * 1e6, "µs"] : seconds < 1 ? [seconds * 1e3, "ms"] : seconds < 120 ? [seconds, "s"] : seconds < 7_200 ? [seconds / 60, "min"] : seconds < 172_800 ? [seconds / 3_600, "h"] : [seconds / 86_400, "d"];
   return `${value >= 10 || unit === "µs" ? Math.round(value) : value.toFixed(1)} ${unit}`;
+}
+
+export function ago(time) {
+  const seconds = (Date.now() - Date.parse(time)) / 1_000;
+  return Math.abs(seconds) < 1 ? "now" : seconds > 0 ? `${duration(seconds)} ago` : `in ${duration(-seconds)}`;
+}
+
+export function plural(number, word) {
+  return `${count(number)} ${word}${number === 1 ? "" : word.endsWith("s") ? "es" : "s"}`;
 }
 
 export function size(bytes) {

@@ -1,5 +1,6 @@
 // What the page knows of the cluster. Processes only count; rates come from two samples of the same process.
 
+import { typeOf } from "./colours.js";
 import { count, duration, labels, percent } from "./format.js";
 import { merge, percentile, since } from "./histogram.js";
 import { alertsOf, queuesOf } from "./queues.js";
@@ -11,6 +12,8 @@ const MAX_RUNS = 20_000;
 const MAX_NEW_RUNS = 600; // of one sample, of all processes together: more than fit on the screen
 const CURVES_S = 120;
 const LABEL_CHARS = 22;
+const HUNG_S = 60; // longer than a call to a language model takes
+const HUNG_FACTOR = 1.5; // times the p99 of the same handler, if that is longer
 const LATE_S = 0.5; // of an event loop: everybody who waits for that process notices
 const CALLER_ERRORS = new Set(["CallTimeoutError", "PeerLost", "UndeliverableException", "AgentNotFound", "BackpressureError"]);
 
@@ -47,7 +50,7 @@ class Process {
   }
 
   update(reported, atMs) {
-    Object.assign(this, { name: reported.process, state: reported.state, lateS: reported.late_s ?? 0, seenMs: atMs });
+    Object.assign(this, { name: reported.process, state: reported.state, types: reported.types ?? [], lateS: reported.late_s ?? 0, seenMs: atMs });
     const now = reported.figures;
     if (!now) {
       this.fade(atMs);
@@ -100,6 +103,24 @@ class Process {
     return Math.max(reported, this.isLate && this.agents ? 1 : 0); // the handler that keeps it from responding
   }
 
+  // A finding for each kind of handler that has been running for much longer than its completed runs took.
+  hungHandlers() {
+    const hung = new Map();
+    for (const run of this.isBusy ? [] : (this.running ?? []).filter((run) => run.seconds > HUNG_S)) {
+      const key = `${typeOf(run.agent)}|${run.message}`;
+      hung.set(key, [...(hung.get(key) ?? []), run]);
+    }
+    return [...hung.values()].flatMap((runs) => {
+      const completed = new Map();
+      for (const row of this.stats.handled) if (row.to === typeOf(runs[0].agent) && row.message === runs[0].message && !row.error) merge(completed, since(null, row));
+      const p99S = percentile(completed, 99);
+      const [oldest, ...others] = runs.filter((run) => run.seconds > HUNG_FACTOR * p99S).sort((a, b) => b.seconds - a.seconds);
+      if (!oldest) return [];
+      const text = `${oldest.message} has been running on ${this.name} for ${duration(oldest.seconds)}${p99S === null ? "" : `; its p99 is ${duration(p99S)}`}.${others.length ? ` ${count(others.length)} more like it.` : ""}`;
+      return [{ level: "warn", kind: "hung", weight: oldest.seconds, agent: oldest.agent, title: `${oldest.agent} may be stuck:`, text }];
+    });
+  }
+
   // See Cluster.diagnose.
   diagnose() {
     const found = [];
@@ -113,6 +134,7 @@ class Process {
       warn("busy", lateS, `${this.name} is blocked:`, `${late}.${why}`);
     }
     for (const one of held) warn("held", one.longest_s, `${one.handler} blocked the event loop of ${this.name} for ${duration(one.longest_s)}:`, `at ${one.place}. Use an async API or a thread.`);
+    found.push(...this.hungHandlers());
     for (const one of this.stats?.waiting ?? []) {
       if (one.why === "host" && one.to) warn("host", one.count, `${count(one.count)} messages wait for ${one.to}:`, `no process hosts it now, or it is migrating. They are queued on ${this.name}.`);
       if (one.why === "room" && one.count > 100) warn("room", one.count, `${count(one.count)} messages wait for ${one.process}:`, `it is at capacity. They are queued on ${this.name}.`);
@@ -183,6 +205,7 @@ export class Cluster {
     };
     for (const process of this.processes.values()) {
       total.running += process.runningCount;
+      for (const name of process.types) type(name).processes.add(process.node);
       for (const [name, count] of Object.entries(process.stats?.agents ?? {})) {
         const of = type(name);
         of.agents += count;
@@ -270,8 +293,8 @@ export class Cluster {
     return new Set([...this.processes.values()].map((process) => process.stats?.host).filter(Boolean)).size;
   }
 
-  // What a person should know, most urgent first: {level, kind, weight, title, text}. The first of each kind comes
-  // before the second of any, so that many alike don't hide another.
+  // What a person should know, most urgent first: {level, kind, weight, title, text, agent?}. The first of each kind
+  // comes before the second of any, so that many alike don't hide another.
   diagnose() {
     const found = [];
     const commonest = (counts) => [...counts].sort((a, b) => b[1] - a[1])[0];
@@ -312,7 +335,7 @@ export class Cluster {
     return found.sort((a, b) => order[a.level] - order[b.level] || a.place - b.place);
   }
 
-  // The slowest and the failed handlers of the last minute.
+  // The slowest and the failed handlers of the last minute, including those that still run.
   notableRuns() {
     const slowest = (runs, max) => {
       const found = [];
@@ -323,8 +346,9 @@ export class Cluster {
       }
       return found;
     };
+    const running = [...this.processes.values()].flatMap((process) => process.running ?? []);
     const failed = slowest(this.runs.filter((run) => run.failed), 4);
-    return [...failed, ...slowest(this.runs.filter((run) => !run.failed), 8 - failed.length)].sort((a, b) => b.seconds - a.seconds);
+    return [...failed, ...slowest([...this.runs.filter((run) => !run.failed), ...running], 8 - failed.length)].sort((a, b) => b.seconds - a.seconds);
   }
 
   // What a handler and its calls led to, through all processes, as a tree in order: [{run, depth}].

@@ -3,14 +3,15 @@
 import uPlot from "./vendor/uPlot.esm.js";
 import { html } from "./vendor/lit-html.js";
 import { colourOf, style, typeOf } from "./colours.js";
+import { agentLink, Details, linkOfSearch, linkTo } from "./details.js";
 import { graph } from "./graph.js";
-import { count, duration, percent, size } from "./format.js";
+import { count, duration, percent, plural, size } from "./format.js";
 import { distribution, percentile } from "./histogram.js";
 import { Timeline } from "./timeline.js";
 
 const SHOWN_FINDINGS = 4; // until the viewer asks for all
 
-const typeCell = (name) => html`<td class="name" title=${name}><i class="dot" style="background:${colourOf(name)}"></i>${name}</td>`;
+const typeCell = (name) => html`<td class="name" title=${name}><i class="dot" style="background:${colourOf(name)}"></i><a href=${linkTo(name)}>${name}</a></td>`;
 
 // A curve over the last two minutes; pointing at it shows the value of that moment.
 class Curve {
@@ -52,8 +53,9 @@ class Curve {
 }
 
 export class Page {
-  constructor(cluster, redraw, ask) {
-    Object.assign(this, { cluster, redraw, ask, isLive: false, isExpired: false, isPaused: false, isOpen: false, chosen: null, found: "" });
+  constructor(cluster, redraw, request) {
+    Object.assign(this, { cluster, redraw, isLive: false, isExpired: false, isPaused: false, isOpen: false, chosen: null });
+    this.details = new Details(request, redraw, () => this.isPaused);
     this.timeline = new Timeline((run) => this.choose(run));
     const curve = (names, colour) => new Curve(names, colour, () => requestAnimationFrame(redraw));
     this.curves = {
@@ -69,25 +71,21 @@ export class Page {
   }
 
   drawCharts() {
-    if (!this.cluster.atMs) return;
+    if (!this.cluster.atMs || this.details.isOpen) return;
     for (const curve of Object.values(this.curves)) curve.draw(this.cluster.curves);
     this.timeline.draw(this.cluster);
   }
 
-  async find(event) {
+  find(event) {
     event.preventDefault();
-    const id = new FormData(event.target).get("id").trim();
-    if (!id) this.found = "";
-    else {
-      const answer = await this.ask(`agent?id=${encodeURIComponent(id)}`).catch(() => null);
-      this.found = answer ? await answer.text() : "The dashboard has stopped.";
-    }
-    this.redraw();
+    const text = new FormData(event.target).get("id").trim();
+    location.hash = text ? linkOfSearch(text) : "";
   }
 
   body() {
     const { cluster } = this;
     [...cluster.types.keys()].sort().forEach(colourOf); // the same colours on every screen
+    if (this.details.isOpen) return html`${this.head()}${this.details.body()}`;
     return html`${this.head()}
       ${cluster.processes.size ? html`
         ${this.findings()}${this.tiles()}
@@ -106,14 +104,12 @@ export class Page {
   head() {
     const { cluster } = this;
     const agents = [...cluster.processes.values()].reduce((sum, process) => sum + process.agents, 0);
-    const plural = (number, word) => `${count(number)} ${word}${number === 1 ? "" : word.endsWith("s") ? "es" : "s"}`;
     document.title = `${cluster.name || "zmqagents"}${cluster.findings.some((one) => one.level === "bad") ? " ⚠" : ""}`;
     const hosts = cluster.hosts > 1 ? ` on ${cluster.hosts} hosts` : "";
     return html`<header>
       <img src="static/icon.svg" alt="" width="26" height="26"><h1>${cluster.name || "zmqagents"}</h1>
       <span class="sub">${plural(cluster.processes.size, "process")}${hosts} · ${plural(agents, "agent")} of ${plural([...cluster.types.values()].filter((type) => type.agents).length, "type")}</span>
-      <form @submit=${(event) => this.find(event)}><input name="id" placeholder="Find agent: planner/trip-8841" aria-label="Find agent" autocomplete="off" spellcheck="false"></form>
-      ${this.found ? html`<output>${this.found}</output>` : ""}
+      <form @submit=${(event) => this.find(event)}><input name="id" placeholder="Find: type/key, or type/key job-id" aria-label="Find agent or job" autocomplete="off" spellcheck="false"></form>
       <span class="live ${this.isLive && !this.isPaused ? "" : "off"}">${this.isExpired ? "token expired: open the dashboard's new URL" : this.isPaused ? "paused" : this.isLive ? "live" : "reconnecting"}</span>
       <button @click=${() => { this.isPaused = !this.isPaused; this.redraw(); }}>${this.isPaused ? "Resume" : "Pause"}</button>
     </header>`;
@@ -122,7 +118,7 @@ export class Page {
   findings() {
     const found = this.cluster.findings;
     const all = found.length > SHOWN_FINDINGS || this.isOpen ? html`<button aria-expanded=${this.isOpen} @click=${() => { this.isOpen = !this.isOpen; this.redraw(); }}>${this.isOpen ? "Show less" : `Show all ${found.length}`}</button>` : "";
-    return html`<div class="findings ${this.isOpen ? "open" : ""}"><div role="status">${found.length ? found.slice(0, this.isOpen ? undefined : SHOWN_FINDINGS).map((one) => html`<p class=${one.level} title="${one.title} ${one.text}"><span><b>${one.title}</b> ${one.text}</span></p>`) : html`<p class="calm">Nothing needs attention.</p>`}</div>${all}</div>`;
+    return html`<div class="findings ${this.isOpen ? "open" : ""}"><div role="status">${found.length ? found.slice(0, this.isOpen ? undefined : SHOWN_FINDINGS).map((one) => html`<p class=${one.level} title="${one.title} ${one.text}"><span><b>${one.agent ? html`<a href=${linkTo(one.agent)}>${one.title}</a>` : one.title}</b> ${one.text}</span></p>`) : html`<p class="calm">Nothing needs attention.</p>`}</div>${all}</div>`;
   }
 
   tiles() {
@@ -156,7 +152,7 @@ export class Page {
   }
 
   types() {
-    const all = [...this.cluster.types.values()].filter((type) => type.agents || type.count || type.waiting).sort((a, b) => b.rate - a.rate || a.name.localeCompare(b.name));
+    const all = [...this.cluster.types.values()].filter((type) => type.agents || type.count || type.waiting || type.processes.size).sort((a, b) => b.rate - a.rate || a.name.localeCompare(b.name));
     return html`<div class="scroll"><table class="types"><thead><tr><th>Agent type</th><th class="n">agents</th><th class="n">hosts</th><th class="n">msg/s</th><th class="n">median</th><th class="n">p99</th>
       <th>1 ms … 1 min</th><th class="n">running</th><th class="n">queued</th><th class="n">cancelled</th><th class="n">failed</th></tr></thead><tbody>${all.map((type) => {
         const failed = type.count ? type.failed / type.count : 0;
@@ -192,8 +188,8 @@ export class Page {
     if (!all.length) return html`<p class="empty">None yet.</p>`;
     const chosen = this.shown;
     return html`<table class="calls"><thead><tr><th>Agent</th><th>message</th><th>sender</th><th>process</th><th class="n">time</th><th>status</th></tr></thead><tbody>${all.map((run) => html`
-      <tr class=${run === chosen ? "chosen" : ""} @click=${() => this.choose(run)} title=${run.error ?? ""}><td><i class="dot" style="background:${colourOf(typeOf(run.agent))}"></i>${run.agent}</td><td>${run.message}</td>
-        <td><small>${run.sender || "client"}</small></td><td class="process" title=${run.process}><small>${this.cluster.label(run.process)}</small></td><td class="n">${duration(run.seconds)}</td><td class=${run.failed ? "hot" : "calm"}>${run.failed ? run.error.split(":", 1)[0] : run.error ? "cancelled" : "ok"}</td></tr>`)}</tbody></table>`;
+      <tr class=${run === chosen ? "chosen" : ""} @click=${() => this.choose(run)} title=${run.error ?? ""}><td><i class="dot" style="background:${colourOf(typeOf(run.agent))}"></i>${agentLink(run.agent)}</td><td>${run.message}</td>
+        <td><small>${run.sender || "client"}</small></td><td class="process" title=${run.process}><small>${this.cluster.label(run.process)}</small></td><td class="n">${duration(run.seconds)}</td><td class=${run.failed ? "hot" : "calm"}>${run.failed ? run.error.split(":", 1)[0] : run.error ? "cancelled" : run.number ? "ok" : "running"}</td></tr>`)}</tbody></table>`;
   }
 
   get shown() {
@@ -208,7 +204,7 @@ export class Page {
     const from = Math.min(...steps.map(({ run }) => run.from));
     const span = Math.max(...steps.map(({ run }) => run.from + 1_000 * run.seconds)) - from || 1;
     const processes = new Set(steps.map(({ run }) => run.process)).size;
-    return html`<h2><span class="name" title=${chosen.agent}>Trace of ${chosen.agent}</span> <small>through ${processes === 1 ? "one process" : `${processes} processes`}</small></h2>
+    return html`<h2><span class="name" title=${chosen.agent}>Trace of ${agentLink(chosen.agent)}</span> <small>through ${processes === 1 ? "one process" : `${processes} processes`}</small></h2>
       <div class="trace">${steps.map(({ run, depth }) => html`<div title=${`${run.message}${run.error ? `: ${run.error}` : ""}`}><span style="padding-left:${12 * Math.min(depth, 6)}px"><i class="dot" style="background:${colourOf(typeOf(run.agent))}"></i>${typeOf(run.agent)} <small>${this.cluster.label(run.process)}</small></span>
         <span class="track"><i style="left:${(100 * (run.from - from)) / span}%;width:${Math.max(0.4, (100_000 * run.seconds) / span)}%;background:${run.failed ? "var(--bad)" : colourOf(typeOf(run.agent))}"></i></span>
         <span class="n">${duration(run.seconds)}</span></div>`)}</div>`;

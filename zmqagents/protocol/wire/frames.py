@@ -114,6 +114,7 @@ class Operation(IntEnum):
     SUBSCRIBE = 40
     UNSUBSCRIBE = 41
     CHECK_STORE = 46
+    INSPECT = 56
 
 
 class WireStruct(Struct, frozen=True, array_like=True, gc=False):

@@ -110,6 +110,10 @@ class Catalog:
         """Whether the agent's factory runs, or its state is being loaded."""
         return key in self._pending
 
+    def activation_task(self, key: AgentKey) -> asyncio.Task[Any] | None:
+        """The task that runs the agent's factory and loads its state, if it is being activated."""
+        return self._pending[key].task if key in self._pending else None
+
     @property
     def awaited(self) -> Counter[str]:
         """How many messages wait for an activation, by agent type."""

@@ -26,7 +26,7 @@ WARN_AFTER_S = 5.0  # by default a search ends by then, with an error
 class Clues(Protocol):
     """Why an agent may not be found."""
 
-    def explain(self) -> str:
+    def explain(self, agent_type: str) -> str:
         """What may be the reason, or else what to check."""
 
     def warn_of_absent(self, agent_type: str) -> None:
@@ -123,11 +123,11 @@ class Route:
         if end is End.LATE:
             why = "it was migrating, or a busy process may have it"
             if not hosted:
-                why = f"{nobody}. {self._clues.explain()}"
+                why = f"{nobody}. {self._clues.explain(agent_type)}"
             waited_s = self._route.deadline_s - self._began_s
             return CallTimeoutError(f"the call did not reach {key} within {waited_s:.3g} s: {why}", executed=False)
         why = f"no process that hosts agent type {agent_type!r} takes calls for {key}" if hosted else nobody
         return AgentNotFound(
-            f"{why}: waited {self._config.discovery_timeout_s:g} s. {self._clues.explain()}"
+            f"{why}: waited {self._config.discovery_timeout_s:g} s. {self._clues.explain(agent_type)}"
             " `await runtime.wait_for_agents(...)` waits longer."
         )

@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.telemetry.histogram import BIN_ENDS_S, BINS_US, buckets_of
-from zmqagents.runtime.telemetry.runs import Runs
+from zmqagents.runtime.telemetry.runs import RunRecorder
 from zmqagents.runtime.telemetry.stats import Lag, Row
 from zmqagents.runtime.telemetry.watchdog import Watchdog
 
@@ -153,7 +153,7 @@ class Counts:
         self.published = TallyTable()
         """Events, by topic type. Only their number counts."""
         self.lag = LagMeter()
-        self.runs = Runs()
+        self.runs = RunRecorder()
         self.held = Watchdog(self.handled.is_idle)
         self.seeking: Counter[str] = Counter()
         """Calls that wait for a process that has their agent, by agent type."""

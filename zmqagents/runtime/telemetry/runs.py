@@ -33,7 +33,7 @@ Started: TypeAlias = tuple[AgentKey, type, MessageContext, float]
 """Agent, message class, context and start time of a running handler. A plain tuple, as every message needs one."""
 
 
-class Runs:
+class RunRecorder:
     """The runs of one process. Each is identified by its handler object."""
 
     def __init__(self) -> None:
@@ -95,6 +95,10 @@ class Runs:
         ended = [run for run in self._ended if run.number > last]
         running = [self._report(run, now_s) for run, _ in zip(self._running.values(), range(MAX_RUNNING), strict=False)]
         return document.Runs(self._last, ended, running, self._left_out)
+
+    def running(self, agent: AgentKey) -> list[tuple[Any, Started]]:
+        """The handlers of one agent that are running, the oldest first."""
+        return [(handler, run) for handler, run in self._running.items() if run[0] == agent]
 
     @staticmethod
     def _report(run: Started, now_s: float) -> document.Run:

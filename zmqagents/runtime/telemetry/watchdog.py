@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import sys
 import sysconfig
 import time
@@ -34,7 +35,7 @@ JOIN_S = 1.0  # it takes a fraction of a millisecond
 MAX_PLACES = 100
 
 _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
-_OURS = str(Path(__file__).parents[2])
+_OURS = f"{Path(__file__).parents[2]}{os.sep}"
 _AUTOGEN = str(Path(autogen_core.__file__).parent)
 
 
@@ -152,6 +153,16 @@ class Watchdog:
         return known
 
 
+def is_runtime_file(file: str) -> bool:
+    """Whether it is a source file of this package or of AutoGen Core."""
+    return file.startswith((_OURS, _AUTOGEN))
+
+
+def is_library_file(file: str) -> bool:
+    """Whether it is a source file of the runtime, the standard library or an installed package."""
+    return is_runtime_file(file) or file.startswith(_INSTALLED)
+
+
 def _blocker(innermost: FrameType) -> Held | None:
     """The handler on this stack. None if it is in the runtime itself, or in an event loop that is just waking up."""
     user_frames: list[FrameType] = []
@@ -167,7 +178,7 @@ def _blocker(innermost: FrameType) -> Held | None:
                 return _blocked_by(user_frames, agent_type, type(message).__name__, type(agent).__name__)
         elif not file.startswith(_AUTOGEN):
             user_frames.append(frame)
-    user_frames = [frame for frame in user_frames if not frame.f_code.co_filename.startswith(_INSTALLED)]
+    user_frames = [frame for frame in user_frames if not is_library_file(frame.f_code.co_filename)]
     return _blocked_by(user_frames, "", "", "") if user_frames else None
 
 
@@ -179,7 +190,7 @@ def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
 
 def _blocked_by(frames: list[FrameType], agent_type: str, message: str, class_name: str) -> Held:
     """``frames`` are those of the handler and what it has called, the innermost first."""
-    own = [frame for frame in frames if not frame.f_code.co_filename.startswith(_INSTALLED)] or frames
+    own = [frame for frame in frames if not is_library_file(frame.f_code.co_filename)] or frames
     where, handler = own[0], own[-1].f_code.co_name
     place = f"{Path(where.f_code.co_filename).name}:{where.f_lineno}"
     return Held(agent_type, message, f"{class_name}.{handler}" if class_name else handler, place)

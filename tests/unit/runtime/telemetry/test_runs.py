@@ -6,7 +6,7 @@ import pytest
 from autogen_core import AgentId, CancellationToken, MessageContext
 
 from zmqagents.runtime.telemetry import runs as module
-from zmqagents.runtime.telemetry.runs import MAX_IN_SLOT, WATCHED_S, Runs
+from zmqagents.runtime.telemetry.runs import MAX_IN_SLOT, WATCHED_S, RunRecorder
 
 
 class Clock:
@@ -27,23 +27,23 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 @pytest.fixture
-def runs(clock: Clock) -> Runs:
+def runs(clock: Clock) -> RunRecorder:
     del clock
-    return Runs()
+    return RunRecorder()
 
 
-def begin(runs: Runs) -> object:
+def begin(runs: RunRecorder) -> object:
     handler = object()
     context = MessageContext(AgentId("planner", "p"), None, True, CancellationToken(), "m1")
     runs.begin(handler, "writer/w", "hi", context)
     return handler
 
 
-def end(runs: Runs, handler: object, error: BaseException | None = None) -> None:
+def end(runs: RunRecorder, handler: object, error: BaseException | None = None) -> None:
     runs.end(handler, error, 0xAB)
 
 
-def test_ended_run_records_agent_sender_duration_and_chain(runs: Runs, clock: Clock) -> None:
+def test_ended_run_records_agent_sender_duration_and_chain(runs: RunRecorder, clock: Clock) -> None:
     runs.since(0)
     run = begin(runs)
     clock.now_s += 0.25
@@ -53,13 +53,13 @@ def test_ended_run_records_agent_sender_duration_and_chain(runs: Runs, clock: Cl
     assert (told.taken_s, told.chain, told.error) == (0.25, "00000000000000ab", "")
 
 
-def test_failed_run_records_the_exception(runs: Runs) -> None:
+def test_failed_run_records_the_exception(runs: RunRecorder) -> None:
     runs.since(0)
     end(runs, begin(runs), ValueError("no such page"))
     assert runs.since(0).ended[0].error == "ValueError: no such page"
 
 
-def test_each_viewer_gets_what_it_has_not_seen(runs: Runs) -> None:
+def test_each_viewer_gets_what_it_has_not_seen(runs: RunRecorder) -> None:
     first = runs.since(0).last
     end(runs, begin(runs))
     seen = runs.since(first)
@@ -68,14 +68,14 @@ def test_each_viewer_gets_what_it_has_not_seen(runs: Runs) -> None:
     assert [run.number for run in runs.since(first).ended] == [1, 2]
 
 
-def test_running_handler_is_reported_with_its_elapsed_time(runs: Runs, clock: Clock) -> None:
+def test_running_handler_is_reported_with_its_elapsed_time(runs: RunRecorder, clock: Clock) -> None:
     runs.since(0)
     begin(runs)
     clock.now_s += 3.0
     assert [run.taken_s for run in runs.since(0).running] == [3.0]
 
 
-def test_short_runs_are_sampled_and_slow_ones_are_all_recorded(runs: Runs, clock: Clock) -> None:
+def test_short_runs_are_sampled_and_slow_ones_are_all_recorded(runs: RunRecorder, clock: Clock) -> None:
     runs.since(0)
     slow = begin(runs)
     clock.now_s += 1.0
@@ -87,7 +87,7 @@ def test_short_runs_are_sampled_and_slow_ones_are_all_recorded(runs: Runs, clock
     assert told.ended[-1].taken_s == 1.0
 
 
-def test_recording_ends_when_polling_stops(runs: Runs, clock: Clock) -> None:
+def test_recording_ends_when_polling_stops(runs: RunRecorder, clock: Clock) -> None:
     runs.since(0)
     run = begin(runs)
     clock.now_s += WATCHED_S + 1.0

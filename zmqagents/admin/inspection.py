@@ -1,0 +1,149 @@
+"""Gathers what the hosts and the store know of one agent or job, for the command line and the dashboard."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import TypeAlias
+
+from autogen_core.exceptions import UndeliverableException
+from msgspec import Struct
+
+from zmqagents._text import closest_first
+from zmqagents.admin.monitor import POLL_ERRORS
+from zmqagents.errors import ConfigError, StoreError
+from zmqagents.runtime.inspection import stored
+from zmqagents.runtime.inspection.inspector import INSPECT
+from zmqagents.runtime.inspection.reports import (
+    HandlerReport,
+    Inspection,
+    InspectRequest,
+    JobDetails,
+    LiveReport,
+    StoredReport,
+)
+from zmqagents.runtime.peer_info import PeerInfo
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.state.group_commit import GroupCommit
+
+LIVE_TIMEOUT_S = 2.0  # ample for a process whose event loop is not blocked
+STORE_TIMEOUT_S = 10.0
+MAX_STORE_ATTEMPTS = 3
+
+StoreOpener: TypeAlias = Callable[[], AbstractAsyncContextManager[tuple[GroupCommit, str]]]
+"""Yields a store and its name. Raises StoreError or ConfigError."""
+
+
+class HostView(Struct):
+    """One host of the agent's type."""
+
+    process: str
+    live: LiveReport | None
+    """None if it did not respond."""
+
+
+class AgentView(Struct):
+    """One agent, one of its jobs, or the unfinished messages of a type."""
+
+    agent: str
+    location: str
+    """Where the agent is, as a sentence."""
+    hosts: list[HostView]
+    """Those that have the agent or its messages, and those that did not respond."""
+    store: str | None = None
+    stored: StoredReport | None = None
+    job: JobDetails | None = None
+    store_error: str | None = None
+
+
+class InspectingRuntime(ZmqAgentRuntime):
+    """A guest that sends INSPECT."""
+
+    async def inspect(self, peer: PeerInfo, request: InspectRequest, timeout_s: float) -> Inspection:
+        """Raises one of ``POLL_ERRORS``, or StoreError."""
+        operations = self._lifecycle.require_running().operations
+        return await operations.ask(bytes.fromhex(peer.node_id), INSPECT, request, timeout_s=timeout_s)
+
+
+class ClusterInspector:
+    """Reads the store through a host, which has its credentials. ``open_store`` serves if no host can."""
+
+    def __init__(self, runtime: InspectingRuntime, open_store: StoreOpener, *, payload_chars: int) -> None:
+        self._runtime = runtime
+        self._open_store = open_store
+        self._payload_chars = payload_chars
+
+    async def view(self, agent: str, job: str | None = None) -> AgentView:
+        """``agent`` is ``type/key``, or a type alone. Failures of hosts and of the store are part of the view."""
+        view, responsive = await self._locate(agent)
+        request = InspectRequest(agent, stored=True, job=job, payload_chars=self._payload_chars)
+        try:
+            found = await self._read_store(responsive, request)
+        except (StoreError, ConfigError) as error:
+            view.store_error = str(error)
+        else:
+            view.store, view.stored, view.job = found.store or None, found.stored, found.job
+        return view
+
+    async def location(self, agent: str) -> str:
+        """Where an agent is, as a sentence."""
+        return (await self._locate(agent))[0].location
+
+    async def _locate(self, agent: str) -> tuple[AgentView, list[PeerInfo]]:
+        """The view without the store's part, and the hosts that have responded."""
+        agent_type, peers = agent.partition("/")[0], self._runtime.peers()
+        hosts = [peer for peer in peers if agent_type in peer.agent_types]
+        if not hosts:
+            known = closest_first(agent_type, frozenset(name for peer in peers for name in peer.agent_types))
+            hint = f"; the cluster hosts {known}" if known else ""
+            return AgentView(agent, f"no process hosts agents of type {agent_type}{hint}", []), []
+        if agent == agent_type:
+            return AgentView(agent, f"{agent} is hosted by {_names(host.instance_id for host in hosts)}", []), hosts
+        reports = await asyncio.gather(*(self._live(peer, agent) for peer in hosts))
+        views = [HostView(peer.instance_id, live) for peer, live in zip(hosts, reports, strict=True)]
+        views = [one for one in views if one.live != LiveReport()]
+        responsive = [peer for peer, live in zip(hosts, reports, strict=True) if live is not None]
+        return AgentView(agent, _location(agent, views), views), responsive
+
+    async def _live(self, peer: PeerInfo, agent: str) -> LiveReport | None:
+        with suppress(*POLL_ERRORS):
+            try:
+                return (await self._runtime.inspect(peer, InspectRequest(agent), LIVE_TIMEOUT_S)).live
+            except UndeliverableException:  # release 0.2.0 and earlier lack the operation
+                stats = await self._runtime.stats(peer, agent=agent, runs_behind=1 << 62, timeout_s=LIVE_TIMEOUT_S)
+                runs = [run for run in (stats.runs.running if stats.runs else ()) if run.agent == agent]
+                handlers = [
+                    HandlerReport(run.message, run.kind, run.taken_s, sender=run.sender or None) for run in runs
+                ]
+                return LiveReport(stats.has_agent, running=len(runs), handlers=handlers)
+        return None
+
+    async def _read_store(self, hosts: list[PeerInfo], request: InspectRequest) -> Inspection:
+        failure: StoreError | None = None
+        for peer in hosts[:MAX_STORE_ATTEMPTS]:
+            try:
+                return await self._runtime.inspect(peer, request, STORE_TIMEOUT_S)
+            except StoreError as error:  # perhaps only this host is cut off
+                failure = error
+            except POLL_ERRORS:
+                continue
+        if failure is not None:
+            raise failure
+        async with self._open_store() as (store, _):
+            return await stored.read(store, request)
+
+
+def _location(agent: str, views: list[HostView]) -> str:
+    active = [one.process for one in views if one.live and one.live.is_active]
+    if active:
+        return f"{agent} is active on {_names(active)}"
+    if activating := [one.process for one in views if one.live and one.live.is_activating]:
+        return f"{agent} is being activated on {_names(activating)}: its factory or load_state has not returned"
+    if silent := [one.process for one in views if one.live is None]:
+        return f"{agent} may be on {_names(silent)}, which did not respond: its event loop may be blocked"
+    return f"{agent} is not active: its next message activates it"
+
+
+def _names(names: Iterable[str]) -> str:
+    return ", ".join(sorted(names))

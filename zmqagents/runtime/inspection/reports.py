@@ -1,0 +1,137 @@
+"""The request and the response of INSPECT. They are also the JSON output of the command line.
+
+Times are in ISO 8601, in UTC. A payload is whatever the reader's ``PayloadFormat`` makes of it.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec import Struct
+
+
+class InspectRequest(Struct, omit_defaults=True):
+    """What to report. Inspecting activates no agent and changes nothing."""
+
+    agent: str
+    """``type/key``, or a type alone for its unfinished messages."""
+    stored: bool = False
+    """Whether to read the store instead of the process's memory."""
+    job: str | None = None
+    """With ``stored``: the id of one of the agent's jobs."""
+    payload_chars: int = 0
+    """The length to which payloads are shortened; 0 omits them."""
+
+
+class StackFrame(Struct):
+    """One suspended coroutine."""
+
+    function: str
+    file: str
+    line: int
+    code: str
+    is_library: bool
+
+
+class HandlerReport(Struct):
+    """A running handler."""
+
+    message_type: str
+    kind: str
+    """``"call"`` or ``"event"``. Jobs and reminders are calls."""
+    running_s: float
+    message_id: str = ""
+    sender: str | None = None
+    stack: list[StackFrame] = []
+    """Where it awaits, from the handler inwards."""
+
+
+class QueuedReport(Struct):
+    """A message that waits for its agent's turn or for a slot."""
+
+    message_type: str
+    waited_s: float
+
+
+class LiveReport(Struct):
+    """An agent in the memory of one process."""
+
+    is_active: bool = False
+    is_activating: bool = False
+    """Whether its handlers still wait for its factory or its state. Their stacks then show those."""
+    running: int = 0
+    handlers: list[HandlerReport] = []
+    """The oldest of those that run."""
+    queued: int = 0
+    queue: list[QueuedReport] = []
+    """The oldest of those that are queued."""
+
+
+class MessageSummary(Struct, kw_only=True):
+    """A job, reminder or stored event, without its payload."""
+
+    agent: str
+    id: str
+    kind: str
+    message_type: str
+    state: str
+    attempts: int
+    crashes: int
+    last_error: str | None
+    submitted: str
+    due: str | None
+    expires: str | None
+    dead: bool = False
+    every_s: float | None = None
+    waits_for: str | None = None
+
+
+class StoredReport(Struct):
+    """What a store holds of one agent, or of one type."""
+
+    state_bytes: int | None = None
+    state: Any = None
+    counts: dict[str, dict[str, int]] = {}
+    """Of messages, by kind and state."""
+    is_complete: bool = True
+    """False if there are more messages than were read, so that ``counts`` are lower bounds."""
+    messages: list[MessageSummary] = []
+    """Of each kind, the oldest unfinished ones and then the newest finished ones."""
+
+
+class TimelineEntry(Struct, kw_only=True):
+    """One line of a job's history."""
+
+    kind: str
+    """``"submitted"``, ``"attempt"``, ``"step"``, ``"wait"``, ``"sleep"``, ``"signal"`` or ``"child"``."""
+    name: str = ""
+    started: str
+    duration_s: float | None = None
+    """So far, if it has not ended."""
+    status: str = ""
+    detail: str = ""
+    child: tuple[str, str] | None = None
+    """The agent and the id of a child job."""
+    payload: Any = None
+
+
+class JobDetails(MessageSummary, kw_only=True):
+    """A message with its history and payloads."""
+
+    sender: str | None = None
+    message: Any = None
+    result: Any = None
+    traceback: str | None = None
+    damaged: Any = None
+    """The whole body, if it can't be decoded."""
+    timeline: list[TimelineEntry] = []
+
+
+class Inspection(Struct, omit_defaults=True):
+    """The part that was requested. All are None if the process has no store, or the store has no such job."""
+
+    live: LiveReport | None = None
+    store: str = ""
+    """The name of the store that was read, without credentials."""
+    stored: StoredReport | None = None
+    job: JobDetails | None = None
