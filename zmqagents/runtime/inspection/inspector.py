@@ -61,5 +61,7 @@ class Inspector:
             running=len(running),
             handlers=handlers,
             queued=len(queue),
-            queue=[QueuedReport(one.message_class.__name__, round(now_s - one.queued_s, 3)) for one in queue[:MAX_QUEUED]],
+            queue=[
+                QueuedReport(one.message_class.__name__, round(now_s - one.queued_s, 3)) for one in queue[:MAX_QUEUED]
+            ],
         )
