@@ -96,7 +96,9 @@ def literals(folder, pattern):
     for path in folder.rglob("*.py"):
         source = path.read_text(encoding="utf-8")
         if re.search(f'"{pattern}"', source):
-            constants = (str(node.value) for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Constant))
+            nodes = list(ast.walk(ast.parse(source)))
+            fragments = {part for node in nodes if isinstance(node, ast.JoinedStr) for part in node.values}
+            constants = (str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in fragments)
             yield from (text for text in constants if re.fullmatch(pattern, text))
 
 
