@@ -8,8 +8,11 @@ import sys
 from collections.abc import AsyncIterator
 
 import pytest
+from autogen_core import AgentId
 from playwright.async_api import Page, Request, async_playwright, expect
 
+from tests.effort import soak
+from tests.integration.analysts import Analyst, Ask
 from tests.integration.clusters import Cluster
 from tests.integration.processes import DEADLINE_S, ROOT, Launch, Program
 from tests.requirements import require_tool
@@ -20,10 +23,15 @@ SHOWN_MS = 60_000  # on a busy machine
 
 
 @pytest.fixture
-async def address(cluster: Cluster) -> AsyncIterator[str]:
+def options() -> list[str]:
+    return []
+
+
+@pytest.fixture
+async def address(cluster: Cluster, options: list[str]) -> AsyncIterator[str]:
     """Of a dashboard of the cluster, with its token."""
     command = [sys.executable, "-m", "zmqagents.cli", "dashboard", "--cluster", cluster.name, "--listen", "loopback"]
-    process = await asyncio.create_subprocess_exec(*command, cwd=ROOT, stdout=subprocess.PIPE)
+    process = await asyncio.create_subprocess_exec(*command, *options, cwd=ROOT, stdout=subprocess.PIPE)
     assert process.stdout is not None
     try:
         yield (await asyncio.wait_for(process.stdout.readline(), DEADLINE_S)).decode().strip()
@@ -97,6 +105,29 @@ async def test_page_finds_an_agent_without_creating_it(cluster: Cluster, launch:
         await page.get_by_label("Find agent").fill(agent)
         await page.keyboard.press("Enter")
         await expect(page.locator("output")).to_contain_text(answer, timeout=SHOWN_MS)
+
+
+@pytest.mark.parametrize("options", [[], *soak(["--show-payloads"])], ids=["hidden", "shown"])
+async def test_search_and_lists_lead_to_an_agent_and_its_job(cluster, page, options, tmp_path):
+    Analyst.gate = asyncio.Event()
+    host = await cluster.host(Analyst, state=f"sqlite://{tmp_path}/shop.db", discovery="mdns")
+    await host.submit(Ask("<b>salary</b>", via="gather"), AgentId("analyst", "a&n #1"), job_id="r 17")
+    expect.set_options(timeout=SHOWN_MS)
+    await page.locator(".types").get_by_role("link", name="analyst").click()
+    await page.locator(".messages").get_by_role("link", name="analyst/a&n #1").click()
+    await expect(page.locator(".awaiting")).to_have_text("await self.gate.wait()")
+    await page.locator(".messages").get_by_role("link", name="r 17").click()
+    await expect(page.locator("dl")).to_contain_text("running")
+    await expect(page.locator(".details")).to_contain_text("<b>salary</b>" if options else "--show-payloads")
+    assert ("salary" in await page.content()) == bool(options)
+
+    Analyst.gate.set()
+    await expect(page.locator("dl")).to_contain_text("succeeded")
+    await page.get_by_role("link", name="Cluster").click()
+    await expect(page.locator("table.processes")).to_be_visible()
+    await page.get_by_label("Find agent").fill('"analyst/a&n #1" r 17')
+    await page.keyboard.press("Enter")
+    await expect(page.locator("dl")).to_contain_text("succeeded")
 
 
 async def test_hidden_page_stops_polling_until_it_is_visible_again(page: Page) -> None:

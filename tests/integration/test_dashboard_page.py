@@ -160,3 +160,13 @@ async def test_chat_load_shows_every_handler_true_percentiles_queues_and_distinc
     labels = page.locator(".processes td.process")
     assert len(set(await labels.all_inner_texts())) == 2
     assert await labels.evaluate_all("cells => cells.every(cell => cell.scrollWidth <= cell.clientWidth)")
+
+
+async def test_hung_handler_needs_attention_unless_its_kind_usually_takes_that_long(show):
+    usual = Row("crawler", "Fetch", "call", count=50, histogram_us={80_000_000: 50})
+    running = [Run(agent, "Fetch", "call", BEGAN_MS - 86_000, 86.0) for agent in ("browser/a", "crawler/a")]
+    idle = ProcessSample("idle", "idle", "up", "direct", types=["browser"], stats=Stats("idle", "idle"))
+    page = await show([sample(0, stats(0, [calls(9), usual], runs=Runs(0, [], running, 0)), idle)])
+    await expect(page.get_by_role("status").get_by_role("link")).to_have_text(["browser/a may be stuck:"])
+    await expect(page.get_by_role("status").get_by_role("link")).to_have_attribute("href", "#agent=browser%2Fa")
+    await expect(page.locator(".types tbody tr").filter(has_text="browser").locator("td").nth(2)).to_have_text("2")

@@ -11,7 +11,6 @@ import contextlib
 import gzip
 import io
 import json
-import os
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Iterable, Iterator
@@ -26,7 +25,7 @@ from zmqagents.admin import durable
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.backup_file import Marks, marked, read_lines
 from zmqagents.cli.output import print_json, print_note, progress
-from zmqagents.cli.session import FAILED, CommandError
+from zmqagents.cli.session import CommandError
 from zmqagents.cli.state_actions import agents_of, reminders_of
 from zmqagents.cli.store import StoreTarget
 from zmqagents.errors import StoreError
@@ -44,16 +43,12 @@ MAX_ATTEMPTS = 20  # to write an agent that others activate meanwhile
 async def export_states(target: StoreTarget, prefix: str) -> None:
     """Print the lines. Raises CommandError afterwards if damaged rows had to be skipped."""
     damaged: list[str] = []
-    try:
-        with progress("exported", shown=not sys.stdout.isatty()) as done:
-            async with target.opened() as (store, _):
-                async for line in marked(_documents(store, prefix, damaged)):
-                    sys.stdout.write(line)
-                    done(1)
-                sys.stdout.flush()
-    except BrokenPipeError:  # the reader has seen enough, as `head` does
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        raise typer.Exit(FAILED) from None
+    with progress("exported", shown=not sys.stdout.isatty()) as done:
+        async with target.opened() as (store, _):
+            async for line in marked(_documents(store, prefix, damaged)):
+                sys.stdout.write(line)
+                done(1)
+            sys.stdout.flush()
     if damaged:
         raise CommandError(f"exported all but these damaged rows: {printable(', '.join(damaged))}")
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import io
 import logging
+import os
 import signal
 import sys
 from collections.abc import Coroutine
@@ -51,6 +52,9 @@ def run(work: Coroutine[Any, Any, None], *, as_json: bool = False, verbose: bool
     except (typer.Exit, typer.BadParameter):
         raise
     except (Exception, asyncio.CancelledError, KeyboardInterrupt) as error:  # noqa: BLE001 - remote handlers may raise anything
+        if isinstance(error, BrokenPipeError) and _remote_traceback(error) is None:  # the reader is done, as `head` is
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit would fail too
+            raise typer.Exit(FAILED) from None
         if not caught and not isinstance(error, KeyboardInterrupt):
             raise typer.Exit(report(error, as_json=as_json, verbose=verbose)) from None
         print_note("interrupted")
