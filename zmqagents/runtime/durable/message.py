@@ -3,15 +3,19 @@
 ::
 
     queued ──start──▶ running ──▶ succeeded, failed or cancelled ──▶ purged when due
-       ▲                 │                      │
-       └── retry, stop ──┴────── requeue ───────┘
+       ▲                       │                │
+       └── retry, stop, wait ──┴─── requeue ────┘
 
 Each transition is a compare-and-set in the store, so two processes can't both finish a message. An attempt is written
 before its handler runs: a message that is running in a process that is gone has seen a crash.
+
+A *waiting* job is stored as a queued one that is due at its deadline, so it needs nothing from the scheduler, and
+callers of release 0.2.0 can decode its status.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import datetime, timezone
 from enum import Enum
 from typing import Literal, TypeAlias
@@ -24,15 +28,27 @@ from zmqagents._text import abridged
 from zmqagents.protocol.agents.event_order import MAX_CRASHES, POISON
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 
-MAX_LOST_COMMITS = 8  # an outage costs one; more mean that the agent's state can't be saved at all
+MAX_LOST_COMMITS = 8  # although the store works; then the agent's state can't be saved at all
+MAX_FAILED_ACTIVATIONS = 8  # which span about two minutes
+MAX_LOSSES = 50  # of processes, whoever is to blame: the bound for a message that kills them in a way that we excuse
+BACKOFF_MS = 1_000  # after an outage or a failed activation; it doubles
+MAX_OUTAGE_BACKOFF_MS = 16_000
+MAX_HISTORY = 10  # ended attempts in the header
+MAX_LISTED_WAITS = 16
+MAX_OUTCOME_CHARS = 120
 MAX_ERROR_CHARS = 500  # in the header, which every scan reads; the body has the whole exception
 DAY_MS = 86_400_000
 DEAD_LETTER_RETENTION_MS = 30 * DAY_MS
+NEVER_MS = 253_370_764_800_000  # the year 9999, which a datetime can hold
 
 PREFIX = "message/"
 FINISHED_QUEUE, DEAD_QUEUE = "finished", "dead"
+OWNED_QUEUE = "owned"
+"""Records that are retained until the job that owns them has ended; see ``steps/retention.py``."""
 
 State: TypeAlias = Literal["queued", "running", "succeeded", "failed", "cancelled"]
+JobState: TypeAlias = Literal["queued", "running", "waiting", "succeeded", "failed", "cancelled"]
+WaitKind: TypeAlias = Literal["signal", "sleep", "job"]
 Payload: TypeAlias = tuple[str, str, bytes]
 """Type name, content type and bytes of a message."""
 
@@ -61,6 +77,36 @@ class EventHeader(Struct, frozen=True, array_like=True, gc=False):
     topic_source: str
     message_id: str
     token: str
+
+
+class Wait(Struct, frozen=True, array_like=True, gc=False):
+    """Something that a job waits for."""
+
+    kind: WaitKind
+    name: str
+    since_ms: int
+    deadline_ms: int = NEVER_MS
+
+
+class EndedAttempt(Struct, frozen=True, array_like=True, gc=False):
+    """An attempt at a job that did not succeed."""
+
+    started_ms: int
+    ended_ms: int
+    host: str
+    outcome: str
+
+
+class JobReference(Struct, frozen=True, array_like=True, gc=False):
+    """A job, as opposed to a later one with the same id, at one of its attempts."""
+
+    key: str
+    created_us: int
+    starts: int = 0
+
+    def matches(self, other: DurableMessage | JobReference | None) -> bool:
+        """Whether it is that job, at any attempt."""
+        return other is not None and (other.key, other.created_us) == (self.key, self.created_us)
 
 
 class Body(Struct, omit_defaults=True, gc=False):
@@ -97,21 +143,42 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     every_ms: int = 0
     """The period of a reminder that repeats."""
     planned_ms: int = 0
-    """When a reminder was due before any retry."""
+    """When a reminder was due before any retry; when a job was last requeued, which voids its earlier signals."""
     state: State = "queued"
     dead: bool = False
     """Whether it has failed in a way that an operator should look at."""
     runner: NodeId = b""
     """The process of the latest attempt."""
     starts: int = 0
-    """Unlike ``attempts``, it also counts those that a graceful stop interrupted."""
+    """Unlike ``attempts``, it also counts those that a wait, an outage or a graceful stop ended."""
     attempts: int = 0
     failures: int = 0
     crashes: int = 0
     lost_runners: tuple[NodeId, ...] = ()
     """The processes that ``crashes`` counts."""
     lost_commits: int = 0
+    losses: int = 0
+    """All processes that were lost during its attempts, also those that ``crashes`` no longer counts or never did."""
+    outages: int = 0
+    failed_activations: int = 0
+    """Both count since its last progress, and set the backoff."""
     error: str | None = None
+    attempt_timeout_ms: int = 0
+    parent: JobReference | None = None
+    """The job that submitted it."""
+    host: str = ""
+    started_ms: int = 0
+    """The instance id and the start of a job's latest attempt."""
+    changed_ms: int = 0
+    history: tuple[EndedAttempt, ...] = ()
+    waits: tuple[Wait, ...] = ()
+    """What a job waits for, while it does nothing else."""
+    entries: int = 0
+    """The length of a job's journal."""
+    first_outcome: int | None = None
+    """The index of the journal's first outcome of a wait."""
+    has_steps: bool = False
+    """Whether the journal has steps or waits."""
     version: int = 0
     """Of its record; 0 before it is stored."""
     body: bytes | None = None
@@ -127,12 +194,29 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         """The queue of its record."""
         if self.is_pending:
             return queue_of(agent_type_of(self.agent))
-        return DEAD_QUEUE if self.dead else FINISHED_QUEUE
+        if self.dead:
+            return DEAD_QUEUE
+        return FINISHED_QUEUE if self.parent is None else OWNED_QUEUE
 
     @property
     def is_pending(self) -> bool:
-        """Whether it is queued or running."""
+        """Whether it is queued, waiting or running."""
         return self.state in ("queued", "running")
+
+    @property
+    def status(self) -> JobState:
+        """The state as applications see it."""
+        return "waiting" if self.waits and self.state == "queued" else self.state
+
+    @property
+    def reference(self) -> JobReference:
+        """Identifies it in the records that it owns."""
+        return JobReference(self.key, self.created_us, self.starts)
+
+    def waits_for_signal(self, name: str) -> bool:
+        """Whether it is waiting, and this signal may end that."""
+        is_named = any(wait.kind == "signal" and wait.name == name for wait in self.waits)
+        return self.status == "waiting" and (is_named or len(self.waits) == MAX_LISTED_WAITS)
 
     @property
     def label(self) -> str:
@@ -156,47 +240,96 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         """Without the body."""
         return replace(self, body=None)
 
-    def started(self, runner: NodeId) -> DurableMessage:
-        """An attempt begins."""
-        return replace(self, state="running", runner=runner, starts=self.starts + 1, attempts=self.attempts + 1)
+    def started(self, runner: NodeId, host: str = "", now_ms: int = 0) -> DurableMessage:
+        """An attempt starts."""
+        return replace(
+            self,
+            state="running",
+            runner=runner,
+            starts=self.starts + 1,
+            attempts=self.attempts + 1,
+            host=host,
+            started_ms=now_ms,
+            changed_ms=now_ms,
+            waits=(),
+        )
 
-    def released(self) -> DurableMessage:
+    def progressed(self) -> DurableMessage:
+        """The attempt has finished a step or a child job for the first time, so earlier crashes were not its fault."""
+        return replace(self, crashes=0, lost_runners=(), outages=0, failed_activations=0)
+
+    def released(self, now_ms: int = 0, outcome: str = "interrupted") -> DurableMessage:
         """The attempt was interrupted through no fault of the message, which keeps its place in the queue."""
-        return replace(self, state="queued", attempts=self.attempts - 1)
+        return replace(self._ended(outcome, now_ms), attempts=self.attempts - (self.state == "running"))
+
+    def suspended(self, waits: Sequence[Wait], now_ms: int) -> DurableMessage:
+        """The job waits without running, until the first deadline or until it is ``woken``."""
+        due_ms = min(wait.deadline_ms for wait in waits)
+        return replace(self.released(now_ms, "suspended"), waits=tuple(waits[:MAX_LISTED_WAITS]), due_ms=due_ms)
+
+    def woken(self, now_ms: int) -> DurableMessage:
+        """A signal that the job waits for has arrived."""
+        return replace(self, waits=(), due_ms=min(self.due_ms, now_ms), changed_ms=now_ms)
+
+    def postponed(self, error: str, now_ms: int, jitter: float, *, lost_peer: bool = False) -> DurableMessage:
+        """The attempt needed a store or a host that was unavailable. The first retry keeps its place in the queue."""
+        after = replace(self.released(now_ms, error), outages=self.outages + 1, losses=self.losses + lost_peer)
+        if after.losses >= MAX_LOSSES:
+            return after.dead_lettered(f"{MAX_LOSSES} processes were lost during its attempts: {error}", now_ms)
+        due_ms = _backed_off(now_ms, BACKOFF_MS // 2, self.outages, MAX_OUTAGE_BACKOFF_MS, jitter)
+        return replace(after, due_ms=due_ms if self.outages else self.due_ms, error=abridged(error, MAX_ERROR_CHARS))
 
     def crashed(self, now_ms: int, survivor: NodeId) -> DurableMessage:
         """The process was lost during the attempt, as ``survivor`` sees it.
 
         The sides of a network partition take each other for lost again and again. So each process counts once, and the
-        survivor not at all.
+        survivor not at all. A job that was only waiting is not blamed.
         """
-        lost = tuple(sorted({*self.lost_runners, self.runner} - {survivor}))
-        crashes = self.crashes + len(lost) - len(self.lost_runners)
-        after = replace(self, state="queued", crashes=crashes, lost_runners=lost, error="its process was lost")
-        if after.crashes < MAX_CRASHES:
-            return after
-        return after.dead_lettered(POISON, now_ms)
+        blamed = () if self.waits else (self.runner,)
+        lost = tuple(sorted({*self.lost_runners, *blamed} - {survivor}))
+        after = replace(
+            self._ended(_LOST, now_ms),
+            crashes=self.crashes + len(lost) - len(self.lost_runners),
+            lost_runners=lost,
+            losses=self.losses + (self.runner not in (*self.lost_runners, survivor)),
+            error=_LOST,
+        )
+        if after.crashes >= MAX_CRASHES:
+            return after.dead_lettered(POISON, now_ms)
+        if after.losses >= MAX_LOSSES:
+            return after.dead_lettered(f"{MAX_LOSSES} processes were lost during its attempts", now_ms)
+        return after
 
     def commit_lost(self, error: str, now_ms: int) -> DurableMessage:
         """The agent's state could not be loaded or committed."""
         after = replace(
-            self, state="queued", lost_commits=self.lost_commits + 1, error=abridged(error, MAX_ERROR_CHARS)
+            self._ended(error, now_ms), lost_commits=self.lost_commits + 1, error=abridged(error, MAX_ERROR_CHARS)
         )
         return after if after.lost_commits < MAX_LOST_COMMITS else after.dead_lettered(error, now_ms)
+
+    def activation_failed(self, error: str, now_ms: int, jitter: float) -> DurableMessage:
+        """The agent's factory or ``load_state`` has raised, so the handler did not run."""
+        after = replace(self.released(now_ms, error), failed_activations=self.failed_activations + 1)
+        if after.failed_activations >= MAX_FAILED_ACTIVATIONS:
+            return after.dead_lettered(error, now_ms)
+        due_ms = _backed_off(now_ms, BACKOFF_MS, self.failed_activations, DAY_MS, jitter)
+        return replace(after, due_ms=due_ms, error=abridged(error, MAX_ERROR_CHARS))
 
     def succeeded(self, now_ms: int) -> DurableMessage | None:
         """The handler has returned. None if there is nothing to retain."""
         if self.every_ms:
             return self._next_period(now_ms)
-        return replace(self, state="succeeded", due_ms=now_ms + self.retention_ms) if self.retention_ms else None
+        if not self.retention_ms:
+            return None
+        return replace(self, state="succeeded", due_ms=now_ms + self.retention_ms, changed_ms=now_ms, waits=())
 
     def raised(self, classes: set[str], error: str, now_ms: int, jitter: float) -> DurableMessage:
         """The handler has raised an instance of ``classes``. ``jitter`` is a random number from 0 to 1."""
         retry = self.retry
-        after = replace(self, failures=self.failures + 1, error=abridged(error, MAX_ERROR_CHARS))
+        after = replace(self._ended(error, now_ms), failures=self.failures + 1, error=abridged(error, MAX_ERROR_CHARS))
         if after.failures < retry.attempts and not classes.isdisjoint(retry.on):
-            backoff_ms = min(retry.backoff_ms << self.failures, retry.max_backoff_ms)
-            return replace(after, state="queued", due_ms=now_ms + round(backoff_ms * (1 + jitter / 4)))
+            due_ms = _backed_off(now_ms, retry.backoff_ms, self.failures, retry.max_backoff_ms, jitter)
+            return replace(after, due_ms=due_ms)
         if self.every_ms:
             return self._next_period(now_ms)
         if self.kind is Kind.JOB:
@@ -205,17 +338,26 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     def cancelled(self, now_ms: int) -> DurableMessage:
         """It will not run again."""
-        return replace(self, state="cancelled", due_ms=now_ms + self.retention_ms)
+        return replace(self._ended("cancelled", now_ms), state="cancelled", due_ms=now_ms + self.retention_ms)
 
     def dead_lettered(self, error: str, now_ms: int) -> DurableMessage:
         """It will not run again until an operator retries it."""
-        due_ms = now_ms + max(DEAD_LETTER_RETENTION_MS, self.retention_ms)
-        return replace(self, state="failed", dead=True, error=abridged(error, MAX_ERROR_CHARS), due_ms=due_ms)
+        after, due_ms = self._ended(error, now_ms), now_ms + max(DEAD_LETTER_RETENTION_MS, self.retention_ms)
+        return replace(after, state="failed", dead=True, error=abridged(error, MAX_ERROR_CHARS), due_ms=due_ms)
 
     def requeued(self, due_ms: int) -> DurableMessage:
-        """Queued again, with all of its retries."""
-        fresh = replace(self, failures=0, crashes=0, lost_runners=(), lost_commits=0)
-        return replace(fresh, state="queued", dead=False, due_ms=due_ms, planned_ms=due_ms)
+        """Queued again, with all of its retries. A job loses its signals, and its journal from the first wait on."""
+        entries = self.entries if self.first_outcome is None else self.first_outcome
+        fresh = replace(self.progressed(), failures=0, lost_commits=0, losses=0, entries=entries, first_outcome=None)
+        return replace(fresh, state="queued", dead=False, due_ms=due_ms, planned_ms=due_ms, changed_ms=due_ms)
+
+    def _ended(self, outcome: str, now_ms: int) -> DurableMessage:
+        """Queued, with the running attempt of a job in its history."""
+        history, now_ms = self.history, now_ms or self.changed_ms
+        if self.state == "running" and self.kind is Kind.JOB:
+            attempt = EndedAttempt(self.started_ms, now_ms, self.host, abridged(outcome, MAX_OUTCOME_CHARS))
+            history = (*history, attempt)[-MAX_HISTORY:]
+        return replace(self, state="queued", waits=(), changed_ms=now_ms, history=history)
 
     def _next_period(self, now_ms: int) -> DurableMessage:
         """Periods that were missed are skipped."""
@@ -223,7 +365,24 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return replace(self.requeued(self.planned_ms + (missed + 1) * self.every_ms), attempts=0, error=None)
 
 
-decode_header = msgspec.msgpack.Decoder(DurableMessage).decode
+def _backed_off(now_ms: int, first_ms: int, doublings: int, max_ms: int, jitter: float) -> int:
+    return now_ms + round(min(first_ms << min(doublings, 64), max_ms) * (1 + jitter / 4))
+
+
+_LOST = "its process was lost"
+_decode_plain = msgspec.msgpack.Decoder(DurableMessage).decode
+_WRAPPER = b"\x91"  # a msgpack array of one item
+
+
+def encode_header(message: DurableMessage) -> bytes:
+    """Release 0.2.0 would run a job's steps again, so it gets a header that it can't decode, and skips."""
+    header = encode(message.header())
+    return _WRAPPER + header if message.has_steps and message.is_pending else header
+
+
+def decode_header(header: bytes) -> DurableMessage:
+    """Raises msgspec.DecodeError."""
+    return _decode_plain(header.removeprefix(_WRAPPER))
 
 
 def prefix_of(agent: AgentKey) -> str:

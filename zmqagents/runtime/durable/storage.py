@@ -16,6 +16,7 @@ from zmqagents.runtime.durable.message import (
     DurableMessage,
     decode_header,
     encode,
+    encode_header,
     queue_of,
 )
 from zmqagents.state.clock import host_now_us
@@ -198,7 +199,7 @@ def versioned(message: DurableMessage) -> DurableMessage:
 
 def record_of(message: DurableMessage) -> StoredRecord:
     """The record of a message that is ``versioned``."""
-    header = encode(message.header())
+    header = encode_header(message)
     return StoredRecord(message.key, message.version, message.queue, message.due_ms, header, message.body)
 
 
