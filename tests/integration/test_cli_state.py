@@ -17,7 +17,7 @@ from tests.integration.commands import command, ended, run
 from tests.integration.messages import Number
 from tests.integration.processes import DEADLINE_S
 from zmqagents import StateError, ZmqAgentRuntime
-from zmqagents.cli.backup import BATCH
+from zmqagents.cli.backup import BATCH_ROWS
 
 pytestmark = pytest.mark.integration
 
@@ -60,7 +60,7 @@ async def test_running_agent_starts_fresh_after_forget(cluster: Cluster, store: 
 async def test_import_that_waits_for_its_input_is_ended_by_ctrl_c(store: str, tmp_path: Path) -> None:
     async with command("state", "import", "-", "--state", store) as process:
         assert process.stdin is not None
-        process.stdin.write(b"".join(b'{"agent": "a/%d", "state": {}}\n' % number for number in range(BATCH)))
+        process.stdin.write(b"".join(b'{"agent": "a/%d", "state": {}}\n' % number for number in range(BATCH_ROWS)))
         await eventually((tmp_path / "states.db").exists)
         process.send_signal(signal.SIGINT)
         assert await asyncio.wait_for(process.wait(), DEADLINE_S) == 130
