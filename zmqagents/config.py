@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import os
 import re
 import secrets
 import socket
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields, replace
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
 from functools import cache
 from typing import Any, TypedDict
 
@@ -89,16 +90,26 @@ class Concurrency:
     """For all agents of the type. It is divided among the type's hosts, and each gets at least one."""
     max_queued: int | None = None
     """How many messages for the type may wait in one process before calls are refused with BackpressureError."""
+    per_minute: int | None = None
+    """How many handlers of the type may start in any minute, in all processes together. Starts are spaced evenly."""
+    fair_by: Callable[[Any], Hashable] | None = None
+    """Returns the tenant of an ``AgentId``. Slots go to tenants in rotation; by default, to agents."""
 
     def __post_init__(self) -> None:
-        for name, value in asdict(self).items():
+        fair_by: object = self.fair_by
+        if fair_by is not None and (not callable(fair_by) or inspect.iscoroutinefunction(fair_by)):
+            raise ConfigError(f"fair_by={quoted(fair_by)}: write a plain function from an AgentId to its tenant")
+        for name, value in self._set_fields().items():
             minimum = 0 if name == "max_queued" else 1
-            if value is not None:
+            if name != "fair_by":
                 check_number(name, value, minimum, math.inf, f"write a whole number, at least {minimum}", whole=True)
 
     def over(self, other: Concurrency) -> Concurrency:
         """These limits, with unset fields taken from ``other``."""
-        return replace(other, **{name: value for name, value in asdict(self).items() if value is not None})
+        return replace(other, **self._set_fields())
+
+    def _set_fields(self) -> dict[str, Any]:
+        return {one.name: value for one in fields(self) if (value := getattr(self, one.name)) is not None}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -343,7 +354,7 @@ class Settings(TypedDict, total=False):
     send_timeout_s: float
     weight: int
     placements: Mapping[str, str | Placement]
-    concurrency: Mapping[str, Concurrency | Mapping[str, int]]
+    concurrency: Mapping[str, Concurrency | Mapping[str, Any]]
     intervene_incoming: bool | None
     guest: bool
     metrics: str | None
@@ -520,7 +531,7 @@ def _concurrency(by_type: object) -> dict[str, Concurrency]:
         try:
             found[agent_type] = limits if isinstance(limits, Concurrency) else Concurrency(**limits)
         except TypeError:
-            names = ", ".join(asdict(Concurrency()))
+            names = ", ".join(one.name for one in fields(Concurrency))
             raise ConfigError(f"concurrency[{agent_type!r}]={quoted(limits)}: write a dictionary of {names}") from None
         except ConfigError as error:
             raise ConfigError(f"concurrency[{agent_type!r}]: {error}") from None

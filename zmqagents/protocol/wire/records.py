@@ -57,6 +57,7 @@ CAUSALITY = "causality"
 CENSUS_REPORTS = "census-reports"
 SMALL_EVENTS = "small-events"
 SUSPECTS = "suspects"  # it reports before it handles an event that has seen a crash (SPEC.md section 8.5)
+START_PERMITS = "permits"  # it serves RESERVE_STARTS (SPEC.md section 8.2)
 STORES_EVENTS = "events:"  # followed by the identity of the store
 REACHES_STORE = "store:"  # the same; absent while the node has lost that store (SPEC.md section 8.4.6)
 WITHDRAWN = "withdrawn:"  # followed by an agent type that it has left to the hosts that still reach the store

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Hashable
 from typing import Any, NoReturn, TypeVar
 
-from autogen_core import Agent, MessageContext
+from autogen_core import Agent, AgentId, MessageContext
 
+from zmqagents._tasks import raise_if_interrupted
 from zmqagents.config import Concurrency, RuntimeConfig
 from zmqagents.errors import ConfigError
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.serialization.names import describe
+
+logger = logging.getLogger("zmqagents")
 
 AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
@@ -25,16 +31,28 @@ def concurrency(
     per_agent: int | None = None,
     per_process: int | None = None,
     per_cluster: int | None = None,
+    per_minute: int | None = None,
     max_queued: int | None = None,
+    fair_by: Callable[[AgentId], Hashable] | None = None,
 ) -> Callable[[AgentClassT], AgentClassT]:
-    """Class decorator: limit how many handlers run at once; see ``Concurrency``.
+    """Class decorator: limit how many handlers run at once, and how often they start.
 
-    What is left out is inherited from the base class. Raises ConfigError for an invalid limit, and TypeError if it
-    gets a positional argument or does not decorate a class.
+    The arguments are those of ``Concurrency``. What is left out is inherited from the base class.
+
+    Raises:
+        ConfigError: A limit is invalid.
+        TypeError: It has a positional argument, or does not decorate a class.
     """
     if unnamed:
         raise TypeError("@concurrency needs parentheses and named limits: write @concurrency(per_agent=1)")
-    limits = Concurrency(per_agent=per_agent, per_process=per_process, per_cluster=per_cluster, max_queued=max_queued)
+    limits = Concurrency(
+        per_agent=per_agent,
+        per_process=per_process,
+        per_cluster=per_cluster,
+        per_minute=per_minute,
+        max_queued=max_queued,
+        fair_by=fair_by,
+    )
 
     def decorate(cls: AgentClassT) -> AgentClassT:
         if not isinstance(cls, type):
@@ -72,9 +90,26 @@ class TypeLimits:
         self.concurrency = config.concurrency.get(agent_type, Concurrency()).over(of_class)
         self.slots_of: str | None = getattr(cls, _SLOTS_OF, None)
         self._handlers = {} if cls is None else _interleaving_handlers(cls)
+        self._has_logged = False
 
     def __bool__(self) -> bool:
         return self.concurrency != Concurrency()
+
+    def group_of(self, key: AgentKey) -> Hashable:
+        """Who shares capacity with whom: the agent's tenant according to ``fair_by``, or else the agent itself."""
+        fair_by = self.concurrency.fair_by
+        if fair_by is None:
+            return key
+        try:
+            tenant = fair_by(agent_id(key))
+            hash(tenant)
+        except BaseException as error:
+            raise_if_interrupted(error)
+            if not self._has_logged:
+                self._has_logged = True
+                logger.exception("fair_by failed for %r; each such agent counts as a tenant. This is logged once", key)
+            return key
+        return key if tenant is None else tenant
 
     def interleaves(self, message: Any, context: MessageContext) -> bool:
         """Whether the handler that ``RoutedAgent`` will choose for the message is marked ``@interleave``."""

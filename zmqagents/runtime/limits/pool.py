@@ -1,7 +1,8 @@
 """The queue of one agent type with concurrency limits, in one process.
 
-A message first takes its agent's turn (``per_agent``), and then a slot of the process (``per_process``), each first
-come, first served. In the other order, one busy agent's messages would occupy every slot.
+A message first takes its agent's turn (``per_agent``), first come, first served. It then takes a slot of the process
+(``per_process``) together with a permit (``per_minute``); those go to tenants and their agents in rotation. In the
+other order, one busy agent's messages would occupy every slot.
 
 A call carries its *lineage*: the ids of the turns that wait for it, directly or not. That keeps parents and children
 from blocking each other:
@@ -22,7 +23,7 @@ import math
 import secrets
 import zlib
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Callable, Hashable, Iterator
 from itertools import count
 from time import monotonic
 from typing import TypeAlias
@@ -57,7 +58,7 @@ class Turn(Struct, eq=False):
     lineage: Lineage
     chain: ChainId | None
     movable: bool
-    """Whether it can be passed on while it is queued."""
+    """Whether it can be redirected while it is queued."""
     exclusive: bool = False
     """Whether it holds the only turn of its agent."""
     may_borrow: bool = False
@@ -85,7 +86,7 @@ class Turn(Struct, eq=False):
         self.pool.remove(self)
 
 
-_Line: TypeAlias = "OrderedDict[Turn, None]"
+_Queue: TypeAlias = "OrderedDict[Turn, None]"
 """A queue from which any entry can be removed in constant time."""
 
 
@@ -95,30 +96,78 @@ class _Agent(Struct):
     per_agent: int | None
     turns: int = 0
     holders: list[Turn] = []
-    line: _Line = field(default_factory=OrderedDict)
+    queue: _Queue = field(default_factory=OrderedDict)
     parked: dict[Turn, None] = {}
-    """Those to pass on. They wait until no other message keeps the agent here, or they would only come back."""
+    """Those to redirect. They wait until no other message keeps the agent here, or they would only come back."""
+
+
+class _FairQueue:
+    """Serves groups in rotation, the agents of a group in rotation, and an agent's messages in order."""
+
+    def __init__(self, group_of: Callable[[AgentKey], Hashable]) -> None:
+        self._group_of = group_of
+        self._first: _Queue = OrderedDict()
+        self._rotation: OrderedDict[Hashable, OrderedDict[AgentKey, _Queue]] = OrderedDict()
+        self._groups: dict[Turn, Hashable] = {}
+
+    def __len__(self) -> int:
+        return len(self._first) + len(self._groups)
+
+    def __contains__(self, turn: Turn) -> bool:
+        return turn in self._groups or turn in self._first
+
+    def add(self, turn: Turn) -> None:
+        if turn.first:
+            self._first[turn] = None
+            return
+        group = self._groups[turn] = self._group_of(turn.key)
+        self._rotation.setdefault(group, OrderedDict()).setdefault(turn.key, OrderedDict())[turn] = None
+
+    def discard(self, turn: Turn) -> None:
+        if turn not in self._groups:
+            self._first.pop(turn, None)
+            return
+        group = self._groups.pop(turn)
+        agents = self._rotation[group]
+        del agents[turn.key][turn]
+        if not agents[turn.key]:
+            del agents[turn.key]
+        if not agents:
+            del self._rotation[group]
+
+    def pop(self) -> Turn:
+        if self._first:
+            return self._first.popitem(last=False)[0]
+        group, agents = next(iter(self._rotation.items()))
+        turn = next(iter(next(iter(agents.values()))))
+        self._rotation.move_to_end(group)
+        agents.move_to_end(turn.key)
+        self.discard(turn)
+        return turn
 
 
 class Pool:
     """Decides when each message of one agent type may start."""
 
-    def __init__(self, agent_type: str, limits: Concurrency) -> None:
+    def __init__(self, agent_type: str, limits: Concurrency, group_of: Callable[[AgentKey], Hashable]) -> None:
         self.agent_type = agent_type
         self.limits = limits
         self._slots: float = limits.per_process or math.inf
         self._tag = zlib.crc32(agent_type.encode()) & _TYPE_MASK
         self.next_id = count((self._tag << _SERIAL_BITS) + secrets.randbits(_SERIAL_BITS - 1) + 1).__next__
         self._agents: dict[AgentKey, _Agent] = {}
-        self.queued: _Line = OrderedDict()
+        self.queued: _Queue = OrderedDict()
         """All that have not started, in order of arrival."""
         self._holders: set[Turn] = set()
         """Those that have a slot."""
         self._active: set[Turn] = set()
         """Those that use their slot, rather than await a call."""
-        self._resuming: _Line = OrderedDict()
-        self._borrowing: _Line = OrderedDict()
-        self._line: _Line = OrderedDict()
+        self._resuming: _Queue = OrderedDict()
+        self._borrowing: _Queue = OrderedDict()
+        self._waiting = _FairQueue(group_of)
+        self._permits: float = math.inf if limits.per_minute is None else 0
+        self.needs_permits = asyncio.Event()
+        """Set when a message lacks only a permit; see ``rate.py``."""
         self._waits = Tally()
         self._immediate = 0
         """How many have started without waiting, and are not yet in ``_waits``."""
@@ -134,12 +183,18 @@ class Pool:
     @property
     def demand(self) -> int:
         """How many slots this process could use now."""
-        demand = len(self._holders) + len(self._line) + len(self._borrowing) + len(self._resuming)
+        demand = len(self._holders) + len(self._waiting) + len(self._borrowing) + len(self._resuming)
         return min(demand, self.limits.per_process or demand)
+
+    @property
+    def startable(self) -> int:
+        """How many messages lack only a permit."""
+        borrowing = max(min(len(self._borrowing), self._slots - len(self._active)), 0)
+        return int(borrowing + max(min(len(self._waiting), self._slots - len(self._holders) - borrowing), 0))
 
     # -- arriving and leaving ----------------------------------------------------------------------------------
 
-    def add(self, turn: Turn, *, interleaves: bool, passes_on: bool) -> None:
+    def add(self, turn: Turn, *, interleaves: bool, redirects: bool) -> None:
         """A message has arrived. It has ``started``, or else is to wait for ``granted``. ``remove`` must follow."""
         agent = self._agents.get(turn.key)
         if agent is None:
@@ -148,19 +203,19 @@ class Pool:
         if interleaves:
             turn.started = True
             return
-        if agent.turns == 1 and not passes_on and not turn.lineage and len(self._holders) < self._slots:
+        if agent.turns == 1 and not (redirects or turn.lineage) and self._permits and len(self._holders) < self._slots:
             if agent.per_agent is not None:  # the usual case: an idle agent, and a free slot
                 agent.holders.append(turn)
                 turn.exclusive = agent.per_agent == 1
             self._give_slot(turn)
             return
-        if not passes_on:
+        if not redirects:
             self._request_turn(agent, turn)
         if not turn.started:
             turn.queued_s, turn.granted = monotonic(), asyncio.get_running_loop().create_future()
             self.queued[turn] = None
-        if passes_on:
-            self.pass_on([turn])
+        if redirects:
+            self.redirect([turn])
 
     def remove(self, turn: Turn) -> None:
         """Its handler has ended, or it has given up waiting."""
@@ -174,7 +229,7 @@ class Pool:
             _grant(turn)  # a background task of the handler may wait to resume
             self.queued.pop(turn, None)
             agent.parked.pop(turn, None)
-            self._leave_lines(agent, turn)
+            self._dequeue(agent, turn)
         turn.started = False
         if turn in agent.holders:
             agent.holders.remove(turn)
@@ -182,11 +237,11 @@ class Pool:
             self._serve_slots()
             self._serve_agent(agent)
 
-    def pass_on(self, turns: list[Turn]) -> None:
+    def redirect(self, turns: list[Turn]) -> None:
         """End the wait of these queued messages with RedirectedError, each once its agent can move."""
         for turn in turns:
             agent = self._agents[turn.key]
-            self._leave_lines(agent, turn)
+            self._dequeue(agent, turn)
             if turn in agent.holders:
                 agent.holders.remove(turn)
             agent.parked[turn] = None
@@ -194,13 +249,20 @@ class Pool:
             self._serve_agent(self._agents[turn.key])
 
     def resize(self) -> None:
-        """Apply this process's share of ``per_cluster``. Running handlers go on."""
+        """Apply this process's share of ``per_cluster``. Running handlers continue."""
         self._slots = min(self.share.slots, self.limits.per_process or math.inf)
         self._serve_slots()
 
-    def _leave_lines(self, agent: _Agent, turn: Turn) -> None:
-        for line in (agent.line, self._line, self._borrowing, self._resuming):
-            line.pop(turn, None)
+    def use_permits(self, count: int) -> None:
+        """Start up to ``count`` messages now. Permits that are left over lapse."""
+        self._permits = count
+        self._serve_slots()
+        self._permits = 0
+
+    def _dequeue(self, agent: _Agent, turn: Turn) -> None:
+        self._waiting.discard(turn)
+        for queue in (agent.queue, self._borrowing, self._resuming):
+            queue.pop(turn, None)
 
     # -- the agent's turn --------------------------------------------------------------------------------------
 
@@ -215,7 +277,7 @@ class Pool:
         elif len(agent.holders) < per_agent:
             self._give_turn(agent, turn)
         else:
-            agent.line[turn] = None
+            agent.queue[turn] = None
 
     def _give_turn(self, agent: _Agent, turn: Turn) -> None:
         agent.holders.append(turn)
@@ -223,8 +285,8 @@ class Pool:
         self._request_slot(turn)
 
     def _serve_agent(self, agent: _Agent) -> None:
-        while agent.line and len(agent.holders) < (agent.per_agent or 0):
-            self._give_turn(agent, agent.line.popitem(last=False)[0])
+        while agent.queue and len(agent.holders) < (agent.per_agent or 0):
+            self._give_turn(agent, agent.queue.popitem(last=False)[0])
         if agent.parked and len(agent.parked) == agent.turns:
             parked, agent.parked = agent.parked, {}
             for turn in parked:
@@ -233,12 +295,16 @@ class Pool:
     # -- the process's slot ------------------------------------------------------------------------------------
 
     def _request_slot(self, turn: Turn) -> None:
-        if len(self._active if turn.may_borrow else self._holders) < self._slots:
+        has_slot = len(self._active if turn.may_borrow else self._holders) < self._slots
+        if has_slot and self._permits:
             self._give_slot(turn)
+            return
+        if turn.may_borrow:
+            self._borrowing[turn] = None
         else:
-            line = self._borrowing if turn.may_borrow else self._line
-            line[turn] = None
-            line.move_to_end(turn, last=not turn.first)
+            self._waiting.add(turn)
+        if has_slot:
+            self.needs_permits.set()
 
     def _give_slot(self, turn: Turn) -> None:
         self._holders.add(turn)
@@ -253,9 +319,16 @@ class Pool:
         turn.started = True
 
     def _serve_slots(self) -> None:
-        for line, taken in (self._resuming, self._active), (self._borrowing, self._active), (self._line, self._holders):
-            while line and len(taken) < self._slots:
-                self._give_slot(line.popitem(last=False)[0])
+        while self._resuming and len(self._active) < self._slots:
+            self._give_slot(self._resuming.popitem(last=False)[0])
+        while self._borrowing and self._permits and len(self._active) < self._slots:
+            self._permits -= 1
+            self._give_slot(self._borrowing.popitem(last=False)[0])
+        while self._waiting and self._permits and len(self._holders) < self._slots:
+            self._permits -= 1
+            self._give_slot(self._waiting.pop())
+        if not self._permits and self.startable:
+            self.needs_permits.set()
 
     def suspend(self, turn: Turn, *, give_up_slot: bool = False) -> bool:
         """Its handler begins to await a call or a job. Returns whether it has a slot; if so, ``resume`` must follow."""
@@ -293,15 +366,15 @@ class Pool:
         slot_holders = list(self._holders)
         for turn in self.queued:
             agent = self._agents[turn.key]
-            if turn.lineage and turn in agent.line:
+            if turn.lineage and turn in agent.queue:
                 yield turn, agent.holders, False
-            elif turn in self._line and (turn.lineage or any(other.lineage for other in agent.line)):
+            elif turn in self._waiting and (turn.lineage or any(other.lineage for other in agent.queue)):
                 yield turn, slot_holders, True
 
     def let_borrow(self, turn: Turn) -> None:
         """Let a message that waits for a slot borrow one."""
-        if turn in self._line:
-            del self._line[turn]
+        if turn in self._waiting:
+            self._waiting.discard(turn)
             turn.may_borrow = True
             self._request_slot(turn)
 

@@ -48,9 +48,9 @@ class Turns:
         movable: bool = True,
         first: bool = False,
     ) -> None:
-        """Wait until the handler may begin. ``handler.end()`` must follow, also if this raises.
+        """Wait until the handler may start. ``handler.end()`` must follow, also if this raises.
 
-        ``first`` puts it at the head of the line for slots: it was interrupted, and has waited once already.
+        ``first`` puts it at the head of the queue for slots: it was interrupted, and has waited once already.
         Raises DeadlockError; BackpressureError if it is ``refusable``; RedirectedError if it is ``movable``.
         """
         agent_type = agent_type_of(handler.key)
@@ -65,11 +65,12 @@ class Turns:
         turn.per_agent, turn.first = limits.concurrency.per_agent, first
         handler.turn = turn
         handler.lineage += (turn.id,)
-        pool.add(turn, interleaves=interleaves, passes_on=self._leaving and self._can_move(turn))
+        pool.add(turn, interleaves=interleaves, redirects=self._leaving and self._can_move(turn))
         if turn.granted is None:
             return
         max_queued = pool.limits.max_queued
-        is_full = max_queued is not None and len(pool.queued) > max_queued
+        # Under ``per_minute`` every message is queued for its permit, also in an idle process.
+        is_full = max_queued is not None and len(pool.queued) - min(pool.startable, 1) > max_queued
         if is_full and refusable and not turn.may_borrow and not turn.granted.done():
             pool.refused += 1
             label = self._node.label(self._node.node_id)
@@ -105,11 +106,11 @@ class Turns:
                 del self.awaited_jobs[edge]
 
     def hosts_changed(self) -> None:
-        """Divide cluster-wide limits anew, and pass queued messages on if this process is stopping."""
+        """Divide cluster-wide limits anew, and redirect queued messages if this process is stopping."""
         self._leaving = self._node.record.phase is LEAVING
         for pool in self.pools.values():
             if self._leaving:
-                pool.pass_on([turn for turn in pool.queued if self._can_move(turn)])
+                pool.redirect([turn for turn in pool.queued if self._can_move(turn)])
             self._share(pool)
 
     def shared_pool(self, agent_type: str) -> Pool | None:
@@ -120,7 +121,8 @@ class Turns:
         return self.pools.get(agent_type) or self._new_pool(agent_type)
 
     def _new_pool(self, agent_type: str) -> Pool:
-        pool = self.pools[agent_type] = Pool(agent_type, self.limits[agent_type].concurrency)
+        limits = self.limits[agent_type]
+        pool = self.pools[agent_type] = Pool(agent_type, limits.concurrency, limits.group_of)
         self._share(pool)
         return pool
 
