@@ -10,6 +10,11 @@ class RecordData(MemoryData):
     def __init__(self):
         super().__init__("5e1f00d5")
         self.records = {}
+        self.heartbeats = {}
+        """Records too, but apart: they change all the time, and few tests care."""
+
+    def table(self, key):
+        return self.heartbeats if key.startswith("heartbeat/") else self.records
 
 
 class MemoryRecordStore(MemoryStore):
@@ -21,11 +26,11 @@ class MemoryRecordStore(MemoryStore):
 
     async def get_records(self, keys):
         async with self._call():
-            return list(map(self.data.records.get, keys))
+            return [self.data.table(key).get(key) for key in keys]
 
     async def list_records(self, prefix, after, limit):
         async with self._call():
-            keys = sorted(key for key in self.data.records if key.startswith(prefix) and key > after)
+            keys = sorted(key for key in self.data.table(prefix) if key.startswith(prefix) and key > after)
             return self._headers(keys[:limit])
 
     async def queued_records(self, queue, after, limit):
@@ -41,11 +46,12 @@ class MemoryRecordStore(MemoryStore):
         return sorted((record.due_ms, record.key) for record in self.data.records.values() if record.queue == queue)
 
     def _headers(self, keys):
-        return [self.data.records[key]._replace(body=None) for key in keys]
+        return [self.data.table(key)[key]._replace(body=None) for key in keys]
 
     def _apply(self, transaction):
-        records, rows = self.data.records, self.data.rows
+        rows = self.data.rows
         for key, expected, _ in transaction.writes:
+            records = self.data.table(key)
             if expected not in (None, records[key].version if key in records else ABSENT):
                 return False
         if any(change.key not in rows or rows[change.key].version != change.version for change in transaction.changes):
@@ -53,6 +59,7 @@ class MemoryRecordStore(MemoryStore):
         for change in transaction.changes:
             self._keep(change)
         for key, _, record in transaction.writes:
+            records = self.data.table(key)
             old = records.pop(key, None)
             if record is not None:
                 records[key] = record if record.body is not None else record._replace(body=old.body if old else b"")

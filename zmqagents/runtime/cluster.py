@@ -62,6 +62,7 @@ class Cluster:
         self._config = config
         self._gather = gather
         self._transport = transport or ZeroMqTransport()
+        self.refuses = self._transport.refuses
         self._seeds: Discovery = CombinedDiscovery(())
         self._forwarders: Discovery = CombinedDiscovery(())
         self._forwarders_named = not config.forwarders()

@@ -214,7 +214,7 @@ class Lifecycle:
         try:
             await stop_conflicting(self)
             config = replace(self.config, advertise=await resolved(self.config.advertise))
-            await self._registry.catalog.states.open(config.cluster, self._hosts_read_chunks)
+            await self._registry.catalog.states.open(config.cluster, self._hosts_read_chunks, self._wait_until_free)
             self._registry.catalog.invalidate()
             running = self.running = Services(config, self._registry, self.startup_queue)
             self.dead_letters, self.stats = running.dead_letters, running.stats
@@ -222,6 +222,7 @@ class Lifecycle:
                 self._page = PrometheusPage(config.metrics, running.stats.take_elsewhere)
             self._loop_end = LoopEnd(asyncio.get_running_loop(), self._loop_closed)
             running.record.refresh()
+            await running.liveness.open()
             await running.durable.start()
             await running.cluster.join(running.application)
         except BaseException as error:
@@ -229,6 +230,9 @@ class Lifecycle:
             raise
         self.joined = running
         running.durable.hosts_changed()
+        running.liveness.start()
+        if running.withdrawal is not None:
+            running.withdrawal.start()
         self._watch = create_task(self._watch_loop(running))
         self.startup_queue.open()
 
@@ -240,6 +244,7 @@ class Lifecycle:
         if running is not None:
             running.tasks.close()
             await running.durable.stop()
+            running.liveness.close()
             await running.cluster.leave(0.0)
             await running.durable.events.close()
         await self._close_store()
@@ -250,6 +255,10 @@ class Lifecycle:
 
     def _hosts_read_chunks(self, key: AgentKey) -> bool:
         return self.running is not None and hosts_read_chunks(self.running.node, key)
+
+    async def _wait_until_free(self, key: AgentKey) -> None:
+        if self.running is not None:
+            await self.running.liveness.wait_until_free(key)
 
     async def _close_store(self) -> None:
         self._registry.catalog.abandon_activations()
@@ -430,6 +439,7 @@ class Lifecycle:
             await running.tasks.cancel_all()
             await running.wait_while_agents_move(lambda: not agents.is_migrating, min(timeout_s, LAST_MOVES_S))
         await running.durable.stop()
+        running.liveness.close()
         self.joined, self._has_left = None, True
         _abandon_calls(running)
         running.handoff.log_lost_states()

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from zmqagents.protocol.node import Reachability
-from zmqagents.protocol.wire.records import Record
+from zmqagents.protocol.wire.records import WITHDRAWN, Record
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +65,8 @@ class PeerInfo:
     """When it was started, by its own clock: milliseconds since 1970; 0 if unknown."""
     guest: bool = False
     """Whether it is only an observer, such as the command line."""
+    withdrawn: tuple[str, ...] = ()
+    """The agent types that it has left to other hosts because it has lost the state store, sorted."""
 
 
 def info_of(record: Record, reach: Reachability, source: str | None) -> PeerInfo:
@@ -89,4 +91,5 @@ def info_of(record: Record, reach: Reachability, source: str | None) -> PeerInfo
         max_message_bytes=record.max_payload_bytes,
         started_ms=record.started_ms,
         guest=bool(record.guest),
+        withdrawn=tuple(name for name in sorted(record.types) if WITHDRAWN + name in record.features),
     )

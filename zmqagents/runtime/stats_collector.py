@@ -20,9 +20,11 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.calls.client import Call
+from zmqagents.runtime.durable.liveness import Liveness
 from zmqagents.runtime.flow_control import SendQueues
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.limits.turns import Turns
+from zmqagents.runtime.member_record import MemberRecord
 from zmqagents.runtime.operations import OperationSpec
 from zmqagents.runtime.startup_queue import StartupQueue
 from zmqagents.runtime.telemetry.counters import Counts
@@ -46,6 +48,8 @@ class StatsCollector:
         turns: Turns,
         *,
         backlogs: Callable[[], list[Backlog]],
+        record: MemberRecord,
+        liveness: Liveness,
     ) -> None:
         self._driver = driver
         self._node = driver.node
@@ -54,6 +58,8 @@ class StatsCollector:
         self._queues = queues
         self._turns = turns
         self._backlogs = backlogs
+        self._record = record
+        self._liveness = liveness
         self._startup_queue = startup_queue
         self._loop, self._thread_id = asyncio.get_running_loop(), get_ident()
         self._last: Stats | None = None
@@ -82,6 +88,8 @@ class StatsCollector:
             queues=[pool.stats() for pool in self._turns.pools.values()],
             backlogs=self._backlogs(),
             peers=self._peers(),
+            store_reachable=self._record.store_access.is_reachable,
+            split_from=self._liveness.split_from,
             dead_letters=dict(counts.dead_letters),
             has_agent=asked.agent in self._catalog.instances,
             runs=None if asked.runs is None else counts.runs.since(asked.runs),

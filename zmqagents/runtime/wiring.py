@@ -32,6 +32,7 @@ from zmqagents.runtime.durable.expiry import Expiry
 from zmqagents.runtime.durable.homes import Homes
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.server import JobServer
+from zmqagents.runtime.durable.liveness import Liveness
 from zmqagents.runtime.durable.parts import PartBuffers
 from zmqagents.runtime.durable.reminders.rows import ReminderRows
 from zmqagents.runtime.durable.reminders.service import ReminderService
@@ -40,6 +41,7 @@ from zmqagents.runtime.durable.scheduler.executor import Executor
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.durable.storage import MessageStore, clock_of
+from zmqagents.runtime.durable.withdrawal import Withdrawal
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.delivery import EventDelivery
 from zmqagents.runtime.events.publisher import Publisher
@@ -88,6 +90,8 @@ class Services:
             startup_queue,
             self.turns,
             backlogs=self.durable.backlogs,
+            record=self.record,
+            liveness=self.liveness,
         )
         self.operations.serve(STATS, self.stats.serve)
         self.operations.serve(
@@ -163,7 +167,8 @@ class Services:
         store, states = registry.store, registry.catalog.states
         records = MessageStore(store) if store is not None and store.has_records else None
         rows = None if store is None else ReminderRows(store)
-        homes = Homes(self.node, self.client, operations, self.record.refresh)
+        self.liveness = Liveness(self.node, store, self.cluster.refuses, self.background)
+        homes = Homes(self.node, self.client, operations, self.record.refresh, self.liveness)
         codec = Codec(registry.payloads, registry.exceptions, config.max_message_bytes)
         parts = PartBuffers(codec.encode, codec.max_bytes)
         services = AttemptServices(
@@ -183,6 +188,17 @@ class Services:
         )
         scheduler, events, upkeep = self._wire_stored_events(records, create_scheduler)
         migration = None if rows is None else ReminderMigration(homes, operations, scheduler, rows, records)
+        self.withdrawal = None
+        if store is not None and not config.guest:
+            self.withdrawal = Withdrawal(
+                self.driver,
+                store,
+                states.store_identity,
+                self.record,
+                operations,
+                executor=executor,
+                tasks=self.background,
+            )
         self.durable = DurableService(
             homes,
             operations,
@@ -221,7 +237,13 @@ class Services:
         identity = states.store_identity if store else None
         records = EventRecords(node, operations, clock, identity, config.max_message_bytes)
         outbox, subscribers = Outbox(node.node_id, records, states, writes), Subscribers(node, clock, retention_ms)
-        relay = EventRelay(self.driver, store, records, outbox, registry.payloads, self.dead_letters) if store else None
+        relay = (
+            EventRelay(
+                self.driver, store, records, outbox, registry.payloads, self.dead_letters, liveness=self.liveness
+            )
+            if store
+            else None
+        )
         scheduler, upkeep = create_scheduler(relay=relay), None
         if store and relay:
             EventServer(operations, store, scheduler, subscribers)

@@ -33,7 +33,12 @@ class WiredCluster(Cluster):
 
     def kill(self, runtime: ZmqAgentRuntime) -> None:
         """End its network as SIGKILL does; its tasks keep running without effect."""
+        self.stop_heartbeats(runtime)
         self.hub.kill(node_of(runtime).node_id)
+
+    def stop_heartbeats(self, runtime: ZmqAgentRuntime) -> None:
+        """It no longer shows in the store that it is alive."""
+        runtime._lifecycle.running.liveness._store = None
 
 
 def delay(source: ZmqAgentRuntime, destination: ZmqAgentRuntime, delay_s: float) -> None:

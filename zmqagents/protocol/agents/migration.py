@@ -155,6 +155,11 @@ class MigrationManager:
             self._queue.extend(self._activations.of_type(agent_type))
             self._start_next()
 
+    def send_home(self, activation: ActivationEntry) -> None:
+        """This node can't serve the agent any more: migrate it if its home is another node, of any release."""
+        if activation.state is ACTIVE and self._directory.home(activation.key) not in (None, self._state.node_id):
+            self._start(activation, None)
+
     def evict(self, activation: ActivationEntry, winner: NodeId) -> None:
         """A duplicate on the node ``winner`` survives: the local activation drains, and its held messages go there.
 

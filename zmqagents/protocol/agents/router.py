@@ -123,6 +123,16 @@ class AgentRouter:
         activation = self.activations.get(key)
         return activation is not None and activation.state is ACTIVE
 
+    def send_home(self, key: AgentKey) -> None:
+        """Migrate the agent if it is active here, and its home is another node."""
+        if (activation := self.activations.get(key)) is not None:
+            self.migrations.send_home(activation)
+
+    def send_all_home(self, agent_type: str) -> None:
+        """As ``send_home``, for every agent of a type."""
+        for activation in self.activations.of_type(agent_type):
+            self.migrations.send_home(activation)
+
     def retire(self, key: AgentKey) -> bool:
         """Deactivate a persisted agent until its home activates it again. False if it isn't idle."""
         activation = self.activations.get(key)

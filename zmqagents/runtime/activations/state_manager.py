@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -136,6 +136,7 @@ class StateManager:
         self._workers: set[asyncio.Task[None]] = set()
         self._is_failing = False
         self._hosts_read_chunks: Callable[[AgentKey], bool] = lambda _: False
+        self._wait_until_free: Callable[[AgentKey], Awaitable[None]]
         self.is_open = False
         self.store_identity = IN_MEMORY
         """As member records name the store."""
@@ -149,13 +150,20 @@ class StateManager:
 
     # -- opening and closing -----------------------------------------------------------------------------------
 
-    async def open(self, cluster: str, hosts_read_chunks: Callable[[AgentKey], bool]) -> None:
+    async def open(
+        self,
+        cluster: str,
+        hosts_read_chunks: Callable[[AgentKey], bool],
+        wait_until_free: Callable[[AgentKey], Awaitable[None]],
+    ) -> None:
         """Connect to the store, if there is one. Raises StoreError, also if it is read-only.
 
         ``hosts_read_chunks`` says whether every process that may load an agent can read a state in chunks.
+        ``wait_until_free`` delays an activation that would void the work of a process beyond a split.
         """
         if self.has_store:
             self.store_identity = await self.store.start(cluster)
+            self._wait_until_free = wait_until_free
             self._hosts_read_chunks, self._is_closing, self.is_open = hosts_read_chunks, False, True
 
     async def close(self) -> None:
@@ -203,6 +211,7 @@ class StateManager:
 
     async def _claim(self, key: AgentKey) -> Row:
         try:
+            await self._wait_until_free(key)
             [row] = await self.store.claim([key])
         except StoreError as error:
             self._warn_of_store(error)

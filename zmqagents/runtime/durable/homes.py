@@ -9,6 +9,7 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.protocol.wire.records import RUNS_JOBS
 from zmqagents.runtime.calls.client import RpcClient
+from zmqagents.runtime.durable.liveness import Liveness
 from zmqagents.runtime.operations import Operations
 
 
@@ -16,9 +17,15 @@ class Homes:
     """The other processes, as durable work sees them."""
 
     def __init__(
-        self, node: Node, client: RpcClient, operations: Operations, refresh_record: Callable[[], None]
+        self,
+        node: Node,
+        client: RpcClient,
+        operations: Operations,
+        refresh_record: Callable[[], None],
+        liveness: Liveness,
     ) -> None:
         self.node = node
+        self.liveness = liveness
         self._client = client
         self._operations = operations
         self._refresh_record = refresh_record

@@ -213,6 +213,10 @@ class Stats(Struct):
     """Of the agent types that have concurrency limits."""
     backlogs: list[Backlog] = field(default_factory=list)
     """Of the agent types that it hosts, if it has a store."""
+    store_reachable: bool = True
+    """False while its requests to the state store have been failing for some seconds."""
+    split_from: list[str] = field(default_factory=list)
+    """The processes of its cluster that use the same store, but that it can't reach."""
 
 
 Figures = Stats

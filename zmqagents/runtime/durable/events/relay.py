@@ -6,7 +6,7 @@ So stored and live events share one path to their handlers, and a subscriber nee
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 
 from msgspec import DecodeError
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from zmqagents.runtime.dispatch.inbox import base_of, receipt_prefix
 from zmqagents.runtime.dispatch.lanes import Lanes
 from zmqagents.runtime.durable.events.outbox import RETRY_S, Outbox
 from zmqagents.runtime.durable.events.records import EventRecords, event_of
+from zmqagents.runtime.durable.liveness import Liveness, RunnerStatus
 from zmqagents.runtime.durable.message import DurableMessage
 from zmqagents.runtime.durable.storage import MessageStore, Swap
 from zmqagents.runtime.events.dead_letters import DeadLetters
@@ -38,10 +39,13 @@ class EventRelay:
         outbox: Outbox,
         payloads: PayloadRegistry,
         dead_letters: DeadLetters,
+        *,
+        liveness: Liveness,
     ) -> None:
         self._driver = driver
         self._node = driver.node
         self._store = store
+        self._liveness = liveness
         self._records = records
         self._outbox = outbox
         self._payloads = payloads
@@ -62,26 +66,31 @@ class EventRelay:
 
     async def deliver(self, message: DurableMessage) -> DurableMessage | None:
         """Returns what the store holds once the event is finished, released, or taken by another process."""
-        with self._order.enter(message.agent) as is_first:
-            is_claimed, latest = await self._claim_patiently(message)
-            if not is_claimed or latest is None or latest.dead:
-                return latest
-            event = self._readable(event_of(latest))
-            await is_first.wait()
-            held = self._outbox.hold(event.token or "", latest, None)
-            self._node.deliver(event, self._driver.now_s)
-            self._driver.perform()
-        await held.ended.wait()
+        async with AsyncExitStack() as reservation:
+            with self._order.enter(message.agent) as is_first:
+                is_claimed, latest = await self._claim_patiently(message, reservation)
+                if not is_claimed or latest is None or latest.dead:
+                    return latest
+                event = self._readable(event_of(latest))
+                await is_first.wait()
+                held = self._outbox.hold(event.token or "", latest, None)
+                self._node.deliver(event, self._driver.now_s)
+                self._driver.perform()
+            await held.ended.wait()
         if held.is_finished and held.message.key != latest.key:  # a second record of the same event
             await self._store.delete([latest.key])
         return None if held.is_finished else await self._store.get(latest.key)
 
-    async def _claim_patiently(self, message: DurableMessage) -> Swap:
+    async def _claim_patiently(self, message: DurableMessage, reservation: AsyncExitStack) -> Swap:
         """An outage is waited out here, where the event keeps its place."""
         while True:
             with suppress(StoreError):
                 latest = await self._store.get(message.key)
                 if latest is None or not latest.is_pending or not self.is_ours(latest):
+                    return Swap(applied=False, latest=latest)
+                is_foreign = latest.runner not in (b"", self._node.node_id)
+                is_held = is_foreign and await self._liveness.status_of(latest) is RunnerStatus.ALIVE  # beyond a split
+                if is_held or not await reservation.enter_async_context(self._liveness.reserve(latest.agent)):
                     return Swap(applied=False, latest=latest)
                 return await self._claim(latest)
             await asyncio.sleep(RETRY_S)

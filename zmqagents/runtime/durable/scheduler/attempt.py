@@ -33,6 +33,7 @@ from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.limits.turns import job_marker
+from zmqagents.runtime.member_record import has_withdrawn
 from zmqagents.runtime.operations import UNREACHABLE
 from zmqagents.runtime.serialization.exceptions import ancestry_of
 from zmqagents.runtime.tasks import Tasks
@@ -111,6 +112,11 @@ class Attempt:
     def is_interrupted(self) -> bool:
         """Whether it has been asked to end."""
         return self._interruption is not None
+
+    @property
+    def is_withdrawn(self) -> bool:
+        """Whether this process has lost the store, so that another host queues the message again."""
+        return has_withdrawn(self._services.node.record, self._message.agent)
 
     def interrupt(self, reason: Interruption) -> None:
         """Cancel the handler's task and token, or prevent it from running."""
@@ -282,6 +288,8 @@ class Attempt:
             try:
                 applied, latest = await self._storage.swap(self._message, after)
             except StoreError:
+                if self.is_withdrawn:
+                    raise
                 await asyncio.sleep(STORE_RETRY_S)
                 continue
             if applied:

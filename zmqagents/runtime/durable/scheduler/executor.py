@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import AsyncExitStack
 from types import NoneType
 
 from msgspec import Struct
@@ -11,11 +12,14 @@ from msgspec import Struct
 from zmqagents.errors import StateError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime.calls.client import RpcClient
+from zmqagents.runtime.dispatch.lanes import Lanes
 from zmqagents.runtime.durable.homes import Homes
+from zmqagents.runtime.durable.liveness import RunnerStatus
 from zmqagents.runtime.durable.message import DurableMessage
 from zmqagents.runtime.durable.parts import JOB_PARTS
 from zmqagents.runtime.durable.scheduler.attempt import Attempt, AttemptServices, Dispatch, Interruption
 from zmqagents.runtime.durable.storage import Storage
+from zmqagents.runtime.member_record import has_withdrawn
 from zmqagents.runtime.operations import Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 
@@ -62,7 +66,7 @@ class Executor:
         self._storages = {storage.name: storage for storage in storages}
         self._tasks = tasks
         self._attempts: dict[str, tuple[Attempt, asyncio.Task[DurableMessage | None]]] = {}
-        self._reading = 0
+        self._order = Lanes()
         self._closed = False
         operations.serve(RUN_MESSAGE, self._serve_run)
         operations.serve(INTERRUPT_JOB, self._cancel)
@@ -83,34 +87,35 @@ class Executor:
         if key not in self._attempts:
             if self._closed:
                 return message
+            if has_withdrawn(self._homes.node.record, message.agent):
+                self._homes.node.agents.send_home(message.agent)
+                return message
             attempt = Attempt(self._services, storage, message, dispatch)
             self._attempts[key] = attempt, self._tasks.spawn(self._run(attempt, storage, message), self._tasks.context)
         return await asyncio.shield(self._attempts[key][1])
 
     async def _run(self, attempt: Attempt, storage: Storage, asked: DurableMessage) -> DurableMessage | None:
-        node = self._homes.node
+        node, liveness = self._homes.node, self._homes.liveness
         holds_agent = node.agents.enter_active(asked.agent)  # it must not move, also if the request is abandoned
         try:
-            # A message that has its body doesn't overtake those that are being read.
-            message = await self._read(storage, attempt.key) if asked.body is None or self._reading else asked
-            if message is None or message.version != asked.version:
-                return message
-            if message.state != "running" or not self._homes.is_member(message.runner):
+            async with AsyncExitStack() as reservation:
+                with self._order.enter(asked.agent) as is_first:  # no message overtakes one that waits for the store
+                    message = await storage.get(attempt.key) if asked.body is None else asked
+                    if message is None or message.version != asked.version:
+                        return message
+                    status = await liveness.status_of(message) if message.state == "running" else None
+                    # If this process is the runner, the store applied its start, but the response was lost.
+                    if status is RunnerStatus.WITHDRAWN or (status and message.runner == node.node_id):
+                        return (await storage.swap(message, message.released())).latest
+                    await is_first.wait()
+                    is_running = status is RunnerStatus.ALIVE
+                    if is_running or not await reservation.enter_async_context(liveness.reserve(message.agent)):
+                        return message.header()  # without its body, it is read again next time
                 return await attempt.run(message)
-            if message.runner == node.node_id:  # the store applied its start, but the response was lost
-                return (await storage.swap(message, message.released())).latest
-            return message
         finally:
             del self._attempts[attempt.key]
             if holds_agent:
                 self._client.left(asked.agent)
-
-    async def _read(self, storage: Storage, key: str) -> DurableMessage | None:
-        self._reading += 1
-        try:
-            return await storage.get(key)
-        finally:
-            self._reading -= 1
 
     async def _serve_run(self, request: RunRequest) -> RunResponse:
         if request.store != self._services.states.store_identity:
@@ -132,6 +137,12 @@ class Executor:
         running = self._attempts.get(message.key)
         if running is not None and running[0].version == message.version:
             running[0].interrupt(Interruption.CANCEL)
+
+    def abandon_withdrawn(self) -> None:
+        """Interrupt the attempts that this process has left to other hosts."""
+        for attempt, _ in list(self._attempts.values()):
+            if attempt.is_withdrawn:
+                attempt.interrupt(Interruption.STOP)
 
     def close(self) -> None:
         """Start no more attempts, and leave those that wait for their turn to the next home."""
