@@ -165,7 +165,7 @@ def test_host_of_an_earlier_release_is_sent_census_at_once(hosts):
 def test_hosts_are_sent_census_when_their_reports_do_not_arrive(hosts):
     for host in hosts:
         host.node.agents.claims.reporter.take = lambda now_s: None
-    responses(hosts[3].ask(*keys_at(hosts[3])), within_s=REPORT_WAIT_S + 1.5)
+    responses(hosts[3].ask(*keys_at(hosts[3])), within_s=2 * REPORT_WAIT_S + 1.0)
     assert len(dialled(hosts[3])) == len(hosts) - 1
 
 

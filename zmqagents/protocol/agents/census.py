@@ -36,9 +36,10 @@ MAX_STEP_S = 1.0  # of the time between two polls; this process was blocked for 
 MAX_GONE = 4_096  # departed nodes to remember: as many as there are tombstones
 
 MAX_DIALLED = 16  # connections, of four file descriptors each, beyond which a census uses gossip instead of dialling
-REPORT_EVERY_S = 0.5  # rate limit: every member decodes every report
+MIN_REPORT_INTERVAL_S = 0.5
+REPORTS_PER_S = 50  # of all members together, while hosts keep changing: every member decodes every report
 REPORT_WAIT_S = 2.0  # without any new report; the missing hosts are busy then, or have another view
-OVERDUE_PER_POLL = 4  # hosts to ask after that: if gossip is slow because of overload, more dials would add to it
+FIRST_OVERDUE = 4  # hosts to ask after that, doubling each time: if overload delays gossip, dials would add to it
 
 SendFrame = Callable[[NodeId, f.DataFrame], bool]
 """Sends a data frame to a node; False if the node is not a member."""
@@ -55,7 +56,8 @@ class CensusReporter:
         self._homes = homes
         self._pending: dict[str, bool] = {}
         """Types whose report may be due. True if this node's own census needs it."""
-        self._published_s = -math.inf
+        self._next_s = -math.inf
+        """The earliest time for the next report."""
 
     def current(self, node_id: NodeId, agent_type: str) -> CensusReport | None:
         """The node's report, if that is for the hosts that this node knows."""
@@ -67,7 +69,7 @@ class CensusReporter:
         """Make all hosts report, by reporting first."""
         if self.current(self._state.node_id, agent_type) is None:
             self._pending[agent_type] = True
-            self._state.wake_by(self._published_s + REPORT_EVERY_S)
+            self._state.wake_by(self._next_s)
 
     def review(self, agent_type: str) -> None:
         """The type's hosts, or the report of one, have changed."""
@@ -77,8 +79,8 @@ class CensusReporter:
         """The reports to publish in this node's record now; None if it needs no change."""
         if not self._pending:
             return None
-        if now_s < self._published_s + REPORT_EVERY_S:
-            self._state.wake_by(self._published_s + REPORT_EVERY_S)
+        if now_s < self._next_s:
+            self._state.wake_by(self._next_s)
             return None
         own = self._state.membership.own
         reports = dict(own.censuses)
@@ -95,7 +97,7 @@ class CensusReporter:
                 reports[agent_type] = CensusReport(view, bytes(sorted({home[-1] for home in homes})))
         if reports == own.censuses:
             return None
-        self._published_s = now_s
+        self._next_s = now_s + max(MIN_REPORT_INTERVAL_S, self._state.membership.live_count / REPORTS_PER_S)
         return {agent_type: report for agent_type, report in reports.items() if agent_type in own.types}
 
 
@@ -112,9 +114,9 @@ class _Wait:
     cut_off_s: dict[NodeId, float] = field(default_factory=dict)
     """Since when each of those has had no path."""
     report_s: float | None = None
-    """When the last report arrived, or was requested; None unless this census uses gossip."""
-    overdue_s: float = 0.0
-    """When more hosts whose reports are overdue may be asked."""
+    """When the wait for the next report started; None unless this census uses gossip."""
+    overdue: int = FIRST_OVERDUE
+    """How many hosts to ask when reports are overdue."""
     has_warned: bool = False
 
 
@@ -328,11 +330,12 @@ class CensusTaker:
             if not self._needs_many_dials(reporting):
                 return set()
             wait.report_s = wait.waited_s
-        if reporting:
-            self._reporter.request(agent_type)
-        if wait.waited_s - wait.report_s >= REPORT_WAIT_S and wait.waited_s >= wait.overdue_s:
-            wait.overdue_s = wait.waited_s + CENSUS_RETRY_S
-            del reporting[:OVERDUE_PER_POLL]
+        if not reporting:
+            return set()
+        self._reporter.request(agent_type)
+        if wait.waited_s - wait.report_s >= REPORT_WAIT_S:
+            del reporting[: wait.overdue]
+            wait.report_s, wait.overdue = wait.waited_s, 2 * wait.overdue
         return set(reporting)
 
     def _needs_many_dials(self, nodes: list[NodeId]) -> bool:

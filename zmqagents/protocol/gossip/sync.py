@@ -63,6 +63,8 @@ class Sync:
         """The last member chosen for a pull because its digest differs; it is asked as soon as the link is up."""
         self._asked_at_s = -math.inf
         self._first_pull_at_s = -math.inf
+        self._merged_s = -math.inf
+        """When gossip last changed the table."""
         self._synced_with: set[NodeId] = set()
 
     @property
@@ -154,7 +156,8 @@ class Sync:
         self._mismatches[beat.source] = seen
         if seen < MISMATCHES_BEFORE_PULL or now_s - self._asked_at_s < self._pull_every_s():
             return None
-        if state.membership.is_crowded and peer.path is None:  # all tables differ now, which is not worth a connection
+        in_flux = state.membership.is_crowded or now_s - self._merged_s < state.limits.heartbeat_s
+        if in_flux and peer.path is None:  # all tables differ now, which is not worth a connection
             linked = [other for other in state.peers.values() if other.link.up and other.path is not None]
             peer = min(linked, key=lambda other: other.sync.pulled_at_s, default=peer)
         self._asked, self._asked_at_s = peer.node_id, now_s
@@ -190,6 +193,7 @@ class Sync:
             else:
                 if change is not None:
                     learned.append((change, encoded))
+                    self._merged_s = now_s
         for node_id, version in deaths:
             try:
                 if self._reported_dead(node_id, version, now_s):
