@@ -77,6 +77,9 @@ def test_scale_shows_gossip_as_the_specification_says(tmp_path: Path) -> None:
     assert scale["processes"] == 3
     assert scale["start_s"] > 0
     assert scale["change_s"] > 0
+    assert scale["first_calls_s"] > 0
+    assert scale["failed_calls"] == 0
+    assert scale["open_files_after_calls"] > 0
     # Two seconds have two heartbeats of each process, give or take one at either end.
     assert 0.4 <= scale["gossip_bytes_per_s"] / scale["expected_bytes_per_s"] <= 1.6
 

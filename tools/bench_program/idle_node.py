@@ -123,7 +123,8 @@ class Node:
 def start() -> None:
     """Run the node that the arguments name."""
     node = Node(sys.argv[1], int(sys.argv[2]))
-    asyncio.run(serve(node.commands(), node.stop, ANSWERS))
+    # A whole cluster leaves at once. The conductor's timeout allows for its size.
+    asyncio.run(serve(node.commands(), node.stop, ANSWERS, stop_timeout_s=None))
 
 
 if __name__ == "__main__":

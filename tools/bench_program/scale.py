@@ -63,6 +63,8 @@ class Scale:
     first_calls_s: float
     """For one call to each of AGENTS_PER_PROCESS new agents per process, all started at once."""
     failed_calls: int
+    first_error: str
+    """Of a failed call; empty if none failed."""
     open_files_after_calls: int
     """The maximum over all processes, right after those calls."""
 
@@ -121,8 +123,6 @@ async def measure(workers: Workers, size: int, seconds: float, callers: int, sho
         shown("the first calls")
         first_calls_s, errors = await _first_calls(nodes[:callers], size * AGENTS_PER_PROCESS)
         open_files_after_calls = _max_open_files(nodes)
-    if errors:
-        shown(f"{len(errors)} calls failed, the first with {errors[0]}")
     return Scale(
         size,
         start_s,
@@ -134,6 +134,7 @@ async def measure(workers: Workers, size: int, seconds: float, callers: int, sho
         open_files,
         first_calls_s,
         len(errors),
+        errors[0] if errors else "",
         open_files_after_calls,
     )
 
@@ -251,6 +252,9 @@ async def run(options: argparse.Namespace, console: Console, command: str, worke
     console.print(machine.one_line(about), soft_wrap=True, highlight=False)
     console.print(make_table(scales))
     console.print(make_calls_table(scales))
+    for scale in scales:
+        if scale.first_error:
+            console.print(f"{scale.processes} processes: {scale.first_error}", markup=False, highlight=False)
     for verdict in verdicts(scales):
         console.print(verdict, highlight=False)
     if options.json is not None:

@@ -19,7 +19,12 @@ Command: TypeAlias = Callable[..., Awaitable[Any]]
 STOP_TIMEOUT_S = 6.0
 
 
-async def serve(commands: Mapping[str, Command], stop: Callable[[], Awaitable[None]], answers: int) -> None:
+async def serve(
+    commands: Mapping[str, Command],
+    stop: Callable[[], Awaitable[None]],
+    answers: int,
+    stop_timeout_s: float | None = STOP_TIMEOUT_S,
+) -> None:
     """Respond on the file descriptor ``answers``; the end of the input also cancels the running command.
 
     ``stop`` is awaited at the end if there was a command called ``start``.
@@ -40,7 +45,7 @@ async def serve(commands: Mapping[str, Command], stop: Callable[[], Awaitable[No
             working.cancel()
             await asyncio.wait({working}, timeout=0.1)
         if started.is_set():
-            await asyncio.wait_for(stop(), STOP_TIMEOUT_S)
+            await asyncio.wait_for(stop(), stop_timeout_s)
     if not working.cancelled():
         working.result()
 

@@ -20,6 +20,7 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId
 
 SEEK_AFTER_S = 0.5  # of dialling: above a handshake on a LAN, well below the failure detector's timeout
+SAME_HOST_SEEK_AFTER_S = 2.5  # no NAT lies between: a silent dial means overload, which SEEKs would add to
 AGAIN_S = 1.0  # then the wait doubles
 LAST_S = 16.0
 
@@ -40,11 +41,11 @@ class ReverseDialler:
 
     def seek(self, node_id: NodeId, dial: Dial, now_s: float) -> None:
         """If a member was never reached by ``dial`` and has no other path, ask others to relay a SEEK."""
-        if (
-            dial.complete
-            or (dial.endpoints and now_s - dial.since_s < SEEK_AFTER_S)
-            or self._state.membership.get(node_id) is None
-        ):
+        record = self._state.membership.get(node_id)
+        if dial.complete or record is None:
+            return
+        is_local = self._state.membership.shares_host(record) and not (dial.refusals or dial.mistakes)
+        if dial.endpoints and now_s - dial.since_s < (SAME_HOST_SEEK_AFTER_S if is_local else SEEK_AFTER_S):
             return
         peer = self._state.peer(node_id)
         if peer.path is not None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from tests.unit.protocol.builders import make_record, node_id
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.dial import Dial
-from zmqagents.protocol.liveness.seeking import AGAIN_S, LAST_S, SEEK_AFTER_S, ReverseDialler
+from zmqagents.protocol.liveness.seeking import AGAIN_S, LAST_S, SAME_HOST_SEEK_AFTER_S, SEEK_AFTER_S, ReverseDialler
 from zmqagents.protocol.state import NodeLimits, NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId
@@ -67,6 +68,16 @@ def test_unresponsive_member_is_sought_soon_and_then_with_backoff(bench: Bench) 
     assert len(bench.seek(AGAIN_S)) == 1
     bench.seek(60.0)
     assert len(bench.seek(10 * LAST_S)) == 10
+
+
+@pytest.mark.parametrize(("refusals", "after_s"), [(0, SAME_HOST_SEEK_AFTER_S), (1, SEEK_AFTER_S)])
+def test_member_at_our_own_address_is_sought_later_unless_it_refuses(bench, refusals, after_s):
+    bench.state.membership.publish(make_record("own", endpoints=("tcp://10.0.0.1:1",)))
+    neighbour = replace(make_record("sought", endpoints=("tcp://10.0.0.1:2",)), version=2)
+    bench.state.membership.merge(encode_record(neighbour), bench.now_s)
+    bench.dial.refusals = refusals
+    assert bench.seek(after_s - 0.25) == []
+    assert bench.seek(0.25) == [(HELPER, f.Seek(SOUGHT, OWN))]
 
 
 def test_member_that_was_connected_once_is_not_sought(bench: Bench) -> None:
