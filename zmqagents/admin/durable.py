@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import starmap
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -26,6 +26,17 @@ class _Exported(msgspec.Struct):
     body: bytes
 
 
+class Moment(NamedTuple):
+    """A time since 1970, or an age, which depends on the store's clock."""
+
+    ms: int
+    is_age: bool = False
+
+    def resolve_ms(self, now_ms: int) -> int:
+        """As a time since 1970."""
+        return now_ms - self.ms if self.is_age else self.ms
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MessageFilter:
     """Selects the messages that meet all conditions which are set."""
@@ -38,11 +49,11 @@ class MessageFilter:
     message_type: str | None = None
     error: str | None = None
     """A part of the last error, in any case."""
-    submitted_before_ms: int | None = None
-    submitted_after_ms: int | None = None
+    submitted_before: Moment | None = None
+    submitted_after: Moment | None = None
 
-    def matches(self, message: DurableMessage) -> bool:
-        """Whether the message is selected."""
+    def matches(self, message: DurableMessage, now_ms: int) -> bool:
+        """Whether the message is selected. ``now_ms`` is the store's time."""
         submitted_ms = message.created_us // 1_000
         return (
             message.agent.startswith(self.prefix)
@@ -51,8 +62,8 @@ class MessageFilter:
             and self.state in (None, message.state)
             and self.message_type in (None, message.type_name)
             and (self.error is None or self.error.casefold() in (message.error or "").casefold())
-            and (self.submitted_before_ms is None or submitted_ms < self.submitted_before_ms)
-            and (self.submitted_after_ms is None or submitted_ms >= self.submitted_after_ms)
+            and (self.submitted_before is None or submitted_ms < self.submitted_before.resolve_ms(now_ms))
+            and (self.submitted_after is None or submitted_ms >= self.submitted_after.resolve_ms(now_ms))
         )
 
 

@@ -23,7 +23,7 @@ from zmqagents.runtime.durable.message import DurableMessage, Kind, key_of
 from zmqagents.runtime.durable.storage import MessageStore
 from zmqagents.runtime.inspection.reports import TimelineEntry
 from zmqagents.runtime.inspection.stored import details_of, iso_time, readable, summary_of
-from zmqagents.state.records import RecordStore
+from zmqagents.state.group_commit import GroupCommit
 
 MAX_DETAIL_CHARS = 60
 
@@ -72,7 +72,9 @@ class Actions:
             print_table(headings, [self._row(one) for one in found])
         print_note(f"{counted(total, self._noun)} in {name}" + ("; --limit 0 shows all" if total > len(found) else ""))
 
-    async def _select(self, store: RecordStore, selection: MessageFilter) -> AsyncIterator[DurableMessage]:
+    async def _select(self, store: GroupCommit, selection: MessageFilter) -> AsyncIterator[DurableMessage]:
+        await store.open()  # reads its clock
+        now_ms = store.now_ms()
         if self._subject is Subject.DEAD_LETTERS:
             candidates = durable.dead_letters(store)
         elif self._subject is Subject.EVENTS or selection.state in ("queued", "running"):
@@ -80,7 +82,7 @@ class Actions:
         else:
             candidates = durable.messages_of(store, selection.prefix)
         async for message in candidates:
-            if self._subject.covers(message) and selection.matches(message):
+            if self._subject.covers(message) and selection.matches(message, now_ms):
                 yield message
 
     def _row(self, one: DurableMessage) -> tuple[str, ...]:
@@ -93,7 +95,6 @@ class Actions:
         """Retry or delete the selected dead letters. They are retried in the order of their submission."""
         done, count = "retried" if retry else "deleted", 0
         async with self._target.opened() as (store, name):
-            await store.open()  # reads its clock
             found = sorted([one async for one in self._select(store, selection)], key=lambda one: one.created_us)
             start_ms = store.now_ms()
             # Hosts restore the order of submission only within a page of messages that are due in one millisecond.

@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import re
-import time
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -19,7 +18,7 @@ from zmqagents.cli.session import run
 from zmqagents.cli.state import Cluster, Prefix, StoreUrl
 
 if TYPE_CHECKING:
-    from zmqagents.admin.durable import MessageFilter
+    from zmqagents.admin.durable import MessageFilter, Moment
     from zmqagents.cli.job_actions import Actions
 
 
@@ -85,16 +84,18 @@ class Filters:
             state=None if state is None else state.value,
             message_type=self.message_type,
             error=self.error,
-            submitted_after_ms=None if self.since is None else _parse_time_ms(self.since, "--since"),
-            submitted_before_ms=None if self.until is None else _parse_time_ms(self.until, "--until"),
+            submitted_after=None if self.since is None else _parse_moment(self.since, "--since"),
+            submitted_before=None if self.until is None else _parse_moment(self.until, "--until"),
         )
 
 
-def _parse_time_ms(text: str, option: str) -> int:
+def _parse_moment(text: str, option: str) -> Moment:
+    from zmqagents.admin.durable import Moment
+
     if age := re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([smhd])", text):
-        return round((time.time() - float(age[1]) * _UNITS_S[age[2]]) * 1_000)
+        return Moment(round(float(age[1]) * _UNITS_S[age[2]] * 1_000), is_age=True)
     with suppress(ValueError, OverflowError, OSError):
-        return round(datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() * 1_000)
+        return Moment(round(datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() * 1_000))
     hint = "write an age such as 30s, 90m, 2h or 7d, or a local time such as 2026-03-01T12:00"
     raise typer.BadParameter(hint, param_hint=option)
 

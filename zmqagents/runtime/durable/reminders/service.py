@@ -162,7 +162,7 @@ class ReminderService:
 
     async def _store(self, given: RemindRequest) -> None:
         rows = self._rows
-        due_ms = rows.clock.now_ms() + validation.as_delay_ms(given.in_ms / 1_000)
+        due_ms = max(rows.clock.now_ms() + validation.as_delay_ms(given.in_ms / 1_000), 0)
         every_ms = validation.as_milliseconds("every_s", given.every_ms / 1_000)
         payload = given.type_name, given.content_type, given.payload
         row = ReminderRow(given.agent, given.name, due_ms, every_ms, *payload, due_ms)
