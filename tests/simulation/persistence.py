@@ -32,6 +32,7 @@ from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.factories import Factories
 from zmqagents.runtime.activations.migration import Handoff
 from zmqagents.runtime.activations.placement import idempotent
+from zmqagents.runtime.activations.releases import ReleaseMonitor
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.dispatch.causality import Causality
 from zmqagents.runtime.dispatch.deduplication import Deduplicator
@@ -141,6 +142,7 @@ class PersistentProcess(Process):
                 self._agents,
                 Causality(driver),
                 Turns(self.node, {}),
+                releases=ReleaseMonitor(driver),
                 deduplicator=Deduplicator(states, payloads, ExceptionRegistry()),
                 inbox=Inbox(self._agents, Receipts(states, 86_400)),
                 interventions=Interventions(None, telemetry, log, intervene_incoming=False),
@@ -150,10 +152,11 @@ class PersistentProcess(Process):
                 telemetry=telemetry,
             )
             self._background = Tasks(lambda: None)
-            self._states = Handoff(self._agents, driver, self._background, MAX_STATE_BYTES)
+            self._states = Handoff(self._agents, driver, self._background, ReleaseMonitor(driver), MAX_STATE_BYTES)
             # It is open: a start that fails is no matter here.
             states.store_identity = kept._identity = store.data.identity
             states.is_open = kept._is_open = True
+            states._wait_until_free = mock.AsyncMock()
             if idle_s is not None:
                 self._states.retire_idle(idle_s)
 
@@ -303,6 +306,9 @@ class _Driver:
     @property
     def now_s(self) -> float:
         return self._process.now_s
+
+    def changed(self) -> None:
+        """Nothing waits for that here."""
 
     def schedule_flush(self) -> None:
         """Each turn of the loop ends with one."""

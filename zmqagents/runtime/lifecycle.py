@@ -32,6 +32,7 @@ from zmqagents.runtime.wiring import Services
 logger = logging.getLogger("zmqagents")
 
 ENDING_S = 0.25  # for agents to move if the event loop ends and nobody has called ``stop``
+HANDOFF_PATIENCE_S = 5.0  # after drain_timeout_s, for the next idle agent to migrate, or the last frames to arrive
 LAST_MOVES_S = 1.0  # for agents whose handlers were cancelled to move: they still have a state
 QUICK_STOP_S = 1.0  # for the handlers of a notebook cell that runs again: its user is waiting
 
@@ -425,26 +426,36 @@ class Lifecycle:
         running.subscriptions.poll()
         running.durable.close()
         node, agents, timeout_s = running.node, running.node.agents, self.config.drain_timeout_s
-        drained = await running.wait_while_agents_move(
-            lambda: (
-                not running.is_working() and not self.startup_queue.busy and agents.is_empty and not node.is_receiving
-            ),
-            timeout_s,
-        )
+        driver, deadline_s = running.driver, running.driver.now_s + timeout_s
+        patience_s = min(timeout_s, HANDOFF_PATIENCE_S)
+
+        def is_drained() -> bool:
+            return not (running.is_working() or self.startup_queue.busy or node.is_receiving) and agents.is_empty
+
+        if not await driver.wait_until(is_drained, timeout_s) and not running.is_working():
+            await running.finish_handoff(patience_s)  # no handler has to be cancelled, so events keep flowing
         agents.refuse_events()
         await self.startup_queue.close(stopped)
-        if not drained and running.is_working():
+        if running.is_working():
             logger.warning("%s still ran after drain_timeout_s=%g and were cancelled", running.work(), timeout_s)
             await running.durable.executor.interrupt_all()
             await running.tasks.cancel_all()
-            await running.wait_while_agents_move(lambda: not agents.is_migrating, min(timeout_s, LAST_MOVES_S))
+            await driver.wait_until(lambda: not agents.is_migrating, min(timeout_s, LAST_MOVES_S))
+            await running.finish_handoff(patience_s)
+        if running.handoff.packers:
+            logger.warning(
+                "%d calls of save_state() still ran after drain_timeout_s=%g and were cancelled",
+                len(running.handoff.packers),
+                timeout_s,
+            )
+            await running.handoff.packers.cancel_all()
         await running.durable.stop()
         running.liveness.close()
         self.joined, self._has_left = None, True
         _abandon_calls(running)
         running.handoff.log_lost_states()
         running.subscriptions.log_lost()
-        await running.cluster.leave(max(timeout_s, self._delivery_s))
+        await running.cluster.leave(max(deadline_s - driver.now_s, patience_s, self._delivery_s))
         _abandon_calls(running)  # calls that were made while this process left
         await running.durable.events.close()
 

@@ -66,6 +66,8 @@ class OperationCall:
     payload: bytes
     deadline_s: float | None
     chain: ChainId | None
+    type_name: str = ""
+    """The message class that the agent's host must handle."""
     call_id: CallId = 0
     window: Window = SMALL
     parts: ClassVar[None] = None
@@ -147,13 +149,19 @@ class Operations:
         argument: ArgumentT,
         *,
         agent: AgentKey = "",
+        type_name: str = "",
         timeout_s: float | None = None,
     ) -> CallResult:
-        """As ``ask``, for a caller that follows redirects itself. With ``agent``, it is admitted like a call to it."""
+        """As ``ask``, for a caller that follows redirects itself.
+
+        With ``agent``, it is routed and admitted like a call to it, of the class ``type_name``.
+        """
         payload = b"" if argument is None else _encode(argument)
         check_size(payload, self._max_message_bytes, peer)
         deadline_s = None if timeout_s is None else self._driver.now_s + timeout_s
-        call = OperationCall(spec.code, agent, payload, deadline_s, None if spec.background else current_chain())
+        call = OperationCall(
+            spec.code, agent, payload, deadline_s, None if spec.background else current_chain(), type_name
+        )
         self.detached_calls += spec.detached
         try:
             return await self._requester.exchange(peer.node_id, call)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from zmqagents.protocol.node import Reachability
-from zmqagents.protocol.wire.records import WITHDRAWN, Record
+from zmqagents.protocol.wire.records import ANY_MESSAGE, WITHDRAWN, HostedType, Phase, Record, Release
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +18,10 @@ class HostedAgents:
     weight: int
     store: str = ""
     """The identity of the store that persists its agents' states; "memory" if none does, empty if they have none."""
+    state_version: int = 1
+    """The version of the states that it saves, and the highest that it loads."""
+    messages: tuple[str, ...] | None = None
+    """The message classes that it handles, sorted; None if it has a catch-all handler, or doesn't announce them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,8 +69,16 @@ class PeerInfo:
     """When it was started, by its own clock: milliseconds since 1970; 0 if unknown."""
     guest: bool = False
     """Whether it is only an observer, such as the command line."""
+    draining: bool = False
+    """Whether it is stopping: it finishes its handlers and hands its agents over. ``hosted`` is what it has hosted."""
     withdrawn: tuple[str, ...] = ()
     """The agent types that it has left to other hosts because it has lost the state store, sorted."""
+
+
+def _hosted_agents(agent_type: str, hosted: HostedType) -> HostedAgents:
+    release = hosted.release or Release(frozenset({ANY_MESSAGE}))
+    messages = None if ANY_MESSAGE in release.messages else tuple(sorted(release.messages))
+    return HostedAgents(agent_type, hosted.policy, hosted.weight, hosted.store, release.state_version, messages)
 
 
 def info_of(record: Record, reach: Reachability, source: str | None) -> PeerInfo:
@@ -83,7 +95,7 @@ def info_of(record: Record, reach: Reachability, source: str | None) -> PeerInfo
         forwarder=reach.forwarder,
         endpoints=record.endpoints,
         gossip_endpoints=record.gossip_endpoints,
-        hosted=tuple(HostedAgents(name, of.policy, of.weight, of.store) for name, of in sorted(record.types.items())),
+        hosted=tuple(_hosted_agents(name, hosted) for name, hosted in sorted(record.types.items())),
         pinned=tuple(sorted(record.pinned)),
         reads=dict(record.readable),
         protocol=record.protocol,
@@ -91,5 +103,6 @@ def info_of(record: Record, reach: Reachability, source: str | None) -> PeerInfo
         max_message_bytes=record.max_payload_bytes,
         started_ms=record.started_ms,
         guest=bool(record.guest),
+        draining=record.phase is Phase.LEAVING,
         withdrawn=tuple(name for name in sorted(record.types) if WITHDRAWN + name in record.features),
     )

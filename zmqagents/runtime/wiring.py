@@ -10,6 +10,7 @@ from zmqagents.config import RuntimeConfig
 from zmqagents.errors import LocalProtocolError
 from zmqagents.runtime.activations.migration import Handoff
 from zmqagents.runtime.activations.placement import ConflictLog
+from zmqagents.runtime.activations.releases import ReleaseMonitor
 from zmqagents.runtime.application import RuntimeApplication
 from zmqagents.runtime.calls.agent_operations import AgentOperations
 from zmqagents.runtime.calls.client import RpcClient
@@ -112,10 +113,12 @@ class Services:
         config, registry, catalog = self._config, self._registry, self._registry.catalog
         self.causality = Causality(self.driver)
         self.turns = Turns(self.node, registry.limits)
+        self._releases = ReleaseMonitor(self.driver)
         self.dispatcher = Dispatcher(
             catalog,
             self.causality,
             self.turns,
+            releases=self._releases,
             deduplicator=Deduplicator(catalog.states, registry.payloads, registry.exceptions),
             inbox=Inbox(catalog, Receipts(catalog.states, config.event_retention_s)),
             interventions=registry.interventions,
@@ -124,7 +127,7 @@ class Services:
             log=registry.log,
             telemetry=registry.telemetry,
         )
-        self.handoff = Handoff(catalog, self.driver, self.tasks, config.max_message_bytes)
+        self.handoff = Handoff(catalog, self.driver, self.tasks, self._releases, config.max_message_bytes)
         if config.idle_s is not None:
             self.handoff.retire_idle(config.idle_s)
 
@@ -144,7 +147,13 @@ class Services:
         )
         self.operations = Operations(driver, self.client, config.max_message_bytes)
         self.agent_operations = AgentOperations(
-            config, driver, self.client, self.operations, catalog=registry.catalog, payloads=registry.payloads
+            config,
+            driver,
+            self.client,
+            self.operations,
+            catalog=registry.catalog,
+            payloads=registry.payloads,
+            releases=self._releases,
         )
         self._server = RpcServer(
             config,
@@ -298,21 +307,18 @@ class Services:
         self.durable.hosts_changed()
         self._expiry.poll()
 
-    async def wait_while_agents_move(self, condition: Callable[[], bool], timeout_s: float) -> bool:
-        """As ``Driver.wait_until``, but the timeout restarts whenever an agent has migrated."""
-        agents = self.node.agents
-        while not condition():
+    async def finish_handoff(self, patience_s: float) -> None:
+        """Wait while idle agents are being handed over, unless none has migrated for ``patience_s``."""
+        agents, migrated = self.node.agents, -1
+        while agents.is_handing_over and agents.migrated > migrated:
             migrated = agents.migrated
-            if not await self.driver.wait_until(lambda: condition() or agents.migrated > migrated, timeout_s):  # noqa: B023
-                return False
-        return True
+            await self.driver.wait_until(lambda: not agents.is_handing_over or agents.migrated > migrated, patience_s)  # noqa: B023
 
     def work(self) -> str:
         """What the running tasks do, for the log."""
-        saves = self.handoff.packers
         factories, waiting = self._registry.catalog.count_activating()
-        handlers = len(self.tasks) + len(self.durable.executor) - saves - waiting
-        counts = {"handlers": handlers, "agent factories": factories, "calls of save_state()": saves}
+        handlers = len(self.tasks) + len(self.durable.executor) - waiting
+        counts = {"handlers": handlers, "agent factories": factories}
         return ", ".join(f"{count} {what}" for what, count in counts.items() if count > 0)
 
     def is_working(self) -> bool:

@@ -22,10 +22,11 @@ from autogen_core import Agent, AgentId
 from zmqagents._logging import get_logger
 from zmqagents._tasks import Exit, catch_exit, create_task, raise_if_interrupted
 from zmqagents._text import printable
+from zmqagents.errors import StateVersionError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.activations.factories import Factories, Factory
-from zmqagents.runtime.activations.persistence import expire_s_of, snapshot_interval_s
+from zmqagents.runtime.activations.persistence import expire_s_of, present_state, snapshot_interval_s
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
 from zmqagents.runtime.activations.usage import Usage
 from zmqagents.runtime.context import until
@@ -176,20 +177,30 @@ class Catalog:
             if not activation.ended:
                 return activation.agent
         agent = self.instances.get(key) or await self.factories.create(identity, started)
-        if self.states.is_open and self._is_persisted(agent, key):
-            await self.states.activate(key, agent, snapshot_interval_s(type(agent)) or 0.0, self.arrived.get(key))
-            self.arrived.pop(key, None)
-            self._unloaded.discard(key)
-        elif key in self.arrived and not await self._load_migrated(agent, key):
-            agent = await self.factories.create(identity)
+        try:
+            if self.states.is_open and self._is_persisted(agent, key):
+                await self.states.activate(key, agent, snapshot_interval_s(type(agent)) or 0.0, self.arrived.get(key))
+                self.arrived.pop(key, None)
+                self._unloaded.discard(key)
+            elif key in self.arrived and not await self._load_migrated(agent, key):
+                agent = await self.factories.create(identity)
+        except StateVersionError:
+            if key not in self.instances:
+                await close_agent(key, agent)
+            raise
         self._add(key, agent)
         return agent
 
     async def _load_migrated(self, agent: Agent, key: AgentKey) -> bool:
-        """Restore the state that the agent has arrived with. False if that fails: the state is lost."""
+        """Restore the state that the agent has arrived with. False if that fails: the state is lost.
+
+        Raises StateVersionError. The state is then retained, for a host of another release.
+        """
         loaded = True
         try:
-            await agent.load_state(decode_state(self.arrived[key]))
+            await agent.load_state(await present_state(key, type(agent), self.arrived[key]))
+        except StateVersionError:
+            raise
         except BaseException as error:
             raise_if_interrupted(error)
             logger.exception("the state of %s is lost: load_state() failed, and the agent starts fresh", printable(key))
@@ -299,8 +310,12 @@ class Catalog:
 
     async def save_state(self) -> dict[str, Any]:
         """The states of all instances, by ``type/key``."""
-        inactive = {key: decode_state(state) for key, state in self.arrived.items()}
+        inactive = {key: await self._arrived_state(key, state) for key, state in list(self.arrived.items())}
         return inactive | {key: dict(await agent.save_state()) for key, agent in list(self.instances.items())}
+
+    async def _arrived_state(self, key: AgentKey, state: bytes) -> dict[str, Any]:
+        cls = self.class_of(key)
+        return decode_state(state) if cls is None else dict(await present_state(key, cls, state))
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
         """Restore the saved states; agents are activated if need be."""

@@ -12,7 +12,7 @@ import asyncio
 import logging
 from collections import deque
 
-from autogen_core import Agent, BaseAgent
+from autogen_core import BaseAgent
 
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents._text import counted
@@ -20,8 +20,8 @@ from zmqagents.driver import Driver
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.activations.catalog import Catalog, close_agent
-from zmqagents.runtime.activations.persistence import snapshot_interval_s
-from zmqagents.runtime.activations.state_manager import state_of
+from zmqagents.runtime.activations.persistence import has_state, snapshot_interval_s, state_of
+from zmqagents.runtime.activations.releases import ReleaseMonitor
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")
@@ -33,23 +33,21 @@ PAUSE_S = 0.01  # between the turns of background tasks
 IDLE_SCAN_S = 10.0  # the longest interval between scans for idle agents
 
 
-def has_state(agent: Agent) -> bool:
-    """Whether the agent's class has a state to save."""
-    return getattr(type(agent), "save_state", None) not in (None, BaseAgent.save_state)
-
-
 class Handoff:
     """Saves the states of agents that leave, and restores those of agents that arrive."""
 
-    def __init__(self, catalog: Catalog, driver: Driver, tasks: Tasks, max_bytes: int) -> None:
+    def __init__(
+        self, catalog: Catalog, driver: Driver, tasks: Tasks, releases: ReleaseMonitor, max_bytes: int
+    ) -> None:
         self._catalog = catalog
         self._driver = driver
         self._node = driver.node
         self._tasks = tasks
         self._max_bytes = max_bytes
+        self._releases = releases
+        self.packers = Tasks(driver.changed)
+        """The tasks that save states. They outlast the handlers when this process stops."""
         self._to_pack: deque[AgentKey] = deque()
-        self.packers = 0
-        """How many tasks are saving states."""
         self._is_packer_starting = False
         self._to_activate: deque[AgentKey] = deque()
 
@@ -62,32 +60,48 @@ class Handoff:
 
     def _start_packer(self) -> None:
         """Start a task that saves states. It starts another one only if saving takes a while."""
-        if self._to_pack and not self._is_packer_starting and self.packers < PACKERS:
+        if self._to_pack and not self._is_packer_starting and len(self.packers) < PACKERS:
             self._is_packer_starting = True
-            self.packers += 1
-            self._tasks.spawn(self._pack_all())
+            self.packers.spawn(self._pack_all())
 
     async def _pack_all(self) -> None:
         self._is_packer_starting = False
         self._start_packer()
         agents = self._node.agents
         until_s = self._driver.now_s + TURN_S
+        while self._to_pack:
+            if agents.state_bytes >= MAX_IN_TRANSIT_BYTES:
+                await self._driver.wait_until(lambda: agents.state_bytes < MAX_IN_TRANSIT_BYTES, None)
+            elif self._driver.now_s > until_s:
+                await asyncio.sleep(0)
+                until_s = self._driver.now_s + TURN_S
+            else:
+                await self._pack(self._to_pack.popleft())
+                self._driver.schedule_flush()
+        self.packers.end(self.packers.current())  # at once, so that the next agent starts another
+
+    async def _pack(self, key: AgentKey) -> None:
+        agents = self._node.agents
         try:
-            while self._to_pack:
-                if agents.state_bytes >= MAX_IN_TRANSIT_BYTES:
-                    await self._driver.wait_until(lambda: agents.state_bytes < MAX_IN_TRANSIT_BYTES, None)
-                elif self._driver.now_s > until_s:
-                    await asyncio.sleep(0)
-                    until_s = self._driver.now_s + TURN_S
-                else:
-                    key = self._to_pack.popleft()
-                    self._node.agents.packed(key, await self._saved(key))
-                    self._driver.schedule_flush()
-        finally:
-            self.packers -= 1
+            state = await self._saved(key)
+        except BaseException as error:
+            raise_if_interrupted(error)
+            if agents.abort_migration(key):
+                logger.exception("%s can't migrate to a host of a newer release: save_state() failed", key)
+                return
+            logger.exception("the state of %s is lost on its way to another process: save_state() failed", key)
+            state = None
+        if state is not None and len(state) > self._max_bytes:
+            size = f"it has {len(state):,} bytes, over max_message_bytes={self._max_bytes:,}"
+            if agents.abort_migration(key):
+                logger.error("the state of %s can't migrate to a host of a newer release: %s", key, size)
+                return
+            logger.error("the state of %s is lost on its way to another process: %s", key, size)
+            state = None
+        agents.packed(key, state)
 
     async def _saved(self, key: AgentKey) -> bytes | None:
-        """The agent's state as JSON. None if it has none, if the store has it, or if it can't be sent (logged)."""
+        """The agent's state as JSON. None if it has none, or if the store has it. Raises what ``save_state`` raises."""
         arrived = self._catalog.arrived
         if key in arrived and self._catalog.is_activating(key):
             try:
@@ -97,23 +111,9 @@ class Handoff:
         if key in arrived:
             return arrived[key]
         agent = self._catalog.instances.get(key)
-        if agent is None or not has_state(agent) or await self._catalog.states.flush(key):
+        if agent is None or not has_state(type(agent)) or await self._catalog.states.flush(key):
             return None
-        try:
-            state = await state_of(agent)
-        except BaseException as error:
-            raise_if_interrupted(error)
-            logger.exception("the state of %s is lost on its way to another process: save_state() failed", key)
-            return None
-        if len(state) > self._max_bytes:
-            logger.error(
-                "the state of %s is lost on its way to another process: it has %s bytes, over max_message_bytes=%s",
-                key,
-                f"{len(state):,}",
-                f"{self._max_bytes:,}",
-            )
-            return None
-        return state
+        return await state_of(agent)
 
     def drop(self, key: AgentKey) -> None:
         """Close and forget the agent's instance, if there is one."""
@@ -153,7 +153,7 @@ class Handoff:
             key
             for key, agent in self._catalog.instances.items()
             if self._catalog.states.get(key) is None
-            and (has_state(agent) if key in moving else snapshot_interval_s(type(agent)) is not None)
+            and (has_state(type(agent)) if key in moving else snapshot_interval_s(type(agent)) is not None)
         ]
         lost += self._catalog.arrived
         late = sum(key in moving for key in lost)
@@ -175,8 +175,10 @@ class Handoff:
     # -- arrivals ----------------------------------------------------------------------------------------------
 
     def adopt(self, key: AgentKey, state: bytes) -> None:
-        """The agent lives here from now on, with this state."""
-        self.drop(key)  # an instance from an earlier stay
+        """The agent lives here from now on, with this state; empty if it has none, or the store has it."""
+        self.drop(key)  # an instance from an earlier activation
+        if not state:
+            return
         self._catalog.arrived[key] = state
         self._to_activate.append(key)
         if len(self._to_activate) == 1:
@@ -198,5 +200,6 @@ class Handoff:
                     await self._catalog.get(key)
                 except BaseException as error:  # the sender of its next message gets the exception, too
                     raise_if_interrupted(error)
-                    logger.exception("%s has come from another process and can't be created here", key)
+                    if not self._releases.redirects(key, error):
+                        logger.exception("%s has come from another process and can't be created here", key)
             self._to_activate.popleft()

@@ -1,18 +1,28 @@
-"""Which agents' states are kept in the state store: those whose class saves and loads its state, unless it says no."""
+"""Which agents are persisted, and the versions of their states: ``@persistent`` and what follows from it."""
 
 from __future__ import annotations
 
+import inspect
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
-from autogen_core import Agent
+from autogen_core import Agent, BaseAgent
 
+from zmqagents._text import abridged
 from zmqagents.config import check_number
+from zmqagents.errors import ConfigError, StateVersionError
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.serialization.state import decode_state, encode_state, version_of
 
 AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
 
+Migrate: TypeAlias = Callable[[Any, int], Mapping[str, Any] | Awaitable[Mapping[str, Any]]]
+
+MAX_VERSION = (1 << 63) - 1  # the largest integer in a member record
+
+_VERSION = "__zmqagents_version__"
 _EVERY_S = "__zmqagents_every_s__"
 _EXPIRE_S = "__zmqagents_expire_s__"
 _FRAMEWORKS = {"autogen_core", "autogen_agentchat", "autogen_ext"}
@@ -24,32 +34,62 @@ def persistent(
     *,
     every_s: float = 0.0,
     expire_s: float | None = None,
+    version: int | None = None,
+    migrate: Migrate | None = None,
 ) -> Callable[[AgentClassT], AgentClassT]:
     """Class decorator: how the agents of a class are persisted.
 
-    By default, state is committed before the response is sent. With ``every_s``, it is written that many seconds after
-    a change, and a killed process loses later changes. With ``False``, it is never written. An agent that is unused for
-    ``expire_s`` is deleted. Raises ConfigError for an invalid time; TypeError if it doesn't decorate a class.
+    By default, the state of a class with ``save_state`` and ``load_state`` is committed before the response is sent.
+
+    Args:
+        kept: False to never write the state to the store.
+        every_s: Write the state this long after a change. A killed process loses later changes.
+        expire_s: Delete an agent that has been unused for this long.
+        version: The version of the state that ``save_state`` returns. A process never loads a state of a higher
+            version than its own. The default is that of the base class, or 1.
+        migrate: Gets a state of a lower version and that version, and returns the state in its present shape. It may
+            be ``async``.
+
+    Raises:
+        ConfigError: An argument is invalid.
+        TypeError: It does not decorate a class.
     """
     if not isinstance(kept, bool):
         raise TypeError("@persistent takes True or False, and every_s=: write @persistent(every_s=5) above the class")
     check_number("every_s", every_s, 0, math.inf, "write a number of seconds, 0 or more")
     if expire_s is not None:
         check_number("expire_s", expire_s, 0.1, 1e10, "write a number of seconds, at least 0.1, or leave it out")
+    _check_version(version, migrate)
 
     def decorate(cls: AgentClassT) -> AgentClassT:
         if not isinstance(cls, type):
             raise TypeError("@persistent is for agent classes: write it above the class")
         setattr(cls, _EVERY_S, float(every_s) if kept else None)
         setattr(cls, _EXPIRE_S, expire_s)
+        if version is not None:
+            setattr(cls, _VERSION, (version, migrate))
         return cls
 
     return decorate
 
 
+def _check_version(version: object, migrate: object) -> None:
+    if version is not None and (type(version) is not int or not 1 <= version <= MAX_VERSION):
+        raise ConfigError(f"version={version!r:.80}: write a whole number, 1 or more")
+    if migrate is not None and not callable(migrate):
+        raise ConfigError(f"migrate={migrate!r:.80}: write a function that takes a state and its version")
+    if migrate is not None and version is None:
+        raise ConfigError("migrate= needs the version that it migrates to: write version=2, for example")
+
+
 def expire_s_of(cls: type[Any] | None) -> float | None:
     """How long its agents may be unused before they are deleted; None for no limit."""
     return getattr(cls, _EXPIRE_S, None)
+
+
+def has_state(cls: type[Any]) -> bool:
+    """Whether the class has a state to hand over, persisted or not."""
+    return getattr(cls, "save_state", None) not in (None, BaseAgent.save_state)
 
 
 def saves_state(cls: type[Any]) -> bool:
@@ -67,3 +107,49 @@ def snapshot_interval_s(cls: type[Any]) -> float | None:
     """How many seconds after a change its agents' states are written; 0 before the answer leaves, None never."""
     every_s: float | None = getattr(cls, _EVERY_S, 0.0)
     return every_s if every_s is not None and saves_state(cls) else None
+
+
+# -- versions ----------------------------------------------------------------------------------------------------------
+
+
+def state_version_of(cls: type[Any] | None) -> int:
+    """The version of the states that the class saves."""
+    version: int = getattr(cls, _VERSION, (1, None))[0]
+    return version
+
+
+async def state_of(agent: Agent) -> bytes:
+    """The agent's encoded state, with its version. Raises what ``save_state`` raises, or SerializationError."""
+    return encode_state(await agent.save_state(), state_version_of(type(agent)))
+
+
+async def present_state(key: AgentKey, cls: type[Any], payload: bytes) -> Mapping[str, Any]:
+    """Decode a state, and migrate it to the version of the class. Raises StateVersionError or SerializationError."""
+    stored, (version, migrate) = version_of(payload), getattr(cls, _VERSION, (1, None))
+    if stored > version:
+        text = (
+            f"the state of {key} has version {stored}, and its host runs version {version}: start a host whose agent"
+            f" class has @persistent(version={stored}) or higher"
+        )
+        raise _version_error(text, key, stored, version)
+    if stored == version or migrate is None:
+        return decode_state(payload)
+    state = decode_state(payload, lenient=True)
+    try:
+        migrated = migrate(state, stored)
+        return _checked(await migrated if inspect.isawaitable(migrated) else migrated)
+    except Exception as error:
+        text = f"the state of {key} can't be migrated from version {stored} to {version}, and is left as it is"
+        raise _version_error(f"{text}: {abridged(repr(error), 500)}", key, stored, version) from error
+
+
+def _checked(state: object) -> Mapping[str, Any]:
+    if not isinstance(state, Mapping):
+        raise TypeError(f"migrate has to return the state, and returned a {type(state).__name__}")
+    return state
+
+
+def _version_error(text: str, key: AgentKey, stored: int, version: int) -> StateVersionError:
+    error = StateVersionError(text, executed=False)
+    error.agent, error.stored_version, error.host_version = key, stored, version
+    return error

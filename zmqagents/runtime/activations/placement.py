@@ -23,6 +23,7 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import IN_MEMORY, HostedType
 from zmqagents.runtime.activations.persistence import snapshot_interval_s
+from zmqagents.runtime.activations.releases import release_of
 from zmqagents.runtime.serialization.names import describe, is_class
 
 logger = logging.getLogger("zmqagents")
@@ -127,7 +128,14 @@ def hosted_type(
         return HostedType(policy.value, weight)
     has_state = policy.keyed and snapshot_interval_s(cls) is not None
     idempotent_types = frozenset(map(name_of, idempotent_messages(cls)))
-    return HostedType(policy.value, weight, idempotent_types, store if has_state else "")
+    return HostedType(
+        policy.value,
+        weight,
+        idempotent_types,
+        store if has_state else "",
+        release_of(cls, name_of),
+        write_behind=has_state and bool(snapshot_interval_s(cls)),
+    )
 
 
 def _require_state(agent_type: str, cls: type[Agent] | None) -> None:

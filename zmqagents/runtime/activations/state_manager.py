@@ -32,7 +32,7 @@ from zmqagents._text import abridged, printable
 from zmqagents.errors import SerializationError, StateError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import IN_MEMORY
-from zmqagents.runtime.serialization.state import decode_state, encode_state
+from zmqagents.runtime.activations.persistence import present_state, state_of
 from zmqagents.state.engine import RejectedError
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import Transaction, Write
@@ -191,7 +191,7 @@ class StateManager:
         """Restore the agent's state, and persist it from now on; ``every_s`` as in ``Activation``.
 
         ``migrated`` is a state that came with the agent from another process, because that could not write it to the
-        store. Raises StateError if the store fails, or what ``load_state`` raises.
+        store. Raises StateError, StateVersionError, or what ``load_state`` raises.
         """
         now_s = asyncio.get_running_loop().time()
         if self.store.engine is not None:
@@ -200,7 +200,7 @@ class StateManager:
             row = await self._claim(key)
             state = row.value if migrated is None else migrated
             if state is not None:
-                await agent.load_state(_decoded(key, state))
+                await agent.load_state(await _decoded(key, agent, state))
         except BaseException:
             self._release(key)
             raise
@@ -553,13 +553,8 @@ def _not_committed(activation: Activation) -> StateError:
     )
 
 
-def _decoded(key: AgentKey, state: bytes) -> Any:
+async def _decoded(key: AgentKey, agent: Agent, state: bytes) -> Any:
     try:
-        return decode_state(state)
+        return await present_state(key, type(agent), state)
     except ValueError as error:
         raise SerializationError(f"the stored state of {key} can't be read, and is left as it is: {error}") from error
-
-
-async def state_of(agent: Agent) -> bytes:
-    """The agent's encoded state. Raises what ``save_state`` raises, or SerializationError."""
-    return encode_state(await agent.save_state())

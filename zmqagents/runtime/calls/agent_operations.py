@@ -8,14 +8,16 @@ from typing import Any
 
 from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
-from zmqagents.errors import SerializationError
+from zmqagents.errors import SerializationError, StateVersionError
 from zmqagents.protocol.wire.frames import Operation, Reply
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.activations.releases import ReleaseMonitor
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.calls.schemas import message_schemas
 from zmqagents.runtime.context import current_chain
 from zmqagents.runtime.flow_control import check_size
+from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.operations import OperationCall, Operations, Service
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.state import decode_state, encode_state
@@ -42,12 +44,14 @@ class AgentOperations:
         *,
         catalog: Catalog,
         payloads: PayloadRegistry,
+        releases: ReleaseMonitor,
     ) -> None:
         self._config = config
         self._driver = driver
         self._client = client
         self._catalog = catalog
         self._payloads = payloads
+        self._releases = releases
         operations.services.update({code: Service(partial(self._perform, code)) for code in _SERVED})
 
     async def ask(self, operation: Operation, key: AgentKey, state: Any = None) -> Any:
@@ -55,7 +59,15 @@ class AgentOperations:
         timeout_s = self._config.call_timeout_s
         deadline_s = None if timeout_s is None else self._driver.now_s + timeout_s
         route = self._client.route_to(key, deadline_s)
-        while (host := await self._client.next_host(route)) is not None:
+        while True:
+            if (host := await self._client.next_host(route)) is None:
+                try:
+                    return await self._operate(operation, key, state)
+                except RedirectedError:
+                    continue
+                finally:
+                    self._client.left(key)
+                    route.ended()
             payload = b"" if state is None else encode_state(state)
             check_size(payload, self._config.max_message_bytes, host)
             call = OperationCall(operation, key, payload, deadline_s, current_chain())
@@ -65,14 +77,18 @@ class AgentOperations:
                 return decode(bytes(result.payload)) if result.payload else None
             if not route.should_retry(host.node_id, result):
                 raise self._client.failure(result, key, host)
+
+    async def _operate(self, operation: Operation, key: AgentKey, state: Any) -> Any:
         try:
             return await self._catalog.operate(operation, key, state)
-        finally:
-            self._client.left(key)
+        except StateVersionError as error:
+            if self._releases.redirects(key, error):
+                raise RedirectedError from error
+            raise
 
     async def _perform(self, operation: Operation, key: AgentKey, argument: bytes) -> bytes:
         state = decode_state(argument) if operation is Operation.LOAD_STATE else None
-        result = await self._catalog.operate(operation, key, state)
+        result = await self._operate(operation, key, state)
         if operation is Operation.MESSAGES:
             result = message_schemas(type(self._catalog.instances[key]), self._payloads)
         if result is None:

@@ -131,7 +131,7 @@ class RpcClient:
         self._refresh_record()
         node = self._node
         node_id = node.agents.known(call.key)  # the fast path: we know where the agent is
-        if node_id == node.node_id and node.agents.enter_active(call.key):
+        if node_id == node.node_id and node.agents.enter_active(call.key, self._payloads.name_of_message(call.message)):
             try:
                 return await self._call_here(call)
             except RedirectedError:
@@ -173,7 +173,13 @@ class RpcClient:
     async def _call_routed(self, call: Call, tried: tuple[Record, CallResult] | None) -> Any:
         """As ``call``, if the agent has to be found first, or was not where it was ``tried``, with that outcome."""
         route = self._route(
-            call.key, deadline_s=call.deadline_s, began_s=call.began_s, chain=call.chain, token=call.token
+            call.key,
+            deadline_s=call.deadline_s,
+            began_s=call.began_s,
+            chain=call.chain,
+            token=call.token,
+            type_name=self._payloads.name_of_message(call.message),
+            cause=call.cause,
         )
         while True:
             if tried is not None:
@@ -192,7 +198,10 @@ class RpcClient:
                     return await self._call_here(call)
                 except RedirectedError:
                     call.is_here = False
+                    route.ended(handed_back=True)
                     continue
+                finally:
+                    route.ended()
             call.hops = route.hops
             tried = reached, await self.exchange(reached.node_id, call)
 
@@ -212,10 +221,17 @@ class RpcClient:
         hosted = record.types.get(agent_type_of(call.key))
         return hosted is not None and self._payloads.name_of_message(call.message) in hosted.idempotent
 
-    def route_to(self, key: AgentKey, deadline_s: float | None) -> Route:
-        """Start the search for an agent."""
+    def route_to(self, key: AgentKey, deadline_s: float | None, stored_type: str = "") -> Route:
+        """Start the search for an agent. ``stored_type`` is the class of a job or reminder that it is to run."""
         self._refresh_record()
-        return self._route(key, deadline_s=deadline_s, began_s=self._driver.now_s, chain=current_chain())
+        return self._route(
+            key,
+            deadline_s=deadline_s,
+            began_s=self._driver.now_s,
+            chain=current_chain(),
+            type_name=stored_type,
+            is_ordered=bool(stored_type),
+        )
 
     async def where(self, key: AgentKey) -> NodeId:
         """The node where the agent is, or will be created. Raises AgentNotFound after ``discovery_timeout_s``."""
@@ -294,7 +310,8 @@ class RpcClient:
 
     def _agent(self, call: OperationCall) -> f.Agent:
         timeout_ms = self._remaining_ms(call.deadline_s)
-        return f.Agent(call.call_id, call.operation, call.key, timeout_ms, call.payload, call.chain)
+        requires = f.Requirement(call.type_name) if call.type_name else None
+        return f.Agent(call.call_id, call.operation, call.key, timeout_ms, call.payload, call.chain, requires)
 
     def _remaining_ms(self, deadline_s: float | None) -> int | None:
         if deadline_s is None:

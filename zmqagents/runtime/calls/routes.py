@@ -36,7 +36,7 @@ class Clues(Protocol):
 class Route:
     """The search for the agent of one call. Times are those of the event loop's clock."""
 
-    __slots__ = ("_began_s", "_clues", "_config", "_driver", "_route", "_seeking", "_token")
+    __slots__ = ("_began_s", "_clues", "_config", "_driver", "_route", "_seeking", "_token", "ended")
 
     def __init__(
         self,
@@ -50,8 +50,11 @@ class Route:
         began_s: float,
         chain: ChainId | None,
         token: CancellationToken | None = None,
+        type_name: str = "",
+        cause: f.Cause | None = None,
+        is_ordered: bool = False,
     ) -> None:
-        """``seeking`` counts, by agent type, the searches that wait.
+        """``seeking`` counts, by agent type, the searches that wait. ``CallRoute`` explains the last three arguments.
 
         Raises SerializationError for an invalid id.
         """
@@ -62,7 +65,17 @@ class Route:
         self._began_s = began_s
         self._token = token
         self._seeking = seeking
-        self._route = CallRoute(driver.node.agents, key, chain, deadline_s, config.discovery_timeout_s)
+        self._route = CallRoute(
+            driver.node.agents,
+            key,
+            chain,
+            deadline_s,
+            config.discovery_timeout_s,
+            type_name=type_name,
+            cause=cause,
+            is_ordered=is_ordered,
+        )
+        self.ended = self._route.ended
 
     @property
     def hops(self) -> int:

@@ -15,6 +15,7 @@ from zmqagents.driver import Driver
 from zmqagents.errors import CallTimeoutError, MessageTooLargeError
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, CallId, NodeId
+from zmqagents.protocol.wire.records import LEAVING
 from zmqagents.runtime.calls.streaming import PartTransmitter, RemotePartSender
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
@@ -127,6 +128,8 @@ class RpcServer:
         call: _IncomingCall | None = self._node.served.get(peer, call_id)
         if status is Status.UNREADABLE:
             return f.Error(call_id, f.ErrorCode.UNREADABLE, "", wire_text(error), b"")
+        if isinstance(error, RedirectedError) and self._node.record.phase is not LEAVING:
+            return f.Error(call_id, f.ErrorCode.MOVED, "", "", self._node.node_id)  # the caller retries without a pause
         if isinstance(error, RedirectedError) or (self._tasks.cut_off and call is not None and not call.started):
             return f.Error(call_id, f.ErrorCode.UNDELIVERABLE, "", "It is leaving the cluster.", b"")
         is_stopping = self._tasks.cut_off or self._background.cut_off

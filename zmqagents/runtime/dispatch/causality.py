@@ -82,11 +82,15 @@ class Causality:
         self._activity.begin(handler, handler.key, cause)
         return (stamp is None and not cause.after) or self._order.admit(handler.key, cause, stamp)
 
-    async def wait_for_causes(self, handler: RunningHandler) -> None:
-        """Wait until the agent has received the events that led to the handler's message."""
+    async def wait_for_causes(self, handler: RunningHandler, *, movable: bool) -> bool:
+        """Wait until the agent has received the events that led to the handler's message.
+
+        Returns False if one of them needs another host: a ``movable`` message has to follow it there.
+        """
         woken = asyncio.Event()
         after = () if handler.cause is None else handler.cause.after
-        waiter = Waiter(handler.key, after, handler.stamp, self._driver.now_s, woken.set)
+        movable = movable and not self._node.agents.chains.is_at(handler.key, handler.chain)
+        waiter = Waiter(handler.key, after, handler.stamp, self._driver.now_s, woken.set, movable)
         self._order.hold(waiter)
         self._driver.schedule_flush()  # sets the timer
         try:
@@ -94,7 +98,7 @@ class Causality:
         except asyncio.CancelledError:
             self._order.resume(waiter, starts=False)
             raise
-        self._order.resume(waiter, starts=True)
+        self._order.resume(waiter, starts=not waiter.redirected)
         if waiter.overdue is not None:
             logger.warning(
                 "%s handles a message ahead of an event that led to it: the event from %s did not arrive within %g s",
@@ -102,6 +106,7 @@ class Causality:
                 self._node.label(waiter.overdue.node),
                 MAX_WAIT_S,
             )
+        return not waiter.redirected
 
     # -- idleness ----------------------------------------------------------------------------------------------
 

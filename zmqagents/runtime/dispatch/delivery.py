@@ -67,7 +67,7 @@ class Status(Enum):
     STORE_FAILED = auto()
     """The state could not be loaded or committed. The StateError says whether the handler ran."""
     INTERRUPTED = auto()
-    """Its task was cancelled, before or during the handler, or it was redirected while this process drains."""
+    """Its task was cancelled, before or during the handler, or it was redirected to the agent's next host."""
 
 
 class Outcome(Struct):

@@ -23,6 +23,7 @@ from zmqagents.errors import CallTimeoutError, SerializationError, StateError
 from zmqagents.protocol.wire.frames import MessagePayload
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.activations.releases import ReleaseMonitor
 from zmqagents.runtime.autogen_compat import enter_handler
 from zmqagents.runtime.context import RunningHandler, set_deadline
 from zmqagents.runtime.dispatch.causality import Causality
@@ -56,6 +57,7 @@ class Dispatcher:
         causality: Causality,
         turns: Turns,
         *,
+        releases: ReleaseMonitor,
         deduplicator: Deduplicator,
         inbox: Inbox,
         interventions: Interventions,
@@ -68,6 +70,7 @@ class Dispatcher:
         self._states = catalog.states
         self._causality = causality
         self._turns = turns
+        self._releases = releases
         self._deduplicator = deduplicator
         self._inbox = inbox
         self._interventions = interventions
@@ -88,6 +91,8 @@ class Dispatcher:
         key, context, logged = handler.key, delivery.context, self._log.enabled()
         failure = _UNREADABLE
         try:
+            if self._releases.mixed:
+                self._releases.warn_if_unhandled(key, self._type_name_of(delivery))
             if delivery.message is None and delivery.payload is not None:
                 delivery.message = self._decode(key, delivery.payload, context)
             failure = _REFUSED
@@ -108,6 +113,9 @@ class Dispatcher:
             else:
                 outcome = await self._invoke(agent, identity, delivery.message, handler, delivery)
         except BaseException as error:  # noqa: BLE001 - user code may raise anything, and the message must still end
+            if self._releases.redirects(key, error):
+                handler.error = redirected = RedirectedError()
+                return Outcome(Status.INTERRUPTED, None, redirected)
             is_store = failure is _NOT_ACTIVATED and self._states.has_store and isinstance(error, StateError)
             outcome = _failed(Status.STORE_FAILED if is_store else failure, error)
         if (
@@ -118,6 +126,9 @@ class Dispatcher:
             outcome = await self._respond(handler, delivery, outcome)
         handler.error = outcome.error
         return outcome
+
+    def _type_name_of(self, delivery: Delivery) -> str:
+        return self._payloads.name_of_message(delivery.message) if delivery.payload is None else delivery.payload[0]
 
     def _decode(self, key: AgentKey, payload: tuple[str, str, MessagePayload], context: MessageContext) -> Any:
         """As in AutoGen, an event of an unknown class reaches its agent as an ``UnknownPayload``."""
@@ -131,8 +142,8 @@ class Dispatcher:
         return message
 
     async def _admit(self, handler: RunningHandler, delivery: Delivery, *, is_in_order: bool) -> None:
-        if not is_in_order:
-            await self._causality.wait_for_causes(handler)
+        if not is_in_order and not await self._causality.wait_for_causes(handler, movable=delivery.movable):
+            raise RedirectedError
         if self._is_intervened and delivery.is_incoming:
             delivery.message = await self._interventions.incoming.intercept(handler.key, delivery)
         delivery.payload = None  # not retained while the message is queued

@@ -217,11 +217,12 @@ class Publisher:
             self._start_here(keys, (message, context, carrier, stamped, token))
 
     def _start_here(self, keys: list[AgentKey], opened: Opened) -> None:
+        message, context, _, stamped, token = opened
+        type_name = self._payloads.name_of_message(message)
         for key in keys:
-            if self._node.agents.enter_event(key, self._driver.now_s):
+            if self._node.agents.enter_event(key, self._driver.now_s, type_name, stamped[0]):
                 self._delivery.deliver_own(key, opened)
-            else:  # it is about to move
-                message, context, _, stamped, token = opened
+            else:  # it is about to migrate
                 topic: Any = context.topic_id
                 readers = self._recipients.grouped([(self._node.node_id, [key])], message)
                 [(_, event)] = self._events(message, topic, context.sender, context.message_id, readers, stamped, token)

@@ -45,7 +45,7 @@ _TYPE_MASK = (1 << 20) - 1
 
 
 class RedirectedError(Exception):
-    """This process is stopping, and a queued message is to go to its agent's next home. Its handler has not run."""
+    """An admitted message has to follow its agent to another host. Its handler has not run."""
 
 
 class Turn(Struct, eq=False):

@@ -54,4 +54,4 @@ async def test_no_more_states_are_saved_while_many_are_in_transit(
     wired.hub.thaw(node_of(heir).node_id)
     await within(stopping)
     assert sorted(Saving.saved) == ["a", "b", "c", "d", "e"]
-    assert running.handoff.packers == 0
+    assert not running.handoff.packers

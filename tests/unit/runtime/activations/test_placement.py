@@ -113,7 +113,7 @@ MOVER = HostedType("rebalance", 30, store=IN_MEMORY)
 
 
 def hosted(cls: type[BaseAgent] | None, **settings: Any) -> HostedType:
-    return hosted_type(RuntimeConfig(**settings), "worker", cls, PayloadRegistry().name_of)
+    return replace(hosted_type(RuntimeConfig(**settings), "worker", cls, PayloadRegistry().name_of), release=None)
 
 
 class TestHostedType:
@@ -269,7 +269,9 @@ async def test_record_lists_the_placement_of_each_type(wired: WiredCluster) -> N
 
     def told() -> dict[str, HostedType]:
         directory = node_of(other).directory
-        return {name: hosted for name in ("worker", "mover") for hosted in directory.hosts(name).values()}
+        return {
+            name: replace(one, release=None) for name in ("worker", "mover") for one in directory.hosts(name).values()
+        }
 
     await eventually(lambda: len(told()) == 2)
     assert told() == {"worker": HostedType("least_loaded", 40), "mover": MOVER}
