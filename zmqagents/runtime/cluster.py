@@ -26,9 +26,11 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire.ids import agent_type_of, make_node_id
 from zmqagents.protocol.wire.records import (
+    BACKLOGS,
     CAUSALITY,
     CHUNKED_STATES,
     LINEAGE,
+    LONG_POLLS,
     RUNS_JOBS,
     SMALL_EVENTS,
     STREAMS_RESPONSES,
@@ -113,7 +115,18 @@ class Cluster:
             started_ms=self._started_ms,
             guest=int(self._config.guest),
             features=frozenset(
-                {STREAMS_RESPONSES, CHUNKED_STATES, RUNS_JOBS, CAUSALITY, LINEAGE, SMALL_EVENTS, CLOSES_IDLE, SUSPECTS}
+                {
+                    STREAMS_RESPONSES,
+                    CHUNKED_STATES,
+                    RUNS_JOBS,
+                    BACKLOGS,
+                    LONG_POLLS,
+                    CAUSALITY,
+                    LINEAGE,
+                    SMALL_EVENTS,
+                    CLOSES_IDLE,
+                    SUSPECTS,
+                }
             ),
         )
 

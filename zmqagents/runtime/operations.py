@@ -52,9 +52,13 @@ class OperationSpec(Generic[ArgumentT, ResultT]):
     detached: bool = False
     """Whether the sender, too, counts as idle while it waits."""
 
-    def decode(self, reply: f.Reply) -> ResultT:
-        """The result in a response. Raises ValueError if it is malformed."""
-        return cast("ResultT", _decode(bytes(reply.payload), self.result))
+    def encode(self, argument: ArgumentT) -> bytes:
+        """The argument as JSON."""
+        return _encode(argument)
+
+    def decode(self, result: f.MessagePayload) -> ResultT:
+        """The result in a response's payload. Raises ValueError if it is malformed."""
+        return cast("ResultT", _decode(bytes(result), self.result))
 
 
 @dataclass(slots=True)
@@ -139,7 +143,7 @@ class Operations:
             raise undeliverable("It went away.", "", short(node_id))
         result = await self.send(record, spec, argument, timeout_s=timeout_s)
         if isinstance(result, f.Reply):
-            return spec.decode(result)
+            return spec.decode(result.payload)
         raise self._requester.failure(result, "", record)
 
     async def send(

@@ -54,6 +54,7 @@ from zmqagents.runtime.legacy.reminders import ReminderMigration, send_as_call
 from zmqagents.runtime.limits.deadlocks import DeadlockDetector
 from zmqagents.runtime.limits.slot_leases import SlotLeases
 from zmqagents.runtime.limits.turns import Turns
+from zmqagents.runtime.long_polls import LongPolls
 from zmqagents.runtime.member_record import MemberRecord
 from zmqagents.runtime.operations import Operations
 from zmqagents.runtime.registry import Registry
@@ -90,7 +91,7 @@ class Services:
             self.client.queues,
             startup_queue,
             self.turns,
-            backlogs=self.durable.backlogs,
+            backlogs=self.durable.sweeper.backlogs,
             record=self.record,
             liveness=self.liveness,
         )
@@ -184,7 +185,9 @@ class Services:
             self.node, self.dispatcher, states, codec, parts, self._quarantine, self.dead_letters, self.tasks
         )
         storages = [storage for storage in (records, rows) if storage is not None]
-        executor = Executor(services, homes, self.client, operations, storages, self.background)
+        executor = Executor(
+            services, homes, self.client, operations, storages, catalog=registry.catalog, tasks=self.background
+        )
         create_scheduler = partial(
             Scheduler,
             homes,
@@ -192,6 +195,8 @@ class Services:
             operations,
             executor,
             self.background,
+            records=records,
+            group_of=self.turns.group_of,
             store_identity=states.store_identity,
             send_as_call=partial(send_as_call, self.client, codec),
         )
@@ -222,6 +227,7 @@ class Services:
             jobs=JobClient(
                 homes,
                 operations,
+                LongPolls(self.node, operations, self.background),
                 codec,
                 self.turns,
                 interventions=registry.interventions,

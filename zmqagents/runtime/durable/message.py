@@ -15,6 +15,7 @@ callers of release 0.2.0 can decode its status.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from datetime import datetime, timezone
 from enum import Enum
@@ -156,6 +157,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     crashes: int = 0
     lost_runners: tuple[NodeId, ...] = ()
     """The processes that ``crashes`` counts."""
+    group_size: int = 0
+    """How many suspects of two crashes ran together in its latest attempt; see ``dispatch/quarantine.py``."""
     lost_commits: int = 0
     losses: int = 0
     """All processes that were lost during its attempts, also those that ``crashes`` no longer counts or never did."""
@@ -254,6 +257,11 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
             waits=(),
         )
 
+    @property
+    def max_group(self) -> float:
+        """With how many other suspects it may run: half of the group that has just crashed, to find the culprit."""
+        return self.group_size // 2 if self.group_size > 1 else math.inf
+
     def progressed(self) -> DurableMessage:
         """The attempt has finished a step or a child job for the first time, so earlier crashes were not its fault."""
         return replace(self, crashes=0, lost_runners=(), outages=0, failed_activations=0)
@@ -283,9 +291,9 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         """The process was lost during the attempt, as ``survivor`` sees it.
 
         The sides of a network partition take each other for lost again and again. So each process counts once, and the
-        survivor not at all. A job that was only waiting is not blamed.
+        survivor not at all. A job that was only waiting is not blamed, nor one that ran in a group of suspects.
         """
-        blamed = () if self.waits else (self.runner,)
+        blamed = () if self.waits or self.group_size > 1 else (self.runner,)
         lost = tuple(sorted({*self.lost_runners, *blamed} - {survivor}))
         after = replace(
             self._ended(_LOST, now_ms),

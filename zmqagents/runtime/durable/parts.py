@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable
-from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -18,13 +17,11 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime.durable.message import Payload
 from zmqagents.runtime.operations import OperationSpec
 
-LONG_POLL_S = 20.0  # a waiting request gets a response by then, so that none outlives its caller for long
 NUMBERS_PER_ATTEMPT = 1_000_000_000  # so that one number gives a reader's position, also across attempts
 MAX_JOB_BYTES = 8 << 20
 MAX_FINISHED_BYTES = 32 << 20  # of all finished attempts together; the oldest are dropped
 MAX_BATCH_BYTES = 256 << 10
 PART_OVERHEAD_BYTES = 200
-QUEUED_POLL_S = 2.0  # then the reader of a job that waits for its turn checks whether it was cancelled
 
 
 class PartsRequest(Struct):
@@ -74,11 +71,10 @@ class PartBuffer:
         self._changed.set()
 
     async def read(self, after: int, max_bytes: int) -> PartsBatch:
-        """The next parts; waits a while if there are none yet."""
+        """The next parts; waits if there are none yet."""
         if not self._ended and max(after + 1 - self._first, 0) >= len(self._parts):
             self._changed.clear()
-            with suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._changed.wait(), LONG_POLL_S)
+            await self._changed.wait()
         skipped = min(max(after + 1 - self._first, 0), len(self._parts))
         parts: list[Payload] = []
         for part in islice(self._parts, skipped, None):
@@ -136,8 +132,7 @@ class PartBuffers:
     async def read(self, request: PartsRequest) -> PartsBatch:
         """Serve JOB_PARTS."""
         if request.key in self._queued:
-            with suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._queued[request.key].wait(), QUEUED_POLL_S)
+            await self._queued[request.key].wait()
         buffer = self._running.get(request.key) or self._finished.get(request.key)
         return PartsBatch(0, [], ended=True) if buffer is None else await buffer.read(request.after, self._batch_bytes)
 

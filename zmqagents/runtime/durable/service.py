@@ -1,4 +1,4 @@
-"""The durable work of one started runtime: its lifecycle, taking over queues, and the periodic sweep."""
+"""The durable work of one started runtime: its lifecycle, and taking over queues when hosts change."""
 
 from __future__ import annotations
 
@@ -16,19 +16,15 @@ from zmqagents.runtime.durable.events.upkeep import EventUpkeep
 from zmqagents.runtime.durable.homes import Homes
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.server import JobServer
-from zmqagents.runtime.durable.message import DEAD_QUEUE, FINISHED_QUEUE, queue_of
 from zmqagents.runtime.durable.reminders.service import ReminderFormats, ReminderService
 from zmqagents.runtime.durable.scheduler.attempt import current_attempt
 from zmqagents.runtime.durable.scheduler.executor import Executor
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.storage import NOTICE_QUEUE, MessageStore, clock_of
-from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.durable.scheduler.sweeper import Sweeper
+from zmqagents.runtime.durable.storage import MessageStore
 from zmqagents.runtime.operations import UNREACHABLE, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
-from zmqagents.runtime.telemetry.stats import Backlog
-from zmqagents.state.records import QueueSize
 
-SWEEP_S = 5.0
 RETRY_S = 1.0
 
 
@@ -61,7 +57,6 @@ class DurableService:
         self._operations = operations
         self._tasks = tasks
         self.records = records
-        self._clock = clock_of(None) if records is None else records.clock
         self.scheduler = scheduler
         self.executor = executor
         self.events = events
@@ -70,14 +65,12 @@ class DurableService:
         self._server = job_server
         self.jobs = jobs
         self.reminders = reminders
-        self._sizes: dict[str, QueueSize] = {}
-        """By hosted agent type: its due messages in the whole cluster, as of the last sweep."""
+        self.sweeper = Sweeper(scheduler, executor, records, tasks)
         self._directory_version = -1
         self._views: dict[str, object] = {}
         """Who hosted each of our types when its queue was last read."""
         self._stale: set[str] = set()
         self._taking_over: asyncio.Task[None] | None = None
-        self._sweeping: asyncio.Task[None] | None = None
         operations.serve(FORGET_MESSAGES, self._forget)
 
     async def start(self) -> None:
@@ -115,6 +108,8 @@ class DurableService:
         self._directory_version = directory.version
         if self._upkeep is not None:
             self._upkeep.wake()
+        if self.scheduler.watchers.stand_ins:
+            self.scheduler.watchers.homes_changed()
         pins: dict[str, set[AgentKey]] = {}
         for key in filter(self.scheduler.is_home, record.pinned):
             pins.setdefault(agent_type_of(key), set()).add(key)
@@ -122,22 +117,23 @@ class DurableService:
             name: (directory.view(name), set(directory.claimants(name)), pins.get(name))
             for name in record.types.keys() | pins.keys()
         }
-        self._stale.update(name for name, view in views.items() if self._views.get(name) != view)
+        for name in (name for name, view in views.items() if self._views.get(name) != view):
+            self._stale.add(name)
+            self._rescan(name)  # at once, so that new jobs don't overtake stored ones
         if unregistered := self._views.keys() - views.keys() - set(map(agent_type_of, record.pinned)):
             self._stale -= unregistered
             self.scheduler.remove_types(unregistered)
         self._views = views
         if self._stale and (self._taking_over is None or self._taking_over.done()):
             self._taking_over = self._tasks.spawn(self._take_over(self._formats), self._tasks.context)
-        if views and self.records is not None and self._sweeping is None:
-            self._sweeping = self._tasks.spawn(self._sweep_periodically(self.records), self._tasks.context)
+        if views:
+            self.sweeper.start(list(views))
 
     async def _take_over(self, formats: ReminderFormats) -> None:
         while self._stale and not self.scheduler.closed:
-            self.scheduler.wake_watchers()
+            self.scheduler.watchers.homes_changed()
+            self.executor.release_misplaced()
             stale, self._stale = self._stale, set()
-            for agent_type in stale:
-                self._rescan(agent_type)  # at once, so that new jobs don't overtake stored ones
             for agent_type in stale:
                 try:
                     await formats.take_over(agent_type)
@@ -149,42 +145,6 @@ class DurableService:
     def _rescan(self, agent_type: str) -> None:
         if self.records is not None:
             self.scheduler.queue(self.records, agent_type).rescan()
-
-    async def _sweep_periodically(self, records: MessageStore) -> None:
-        while not self.scheduler.closed:
-            try:
-                await self._sweep(records)
-            except StoreError as error:
-                self.scheduler.warn(error)
-            await asyncio.sleep(SWEEP_S)
-
-    async def _sweep(self, records: MessageStore) -> None:
-        """Measure the queues, pick up what was written without notifying its home, and purge: one query when idle."""
-        types, until_ms = list(self._views), self._clock.now_ms()
-        queues = [FINISHED_QUEUE, DEAD_QUEUE, NOTICE_QUEUE, *map(queue_of, types)]
-        finished, dead, notices, *sizes = await records.store.queue_sizes(queues, until_ms)
-        self._sizes = dict(zip(types, sizes, strict=True))
-        for agent_type, size in self._sizes.items():
-            # A millisecond for each record between two scans keeps their cost near 1 % of a core.
-            if 0 < size.length < abs(until_ms - self.scheduler.queue(records, agent_type).rescanned_ms):
-                self._rescan(agent_type)
-        if notices.length:
-            async for page in records.in_queue(NOTICE_QUEUE):
-                for outdated in page:
-                    self.executor.cancel_outdated(outdated)
-                    self.scheduler.invalidate(records, outdated)
-        if finished.length or dead.length or notices.length:
-            await records.purge(until_ms)
-
-    def backlogs(self) -> list[Backlog]:
-        """The queues of the types hosted here."""
-        found: dict[str, Backlog] = {}
-        for agent_type, size in self._sizes.items():
-            backlog = found.setdefault(without_uuids(agent_type), Backlog(without_uuids(agent_type)))
-            backlog.depth += size.length
-            if size.oldest_due_ms is not None:
-                backlog.oldest_s = max(backlog.oldest_s, (self._clock.now_ms() - size.oldest_due_ms) / 1_000)
-        return list(found.values())
 
     def close(self) -> None:
         """The runtime begins to stop: start nothing more."""

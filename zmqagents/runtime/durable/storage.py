@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
+from functools import partial
 from typing import NamedTuple, Protocol, TypeAlias
 
 import msgspec
@@ -111,10 +112,11 @@ class MessageStore:
         [record] = await self.store.get_records([key])
         return None if record is None else message_of(record)
 
-    async def insert(self, message: DurableMessage) -> Swap:
-        """Store a message unless its key is taken."""
+    async def insert(self, message: DurableMessage, queue: str | None = None) -> Swap:
+        """Store a message unless its key is taken; with ``queue``, there instead of in its own."""
         message = versioned(message)
-        return await self._write(Write(message.key, ABSENT, record_of(message)), message)
+        record = record_of(message) if queue is None else record_of(message)._replace(queue=queue)
+        return await self._write(Write(record.key, ABSENT, record), message)
 
     async def put(self, message: DurableMessage) -> DurableMessage:
         """Store a message in place of any other with its key."""
@@ -136,9 +138,16 @@ class MessageStore:
 
     async def pending(self, agent_type: str, after: Position) -> Page:
         """See ``Storage``."""
-        return await self._page(queue_of(agent_type), after)
+        return await self.page(queue_of(agent_type), after)
 
-    async def _page(self, queue: str, after: Position) -> Page:
+    async def oldest(self, queues: Sequence[str], until_ms: int) -> list[int | None]:
+        """For each queue, the earliest due time, if it is not after ``until_ms``. A built-in store doesn't count."""
+        store = self.store
+        measuring = partial(store.queue_sizes, limit=1) if isinstance(store, GroupCommit) else store.queue_sizes
+        return [size.oldest_due_ms for size in await measuring(queues, until_ms)]
+
+    async def page(self, queue: str, after: Position) -> Page:
+        """The next messages of a queue."""
         records = await self.store.queued_records(queue, after, PAGE)
         if len(records) < PAGE:
             return Page(_readable(records), None)
@@ -150,7 +159,7 @@ class MessageStore:
         """All messages of a queue, a page at a time, without bodies."""
         after: Position | None = START
         while after is not None:
-            messages, after = await self._page(queue, after)
+            messages, after = await self.page(queue, after)
             yield messages
 
     async def with_prefix(self, prefix: str) -> AsyncIterator[list[DurableMessage]]:

@@ -55,7 +55,7 @@ class Suspects:
                     pauses = is_first.is_set()
                     await is_first.wait()
                     if crashes > 1:
-                        running.callback(await self._quarantine.enter(crashes, pauses=pauses))
+                        running.callback((await self._quarantine.enter(crashes, pauses=pauses)).leave)
                 with self._reports.enter(key) as is_first:
                     if event is not None and crashes:
                         await self._report(peer, receipt, event)

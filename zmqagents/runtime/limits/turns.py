@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
@@ -104,6 +104,11 @@ class Turns:
             self.awaited_jobs[edge] -= 1
             if not self.awaited_jobs[edge]:
                 del self.awaited_jobs[edge]
+
+    def group_of(self, key: AgentKey) -> Hashable:
+        """The agent's tenant (``fair_by``), or else the agent itself."""
+        limits = self.limits.get(agent_type_of(key))
+        return key if limits is None else limits.group_of(key)
 
     def hosts_changed(self) -> None:
         """Divide cluster-wide limits anew, and redirect queued messages if this process is stopping."""

@@ -8,18 +8,22 @@ from typing import Any, TypeVar
 
 from autogen_core import AgentId, CancellationToken, MessageContext
 from autogen_core.exceptions import MessageDroppedException
+from msgspec.structs import replace
 
+from zmqagents._tasks import create_task
 from zmqagents.errors import CallTimeoutError, StateStoreError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import LONG_POLLS
 from zmqagents.runtime.context import current_deadline_s
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
 from zmqagents.runtime.durable.codec import Codec
 from zmqagents.runtime.durable.homes import Homes
 from zmqagents.runtime.durable.jobs.options import JobOptions
 from zmqagents.runtime.durable.jobs.server import JOB_STATUS, POLL_S, SUBMIT_JOB, JobReport, JobRequest, Submission
-from zmqagents.runtime.durable.message import Body
+from zmqagents.runtime.durable.message import Body, DurableMessage
 from zmqagents.runtime.limits.turns import Turns
+from zmqagents.runtime.long_polls import LongPolls
 from zmqagents.runtime.operations import UNREACHABLE, Operations, OperationSpec
 from zmqagents.runtime.serialization.exceptions import AgentNotFound
 from zmqagents.runtime.telemetry.tracing import Telemetry
@@ -31,6 +35,8 @@ RequestT = TypeVar("RequestT")
 JobRequestT = TypeVar("JobRequestT", JobRequest, Submission)
 
 MAX_LOST_HOMES = 8
+SILENT_HOME_S = 3.0  # then another process cancels a job, or reports on it
+_WITHOUT_HOME = frozenset({Operation.CANCEL_JOB, Operation.JOB_STATUS})
 
 
 class JobClient:
@@ -40,6 +46,7 @@ class JobClient:
         self,
         homes: Homes,
         operations: Operations,
+        long_polls: LongPolls,
         codec: Codec,
         turns: Turns,
         *,
@@ -50,6 +57,7 @@ class JobClient:
     ) -> None:
         self.homes = homes
         self.operations = operations
+        self.long_polls = long_polls
         self.codec = codec
         self.turns = turns
         self._node = homes.node
@@ -107,23 +115,57 @@ class JobClient:
                 warned = True
             await asyncio.sleep(POLL_S)
 
+    async def locate(self, request: JobRequest, seen: DurableMessage | None) -> tuple[DurableMessage, NodeId]:
+        """The job, and the process that has its parts. Waits while it is at no host and still as ``seen``."""
+        home = self.homes.known_home(request.agent)
+        record = None if home is None else self._node.membership.get(home)
+        if record is not None and LONG_POLLS not in record.features:  # release 0.2.0 has to be polled
+            job = (await self.follow(request)).job
+            return job, record.node_id if job.state == "queued" else job.runner
+        report = await self.follow(replace(request, wait=True, seen=0 if seen is None else seen.version))
+        return report.job, report.host if report.job.state == "queued" else report.job.runner
+
     async def at_home(self, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
         """Perform an operation at an agent's home, within the deadline that a call would have."""
         now_s = asyncio.get_running_loop().time()
         deadline_s = current_deadline_s(None, self._timeout_s, now_s)
-        asking = self._ask(agent, operation, request)
+        asking = (self._ask_anyone if operation.code in _WITHOUT_HOME else self._ask)(agent, operation, request)
         try:
             return await (asking if deadline_s is None else asyncio.wait_for(asking, deadline_s - now_s))
         except asyncio.TimeoutError:
             text = f"the home of {agent!r} did not respond before the deadline: the request may have taken effect"
             raise CallTimeoutError(text) from None
 
+    async def _ask_anyone(self, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
+        """The home's event loop may be blocked for good. Only a submission has to wait for it, to stay in order."""
+        asking = create_task(self._ask(agent, operation, request))
+        try:
+            while not (await asyncio.wait([asking], timeout=SILENT_HOME_S))[0]:
+                if (stand_in := self._stand_in(agent)) is not None:
+                    return await self.operations.ask(stand_in, operation, request)
+            return asking.result()
+        finally:
+            if not asking.cancel() and not asking.cancelled():
+                asking.exception()  # else asyncio would report it as never retrieved
+
+    def _stand_in(self, agent: AgentKey) -> NodeId | None:
+        """A responsive process with the store, if the home is silent."""
+        node, now_s = self._node, asyncio.get_running_loop().time()
+        home = node.directory.home(agent)
+        if home is None or home == node.node_id or node.reach_of(home, now_s).standing != "busy":
+            return None
+        if self._has_store:
+            return node.node_id
+        hosts = (host for host in node.directory.hosts(agent_type_of(agent)) if not self.homes.lacks_jobs(host))
+        return next((host for host in hosts if node.reach_of(host, now_s).standing != "busy"), None)
+
     async def _ask(self, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
         losses = 0
         while True:
             home = await self._home_of(agent)
             try:
-                return await self.operations.ask(home, operation, request)
+                is_long = isinstance(request, JobRequest) and request.wait
+                return await (self.long_polls if is_long else self.operations).ask(home, operation, request)
             except UNREACHABLE:
                 losses += 1
                 if losses == MAX_LOST_HOMES:

@@ -149,15 +149,14 @@ class Job:
             batch = PartsBatch(0, [], ended=not runner)
             with suppress(*UNREACHABLE):
                 while not batch.parts and not batch.ended:
-                    batch = await client.operations.ask(runner, JOB_PARTS, wanted)
+                    batch = await client.long_polls.ask(runner, JOB_PARTS, wanted)
             if batch.parts or (job is not None and job.state == "succeeded"):
                 return runner, batch
             if job is not None and not job.is_pending:
                 await self.result()
             await asyncio.sleep(pause_s)
             pause_s = min(max(2 * pause_s, FIRST_POLL_S), POLL_S)
-            job = (await client.follow(request)).job
-            runner = (client.homes.known_home(self._key) or b"") if job.state == "queued" else job.runner
+            job, runner = await client.locate(request, job)
 
     async def _finished(self, client: JobClient) -> JobReport:
         request = JobRequest(self._key, self.id, wait=True, nested=running_handler() is not None)

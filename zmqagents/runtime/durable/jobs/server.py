@@ -8,9 +8,9 @@ from types import NoneType
 
 from msgspec import Struct
 
-from zmqagents.errors import JobConflictError, JobNotFoundError, StateError
+from zmqagents.errors import CallTimeoutError, JobConflictError, JobNotFoundError, StateError
 from zmqagents.protocol.wire.frames import Operation
-from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.durable.codec import Codec
 from zmqagents.runtime.durable.homes import Homes
 from zmqagents.runtime.durable.message import (
@@ -24,13 +24,12 @@ from zmqagents.runtime.durable.message import (
     key_of,
     prefix_of,
 )
-from zmqagents.runtime.durable.parts import LONG_POLL_S
-from zmqagents.runtime.durable.scheduler.executor import INTERRUPT_JOB
+from zmqagents.runtime.durable.scheduler.executor import CANCEL_S, INTERRUPT_JOB
 from zmqagents.runtime.durable.scheduler.scheduler import MESSAGE_STORED, Scheduler
 from zmqagents.runtime.durable.storage import MessageStore
 from zmqagents.runtime.operations import UNREACHABLE, Operations, OperationSpec
 
-POLL_S = 0.25  # for a job that another process schedules
+POLL_S = 0.25  # between the retries of a request
 
 
 class Submission(Struct):
@@ -53,6 +52,8 @@ class JobRequest(Struct, omit_defaults=True):
     """Whether to wait a while for the outcome, and include it."""
     nested: bool = False
     """Whether a handler waits for the job."""
+    seen: int | None = None
+    """With ``wait``, for a reader of parts: also respond if the job is at a host, or no longer has this version."""
 
     @property
     def key(self) -> str:
@@ -66,6 +67,8 @@ class JobReport(Struct, omit_defaults=True):
     job: DurableMessage
     result: Payload | None = None
     exception: tuple[str, str, bytes] | None = None
+    host: NodeId = b""
+    """For a request with ``seen``: the process at which the job runs, or waits for its turn."""
 
 
 SUBMIT_JOB = OperationSpec[Submission, None](Operation.SUBMIT_JOB, Submission, NoneType, background=True)
@@ -120,12 +123,11 @@ class JobServer:
             retention_ms=given.retention_ms,
             body=encode(given.body),
         )
-        is_new, stored = await records.insert(job)
+        is_new, stored = await self._scheduler.insert(records, job)
         if stored is None:
             raise StateError(f"{job.label} was not stored: its record is damaged, or was being deleted")
         if not is_new and not self._codec.are_equal(decode_body(stored.body or b"").message, payload):
             raise JobConflictError(f"{job.label} exists with another message: use another job_id")
-        await self._scheduler.announce(records, stored)
 
     async def _stored_elsewhere(self, key: str) -> None:
         if (message := await self._records.get(key)) is not None:
@@ -143,6 +145,8 @@ class JobServer:
 
     async def _status(self, request: JobRequest) -> JobReport:
         job = await (self._wait(request) if request.wait else self._get(request))
+        if request.seen is not None:
+            return JobReport(job.header(), host=self._scheduler.host_of(request.key))
         if not request.wait or job.is_pending or job.dead:
             return JobReport(job.header())
         body = decode_body(job.body or b"")
@@ -150,10 +154,12 @@ class JobServer:
 
     async def _wait(self, request: JobRequest) -> DurableMessage:
         scheduler, key = self._scheduler, request.key
-        with scheduler.watch(key, LONG_POLL_S if scheduler.is_home(request.agent) else POLL_S) as ended:
-            if not scheduler.queue(self._records, agent_type_of(request.agent)).is_delivering(key):
+        with scheduler.watchers.watch(request.agent, key, dispatch=request.seen is not None) as ended:
+            queue = scheduler.queue(self._records, agent_type_of(request.agent))
+            if request.seen is not None or not queue.is_delivering(key):
                 job = await self._get(request)
-                if not job.is_pending:
+                has_news = request.seen is not None and (job.version != request.seen or scheduler.host_of(key))
+                if has_news or not job.is_pending:
                     return job
             latest = await ended
         return latest if latest is not None and latest.body is not None else await self._get(request)
@@ -168,8 +174,8 @@ class JobServer:
 
     async def _interrupt(self, job: DurableMessage) -> None:
         if job.state == "running":
-            with suppress(*UNREACHABLE):
-                await self._operations.ask(job.runner, INTERRUPT_JOB, job.key)
+            with suppress(CallTimeoutError, *UNREACHABLE):  # its event loop may be blocked
+                await self._operations.ask(job.runner, INTERRUPT_JOB, job.key, timeout_s=CANCEL_S + 1)
 
     async def _retry(self, request: JobRequest) -> bool:
         job = await self._get(request)

@@ -100,7 +100,7 @@ class Attempt:
         self._token = CancellationToken()
         self._interruption: Interruption | None = None
         self.interruptible = False
-        self.key = message.key
+        self.key, self.agent = message.key, message.agent
         self.has_started = False
         self.leave_quarantine: Callable[[], None] = lambda: None
 
@@ -183,7 +183,7 @@ class Attempt:
     async def _start(self, queued: DurableMessage) -> None:
         """The message has its turn: pass the quarantine, and record the attempt before the handler runs."""
         if queued.crashes:
-            self.leave_quarantine = await self._services.quarantine.enter(queued.crashes)
+            self.leave_quarantine = (await self._services.quarantine.enter(queued.crashes)).leave
         self.interruptible = False
         try:
             applied, latest = await self._record_start(queued)

@@ -11,6 +11,8 @@ from msgspec import Struct
 
 from zmqagents.errors import StateError
 from zmqagents.protocol.wire.frames import Operation
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.dispatch.lanes import Lanes
 from zmqagents.runtime.durable.homes import Homes
@@ -24,6 +26,7 @@ from zmqagents.runtime.operations import Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 
 RELEASE_S = 2.0  # at a stop, for interrupted handlers to end and for their messages to be queued again
+RELEASE_PAUSES_S = (0.01, 0.02, 0.1, 0.5, 0.02, 2.0, 0.02)
 CANCEL_S = 5.0  # for a cancelled handler to end; after that its job is cancelled in the store, and it can't commit
 
 
@@ -58,8 +61,11 @@ class Executor:
         client: RpcClient,
         operations: Operations,
         storages: Iterable[Storage],
+        *,
+        catalog: Catalog,
         tasks: Tasks,
     ) -> None:
+        self._catalog = catalog
         self._services = services
         self._homes = homes
         self._client = client
@@ -143,6 +149,36 @@ class Executor:
         for attempt, _ in list(self._attempts.values()):
             if attempt.is_withdrawn:
                 attempt.interrupt(Interruption.STOP)
+
+    def release_misplaced(self) -> None:
+        """Hosts have changed: leave the queued attempts of agents that don't exist yet to their new homes."""
+        if self._attempts:
+            self._tasks.spawn(self._release_misplaced(), self._tasks.context)
+
+    async def _release_misplaced(self) -> None:
+        """It repeats, because a new home sends a message here again until it learns that the agent has left."""
+        agents: set[AgentKey] = set()
+        for pause_s in RELEASE_PAUSES_S:
+            for attempt, _ in list(self._attempts.values()):
+                if attempt.interruptible and not attempt.has_started and self._is_misplaced(attempt.agent):
+                    attempt.interrupt(Interruption.STOP)
+                    agents.add(attempt.agent)
+            if not agents:
+                return
+            await asyncio.sleep(pause_s)
+            for agent in filter(self._is_misplaced, agents):
+                self._homes.node.agents.retire(agent)
+
+    def _is_misplaced(self, agent: AgentKey) -> bool:
+        node, catalog = self._homes.node, self._catalog
+        if agent in catalog.instances or agent in catalog.arrived or catalog.is_activating(agent):
+            return False
+        is_routed_here = agent_type_of(agent) in node.directory.mixed  # it may need this host's release
+        return (
+            node.agents.is_active(agent)
+            and not is_routed_here
+            and node.directory.home(agent) not in (node.node_id, None)
+        )
 
     def close(self) -> None:
         """Start no more attempts, and leave those that wait for their turn to the next home."""

@@ -1,0 +1,216 @@
+"""A backlog, many hosts and many waiters cost nothing for the jobs of others."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+import pytest
+from autogen_core import AgentId
+
+from tests.integration.clusters import eventually, node_of
+from tests.twins.records import MemoryRecordStore
+from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
+from zmqagents import JobCancelledError, concurrency
+from zmqagents.runtime.durable import storage
+from zmqagents.runtime.durable.scheduler import backlogs, due_queue, reader, scheduler, sweeper
+
+NAMES = [f"{number:03}" for number in range(120)]
+
+
+@pytest.fixture(autouse=True)
+def _small_limits(monkeypatch):
+    monkeypatch.setattr(sweeper, "SWEEP_S", 0.05)
+    monkeypatch.setattr(storage, "PAGE", 8)
+    monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT", 16)
+    monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT_PER_AGENT", 4)
+    monkeypatch.setattr(due_queue, "MAX_WAITING_PER_AGENT", 8)
+    monkeypatch.setattr(due_queue, "MAX_WAITING", 30)
+
+
+@pytest.fixture
+def reads(monkeypatch):
+    """How many headers were read from each queue, and how many whole records."""
+    counts, queued, get = Counter(), MemoryRecordStore.queued_records, MemoryRecordStore.get_records
+
+    async def queued_records(self, queue, after, limit):
+        records = await queued(self, queue, after, limit)
+        counts[queue] += len(records)
+        return records
+
+    async def get_records(self, keys):
+        counts["records"] += sum(key.startswith("message/") for key in keys)
+        return await get(self, keys)
+
+    monkeypatch.setattr(MemoryRecordStore, "queued_records", queued_records)
+    monkeypatch.setattr(MemoryRecordStore, "get_records", get_records)
+    return counts
+
+
+def queues_of(data):
+    return Counter(record.queue for record in data.records.values())
+
+
+async def submit_all(runtime, names=NAMES, agent=SERIAL, **options):
+    return [await runtime.submit(Work(name, gate="g"), agent, **options) for name in names]
+
+
+def results(jobs):
+    return asyncio.gather(*(job.result() for job in jobs))
+
+
+async def test_backlog_leaves_the_type_queue_and_runs_in_order(host, data):
+    jobs = await submit_all(host)
+    await eventually(lambda: queues_of(data)["pending/serial"] <= 12)
+    assert await (await host.submit(Work("other"), AgentId("serial", "2"))).result() == "OTHER"
+    gates["g"].set()
+    await results(jobs)
+    assert [name for name in started if name != "other"] == NAMES
+
+
+async def test_backlog_stays_in_order_while_it_is_filled_and_emptied(host, data):
+    data.delay_s = 0.0002
+    jobs = await submit_all(host, NAMES[:40])
+    gates["g"].set()
+    await results([*jobs, *await submit_all(host, NAMES[40:])])
+    assert started == NAMES
+
+
+async def test_next_host_continues_a_backlog_in_order(host, caller, start_host):
+    jobs = await submit_all(caller, NAMES[:100])
+    await host.stop()
+    started.clear()
+    await start_host()
+    jobs += await submit_all(caller, NAMES[100:])
+    gates["g"].set()
+    await results(jobs)
+    assert started == NAMES
+
+
+async def test_jobs_stored_without_a_host_are_moved_to_a_backlog(wired, data, start_host):
+    caller = await wired.host(state=MemoryRecordStore(data))
+    jobs = await submit_all(caller)
+    other = await caller.submit(Work("other"), AgentId("serial", "2"))
+    await start_host()
+    assert await other.result() == "OTHER"
+    gates["g"].set()
+    await results(jobs)
+    assert [name for name in started if name != "other"] == NAMES
+
+
+async def test_backlog_returns_to_the_type_queue_for_an_earlier_release(host, data, monkeypatch):
+    jobs = await submit_all(host)
+    monkeypatch.setattr(scheduler, "BACKLOGS", "a feature that the host lacks")
+    await eventually(lambda: queues_of(data)["pending/serial"] == len(NAMES))
+    gates["g"].set()
+    await results(jobs)
+    assert started == NAMES
+
+
+async def test_marker_of_an_empty_backlog_is_deleted(host, data, monkeypatch):
+    jobs = await submit_all(host)
+    gates["g"].set()
+    await results(jobs)
+    assert queues_of(data)["backlogs/serial"] == 1
+    monkeypatch.setattr(backlogs, "MARKER_LIFETIME_MS", 0)
+    await eventually(lambda: not queues_of(data)["backlogs/serial"])
+
+
+async def test_tenant_with_more_agents_than_fit_in_memory_does_not_delay_others(start_host):
+    @concurrency(fair_by=lambda agent: agent.key.partition("-")[0])
+    class Tenanted(Worker):
+        pass
+
+    host = await start_host(Tenanted)
+    jobs = [await host.submit(Work(name, gate="g"), AgentId("tenanted", f"big-{name}")) for name in NAMES]
+    for name, in_s in (("now", 0), ("later", 0.05)):
+        assert await (await host.submit(Work(name), AgentId("tenanted", "small-1"), in_s=in_s)).result() == name.upper()
+    gates["g"].set()
+    assert await results(jobs) == NAMES
+
+
+async def test_delayed_jobs_beyond_memory_run_in_order(host, monkeypatch):
+    monkeypatch.setattr(due_queue, "MAX_UPCOMING", 10)
+    gates["g"].set()
+    await results(await submit_all(host, in_s=0.2))
+    assert started == NAMES
+
+
+async def test_hosts_share_one_read_of_each_delayed_job(start_host, monkeypatch, reads):
+    for module in (reader, sweeper):
+        monkeypatch.setattr(module, "LOOKAHEAD_MS", 1_000)
+    monkeypatch.setattr(due_queue, "RETAIN_MS", 1_100)
+    readers, read_page = Counter(), reader.QueueReader._advance
+
+    def advance(self, page, *arguments):
+        readers[self] += len(page.messages)
+        return read_page(self, page, *arguments)
+
+    hosts = [await start_host(Worker) for _ in range(4)]
+    await asyncio.gather(*(host.wait_for_agents("worker", 4) for host in hosts))
+    jobs = [await hosts[0].submit(Work(name), AgentId("worker", name), in_s=1.5) for name in NAMES[:40]]
+    monkeypatch.setattr(reader.QueueReader, "_advance", advance)
+    await results(jobs)
+    assert len(+readers) == 1
+
+
+async def test_delayed_jobs_run_although_the_leader_is_silent(start_host, monkeypatch):
+    monkeypatch.setattr(scheduler.Scheduler, "share", lambda *_: None)
+    for module in (reader, sweeper):
+        monkeypatch.setattr(module, "LOOKAHEAD_MS", 100)
+    monkeypatch.setattr(due_queue, "RETAIN_MS", 150)
+    hosts = [await start_host(Worker) for _ in range(3)]
+    await hosts[0].wait_for_agents("worker", 3)
+    jobs = [await hosts[0].submit(Work(name), AgentId("worker", name), in_s=0.3) for name in NAMES[:20]]
+    assert await results(jobs) == NAMES[:20]
+
+
+async def test_added_host_takes_the_queued_jobs_of_agents_that_do_not_exist_yet(caller, start_host, monkeypatch):
+    monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT", 64)
+    jobs = [await caller.submit(Work(name, gate="g"), AgentId("serial", name)) for name in NAMES[:30]]
+    await eventually(lambda: len(started) == 2)
+    await start_host(Serial)
+    await eventually(lambda: len(started) == 4)
+    gates["g"].set()
+    assert await results(jobs) == NAMES[:30]
+    assert len(started) == 30
+
+
+async def test_waiters_share_one_request_and_do_not_poll(caller, reads):
+    jobs = await submit_all(caller, agent=WORKER, in_s=3_600)
+    waits = [asyncio.ensure_future(wait) for job in jobs for wait in (job.result(), anext(job.parts()))]
+    await eventually(lambda: reads["records"] == 3 * len(jobs) and len(node_of(caller).pending) == 1)
+    assert await caller.send_message(Work("call"), WORKER) == "CALL"
+    await asyncio.sleep(0.3)  # longer than the pause of any poll
+    assert reads["records"] == 3 * len(jobs)
+    await asyncio.gather(*(job.cancel() for job in jobs))
+    assert {type(error) for error in await asyncio.gather(*waits, return_exceptions=True)} == {JobCancelledError}
+
+
+async def test_reader_of_a_job_that_waits_for_its_turn_learns_of_its_cancellation(caller):
+    _, second = await submit_all(caller, "ab")
+    reading = asyncio.ensure_future(anext(second.parts()))
+    await eventually(lambda: started and len(node_of(caller).pending) == 1)
+    await second.cancel()
+    with pytest.raises(JobCancelledError):
+        await reading
+
+
+async def test_abandoned_wait_leaves_its_caller_idle(caller):
+    [job] = await submit_all(caller, "a")
+    with pytest.raises(TimeoutError):
+        await job.result(0.05)
+    await eventually(lambda: not len(node_of(caller).pending))
+
+
+async def test_job_that_can_start_at_once_is_written_twice(host, monkeypatch):
+    await host.send_message(Work("activates"), SERIAL)
+    queues, transact = [], MemoryRecordStore.transact
+
+    async def record(self, transactions):
+        queues.extend(write.record.queue for one in transactions for write in one.writes if "\x1fjob" in write.key)
+        return await transact(self, transactions)
+
+    monkeypatch.setattr(MemoryRecordStore, "transact", record)
+    await (await host.submit(Work("a"), SERIAL)).result()
+    assert queues == ["pending/serial", "finished"]

@@ -1,0 +1,187 @@
+"""Finds the messages of one agent type that are due soon, reading each of them once for the whole cluster.
+
+A home learns of most messages when it writes them. The store has to be read for those that were written long before
+they are due, or by another process. Each host tracks how far its knowledge is *complete*: it knows all its messages
+that are due by ``complete_ms``. It starts nothing beyond that, which keeps an agent's messages in order.
+
+Every few seconds, one host, the type's *leader*, reads ahead and sends each other host its messages together with the
+range of due times that it has read. A host whose knowledge is about to run out reads the queue itself. So the leader
+is only an optimization: it needs no election, no acknowledgement and no failover, and may be blocked or of an earlier
+release. Now and then a pass starts over, to find what was written without notifying its home.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Protocol
+
+from msgspec import Struct
+
+from zmqagents.errors import StoreError
+from zmqagents.runtime.durable.message import DurableMessage
+from zmqagents.runtime.durable.storage import START, Page, Storage
+from zmqagents.runtime.tasks import Tasks
+
+logger = logging.getLogger("zmqagents")
+
+LOOKAHEAD_MS = 12_000  # two sweeps, and time for the leader's batch to arrive
+LEADER_GRACE_MS = 10_000  # after the leader's next full pass is due; then a host makes its own
+RETRY_S = 1.0
+
+
+class DueBatch(Struct):
+    """The argument of DUE_MESSAGES: all of the receiver's messages that are due after one time, and by another."""
+
+    agent_type: str
+    after_ms: int
+    until_ms: int
+    messages: list[DurableMessage]
+    next_pass_ms: int
+    """When the sender reads the queue from its start again."""
+
+
+class Sink(Protocol):
+    """Receives what was read; see ``DueQueue``."""
+
+    async def prepare(self) -> None:
+        """A scan after a change of hosts is about to start. Raises StoreError."""
+
+    def is_full(self) -> bool:
+        """Whether the scan has to pause until ``QueueReader.resume`` is called."""
+
+    def offer(self, message: DurableMessage, *, is_scanned: bool = False) -> None:
+        """A pending message of the type, which may be another host's or known already."""
+
+    def release(self) -> None:
+        """``complete_ms`` or ``is_lagging`` has changed."""
+
+
+class QueueReader:
+    """One host's cursor in one type's queue. ``share`` gets each range that it has read as the leader."""
+
+    def __init__(
+        self, agent_type: str, storage: Storage, tasks: Tasks, sink: Sink, share: Callable[[DueBatch], None]
+    ) -> None:
+        self._agent_type = agent_type
+        self._storage = storage
+        self._now_ms = storage.clock.now_ms
+        self._tasks = tasks
+        self._sink = sink
+        self._share = share
+        self.complete_ms = -1
+        self.is_lagging = False
+        """Whether a scan needs more than one read, and so may take long."""
+        self.closed = False
+        self._cursor = START
+        self._is_scanning = self._is_leading = self._was_rewound = False
+        self._needs_preparation = True
+        self._resumed = asyncio.Event()
+        self._pass_length = 0
+        self._next_pass_ms = 0
+
+    def rescan(self) -> None:
+        """The homes may have changed: forget how far the queue was read."""
+        self._needs_preparation = True
+        self.rewind(0)
+        self.scan()
+
+    def rewind(self, due_ms: int) -> None:
+        """A message with this due time was not retained. The next scan finds it."""
+        self.complete_ms = min(self.complete_ms, due_ms - 1)
+        self._cursor, self._was_rewound = min(self._cursor, (due_ms, "")), True
+
+    def resume(self) -> None:
+        """The sink may have capacity again."""
+        self._resumed.set()
+
+    def sweep(self, empty_until_ms: int | None, *, is_leader: bool, interval_ms: int) -> None:
+        """Called every ``interval_ms``. ``empty_until_ms`` is a time by which nothing is due, if known."""
+        if self._is_scanning:
+            return
+        now_ms = self._now_ms()
+        if empty_until_ms is not None and not self._needs_preparation:
+            self.complete_ms, self._cursor = max(self.complete_ms, empty_until_ms), START
+            self._next_pass_ms = now_ms + (0 if is_leader else LEADER_GRACE_MS)
+        elif now_ms >= self._next_pass_ms and not self._sink.is_full():
+            self._cursor = START
+            self.scan(is_leading=is_leader)
+        elif is_leader or self.complete_ms < now_ms + interval_ms:
+            self.scan(is_leading=is_leader)
+
+    def receive(self, batch: DueBatch) -> None:
+        """The leader has read a range."""
+        is_adjacent = batch.after_ms <= self.complete_ms and not self._is_scanning and not self._needs_preparation
+        if is_adjacent:
+            self._next_pass_ms = batch.next_pass_ms + LEADER_GRACE_MS
+            self.complete_ms = max(self.complete_ms, batch.until_ms)
+            self._cursor = self.complete_ms + 1, ""
+            for message in batch.messages:
+                self._sink.offer(message)
+            self._sink.release()
+
+    def scan(self, *, is_leading: bool = False) -> None:
+        """Read from the cursor, unless that is under way."""
+        if not self._is_scanning and not self.closed:
+            self._is_scanning, self._is_leading = True, is_leading
+            self._tasks.spawn(self._scan(), self._tasks.context)
+
+    async def _scan(self) -> None:
+        try:
+            while not self.closed:
+                try:
+                    if not await self._read_page():
+                        break
+                except StoreError as error:
+                    logger.debug("the queue of %r can't be read: %s", self._agent_type, error)
+                    await asyncio.sleep(RETRY_S)
+        finally:
+            self._is_scanning = self.is_lagging = False
+        self._sink.release()
+
+    async def _read_page(self) -> bool:
+        """Returns whether another page has to be read now."""
+        if self._needs_preparation:
+            self._needs_preparation = False
+            try:
+                await self._sink.prepare()
+            except StoreError:
+                self._needs_preparation = True
+                raise
+        while self._sink.is_full() and not self.closed:
+            self._lag()
+            self._resumed.clear()
+            await self._resumed.wait()
+        start, horizon_ms, self._was_rewound = self._cursor, self._now_ms() + LOOKAHEAD_MS, False
+        page = await self._storage.pending(self._agent_type, start)
+        if self._needs_preparation or (self._was_rewound and self._cursor < start):
+            return True
+        has_more = self._advance(page, start[0] - 1, horizon_ms)
+        if has_more:
+            self._lag()
+        return has_more
+
+    def _advance(self, page: Page, after_ms: int, horizon_ms: int) -> bool:
+        end = page.end if page.end is not None and page.end[0] <= horizon_ms else None
+        messages = [message for message in page.messages if message.due_ms <= horizon_ms]
+        # A millisecond for each record between two passes keeps their cost near 1 % of a core.
+        self._pass_length = len(messages) + (0 if self._cursor == START else self._pass_length)
+        if self._cursor == START or end is not None:
+            self._next_pass_ms = self._now_ms() + self._pass_length + (0 if self._is_leading else LEADER_GRACE_MS)
+        if self._is_leading:
+            until_ms = horizon_ms if end is None else end[0] - 1
+            self._share(DueBatch(self._agent_type, after_ms, until_ms, messages, self._next_pass_ms))
+        self._cursor, self._was_rewound = end or (horizon_ms + 1, ""), False
+        self.complete_ms = max(self.complete_ms, horizon_ms if end is None else end[0])
+        for message in messages:
+            self._sink.offer(message, is_scanned=True)
+        self._sink.release()
+        if self._was_rewound:  # the sink holds enough of the future; ``sweep`` or the sink continues in time
+            return self.complete_ms < self._now_ms()
+        return end is not None
+
+    def _lag(self) -> None:
+        if not self.is_lagging:
+            self.is_lagging = True
+            self._sink.release()
