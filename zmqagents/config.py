@@ -201,8 +201,8 @@ class RuntimeConfig:
     """The idle time after which a persisted agent is deactivated; the next message reactivates it.
     None means never."""
     drain_timeout_s: float = 10.0
-    """How long ``stop`` waits for running handlers and for messages in flight. The timeout restarts
-    whenever another process has taken over an agent. Environment: ``ZMQAGENTS_DRAIN_TIMEOUT_S``."""
+    """How long ``stop`` waits for running handlers and for messages in flight, in all. Only the handoff of idle
+    agents continues beyond it, while it progresses. Environment: ``ZMQAGENTS_DRAIN_TIMEOUT_S``."""
     idle_timeout_s: float = 600.0
     """How long ``stop_when_idle`` waits, once this process is idle, for the work that it caused in other processes.
     0 waits only for the handlers of its own messages."""
