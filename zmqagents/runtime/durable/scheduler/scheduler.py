@@ -312,7 +312,8 @@ class Scheduler:
             if not self._may_go(message, message.runner):
                 return message
             return (await self._operations.ask(message.runner, RUN_MESSAGE, self._request(storage, message))).latest
-        route = None if self._node.agents.enter_active(agent) else client.route_to(agent, None)
+        type_name = message.type_name
+        route = None if self._node.agents.enter_active(agent, type_name) else client.route_to(agent, None, type_name)
         while route is not None:
             self._order.hold(message)
             if (host := await client.next_host(route)) is None:
@@ -325,7 +326,8 @@ class Scheduler:
                 if message.kind is not Kind.REMINDER:
                     raise homes.unsupported(host.node_id, agent)
                 return await self._executor.run(storage, message, self._send_as_call)
-            outcome = await self._operations.send(host, RUN_MESSAGE, self._request(storage, message), agent=agent)
+            request = self._request(storage, message)
+            outcome = await self._operations.send(host, RUN_MESSAGE, request, agent=agent, type_name=type_name)
             if isinstance(outcome, f.Reply):
                 return RUN_MESSAGE.decode(outcome.payload).latest
             if not route.should_retry(host.node_id, outcome):
@@ -335,6 +337,8 @@ class Scheduler:
             return await self._executor.run(storage, message) if is_next else message
         finally:
             client.left(agent)
+            if route is not None:
+                route.ended()
 
     def _may_go(self, message: DurableMessage, host: NodeId) -> bool:
         """The home may have changed during a wait, and only the present one knows the order."""
