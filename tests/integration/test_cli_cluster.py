@@ -8,12 +8,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from autogen_core import AgentId, MessageContext, rpc
 
 from tests.integration import actors
 from tests.integration.agents import Counter, Echo
-from tests.integration.clusters import Cluster, endpoint_of, new_name, other_program
+from tests.integration.analysts import Analyst, Ask
+from tests.integration.clusters import Cluster, endpoint_of, eventually, new_name, other_program, within
 from tests.integration.commands import Ended, run
 from tests.integration.processes import Launch
+from tests.timeouts import NEVER_S
+from zmqagents import persistent
 from zmqagents.keys import make_key
 
 pytestmark = pytest.mark.integration
@@ -53,13 +57,17 @@ async def test_peers_lists_two_processes_discovered_by_mdns(launch: Launch) -> N
         assert len(peer.pop("gossip_endpoints")) == 1
         assert peer.pop("started_ms") > 1_500_000_000_000
         assert set(peer.pop("reads")) >= {"Add", "Added"}
+        assert "Add" in peer["agents"][0].pop("messages")
         assert peer == {
             "instance_id": name,
             "state": "up",
+            "draining": False,
+            "withdrawn": [],
+            "behind": [],
             "forwarder": None,
             "source": "mdns",
             "endpoints": [await actors.ask(actor, "endpoint")],
-            "agents": [{"type": "tally", "policy": "by_key", "weight": 100, "store": "memory"}],
+            "agents": [{"type": "tally", "policy": "by_key", "weight": 100, "store": "memory", "state_version": 1}],
             "pinned": [],
             "protocol": {"lowest": 1, "highest": 1},
             "load": 0,
@@ -204,3 +212,30 @@ async def test_doctor_fails_for_a_setting_that_this_host_cannot_satisfy(option: 
     assert done.status == 1
     assert findings_of(done)[check]["status"] == "fail"
     assert value in findings_of(done)[check]["seen"]
+
+
+async def test_peers_and_top_show_a_draining_host_that_lags_behind(cluster, tmp_path):
+    @persistent(version=2, migrate=lambda state, _: state)
+    class Newer(Analyst):
+        @rpc
+        async def on_number(self, message: int, ctx: MessageContext) -> int:
+            return message
+
+    Analyst.gate, store = asyncio.Event(), f"sqlite://{tmp_path}/shop.db"
+    old = await cluster.host(Analyst, state=store, drain_timeout_s=NEVER_S)
+    call = asyncio.create_task(old.send_message(Ask("a", via="gather"), AgentId("analyst", "1")))
+    await within(old.send_message(Ask("b"), AgentId("analyst", "2")))
+    new = await cluster.host(state=store)
+    await Newer.register(new, "analyst", Newer)
+    stopping = asyncio.create_task(old.stop())
+    await eventually(lambda: any(peer.draining for peer in new.peers()))
+    place = at(cluster, endpoint_of(new))
+    peers, top = await asyncio.gather(run("peers", *place), run("top", *place, "--json"))
+    Analyst.gate.set()
+    assert await within(call) == "A"
+    await within(stopping)
+    assert [line.split()[:2] for line in peers.stdout.splitlines() if "node-1" in line] == [["node-1", "draining"]]
+    assert "node-1 lags behind other hosts of analyst (state version 1 of 2; no handler for " in peers.stderr
+    draining = top.document["processes"][0]
+    assert (draining["state"], draining["agents"], draining["traffic"]["running"]) == ("draining", {"analyst": 1}, 1)
+    assert [one["processes"] for one in top.document["types"]] == [1]

@@ -59,7 +59,9 @@ async def show() -> AsyncIterator[Show]:
 
 
 def stats(second: int, handled: Iterable[Row], process: str = "field", **more: Any) -> Stats:
-    return Stats(process, process, now_ms=BEGAN_MS + 1_000 * second, handled=[*handled], agents={"browser": 1}, **more)
+    return Stats(
+        process, process, now_ms=BEGAN_MS + 1_000 * second, handled=[*handled], **{"agents": {"browser": 1}} | more
+    )
 
 
 def sample(second: int, *reported: Stats | ProcessSample) -> ClusterSample:
@@ -165,8 +167,32 @@ async def test_chat_load_shows_every_handler_true_percentiles_queues_and_distinc
 async def test_hung_handler_needs_attention_unless_its_kind_usually_takes_that_long(show):
     usual = Row("crawler", "Fetch", "call", count=50, histogram_us={80_000_000: 50})
     running = [Run(agent, "Fetch", "call", BEGAN_MS - 86_000, 86.0) for agent in ("browser/a", "crawler/a")]
-    idle = ProcessSample("idle", "idle", "up", "direct", types=["browser"], stats=Stats("idle", "idle"))
-    page = await show([sample(0, stats(0, [calls(9), usual], runs=Runs(0, [], running, 0)), idle)])
+    page = await show([sample(0, stats(0, [calls(9), usual], runs=Runs(0, [], running, 0)))])
     await expect(page.get_by_role("status").get_by_role("link")).to_have_text(["browser/a may be stuck:"])
     await expect(page.get_by_role("status").get_by_role("link")).to_have_attribute("href", "#agent=browser%2Fa")
-    await expect(page.locator(".types tbody tr").filter(has_text="browser").locator("td").nth(2)).to_have_text("2")
+
+
+async def test_draining_lagging_withdrawn_and_split_hosts_are_reported(show):
+    def process(name, state="up", reported=None, **more):
+        return ProcessSample(name, name, state, "direct", stats=stats(0, [], name, **reported or {}), **more)
+
+    behind = ["browser (state version 1 of 2)"]
+    processes = [
+        process("a", "draining", behind=behind),
+        process("b", types=["browser"], behind=behind),
+        process("c", "withdrawn", {"store_reachable": False}, withdrawn=["browser"]),
+        process("d", reported={"split_from": ["e"], "agents": {}}, types=["browser"]),
+    ]
+    page = await show([sample(0, *processes)])
+    for text in (
+        "a is draining: 0 handlers running, 1 agent left.",
+        "a and b lag behind: browser (state version 1 of 2).",
+        "c has lost the store: withdrawn from browser",
+        "d sees a split cluster: no connection with e",
+    ):
+        await expect(page.get_by_role("status")).to_contain_text(text)
+    await expect(page.locator(".processes td:nth-child(2)")).to_have_text(
+        ["draining behind", "up behind", "withdrawn", "up"]
+    )
+    await expect(page.locator(".types td").nth(1)).to_have_text("3")
+    await expect(page.locator(".types td").nth(2)).to_have_text("2")

@@ -10,8 +10,8 @@ from itertools import zip_longest
 from autogen_core.exceptions import UndeliverableException
 from msgspec import Struct, ValidationError, field
 
+from zmqagents.admin.hosts import ReleaseLag, release_lags, served_types, status_of
 from zmqagents.errors import CallTimeoutError, DeliveryError
-from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.peer_info import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.telemetry.histogram import merged, percentile_s
@@ -52,13 +52,17 @@ class ProcessSummary(Struct):
     process: str
     node: str
     state: str
-    """As in ``PeerInfo``; ``"blocked"`` if it does not respond, and then the rest is as it was, without rates."""
+    """As in ``PeerInfo``, or ``"draining"``, ``"withdrawn"``, or ``"blocked"`` if it does not respond, and then
+    the rest is as it was, without rates."""
     traffic: TrafficSummary
     agents: dict[str, int] = field(default_factory=dict)
     cpu: float = 0.0
     """The fraction of a core that it uses."""
     memory_bytes: int = 0
     lag_s: float = 0.0
+    behind: list[ReleaseLag] = []
+    store_reachable: bool = True
+    split_from: list[str] = []
 
 
 class TypeSummary(Struct):
@@ -68,7 +72,7 @@ class TypeSummary(Struct):
     traffic: TrafficSummary
     agents: int = 0
     processes: int = 0
-    """Its hosts, with or without an active agent."""
+    """Its hosts, with or without an active agent, but not those that are draining or have withdrawn."""
     failure_ratio: float = 0.0
     """Of the messages that ended within ``WINDOW_S``."""
 
@@ -151,8 +155,12 @@ class ClusterMonitor:
         self._samples = {
             peer.node_id: samples for peer in peers if (samples := self._samples.get(peer.node_id)) is not None
         }
+        lags = release_lags(peers)
         return ClusterSummary(
-            [self._process(peer, state) for peer, state in zip(peers, states, strict=True)],
+            [
+                self._process(peer, status_of(peer, state), lags[peer.node_id])
+                for peer, state in zip(peers, states, strict=True)
+            ],
             self._types(peers),
             self._slowest(),
             self._queues(),
@@ -170,6 +178,8 @@ class ClusterMonitor:
             return "blocked"
         except POLL_ERRORS:
             return peer.state
+        if peer.draining:
+            now.backlogs = []  # it no longer measures them
         self._samples[peer.node_id] = _Samples(now) if before is None else before.followed_by(now)
         if now.runs is not None:
             for run in now.runs.ended:
@@ -179,10 +189,10 @@ class ClusterMonitor:
                     self._slow.append(HandlerSummary(now.process, run))
         return "up" if peer.state == "known" else peer.state
 
-    def _process(self, peer: PeerInfo, state: str) -> ProcessSummary:
+    def _process(self, peer: PeerInfo, state: str, behind: list[ReleaseLag]) -> ProcessSummary:
         samples = self._samples.get(peer.node_id)
         if samples is None:
-            return ProcessSummary(peer.instance_id, peer.node_id, state, TrafficSummary())
+            return ProcessSummary(peer.instance_id, peer.node_id, state, TrafficSummary(), behind=behind)
         now, before = samples.now, samples.before
         cpu = 0.0 if before is None or not samples.seconds else (now.cpu_s - before.cpu_s) / samples.seconds
         return ProcessSummary(
@@ -194,10 +204,13 @@ class ClusterMonitor:
             round(cpu, 3),
             now.memory_bytes,
             now.lag.longest_s,
+            behind,
+            now.store_reachable,
+            now.split_from,
         )
 
     def _types(self, peers: list[PeerInfo]) -> list[TypeSummary]:
-        hosts = Counter(name for peer in peers for name in hosted_types(peer))
+        hosts = Counter(name for peer in peers for name in served_types(peer))
         names = {*hosts, *(row.to for samples in self._samples.values() for row in samples.now.handled)}
         names.update(name for samples in self._samples.values() for name in samples.now.agents)
         names.update(
@@ -209,9 +222,7 @@ class ClusterMonitor:
             counts = [samples.now.agents[name] for samples in self._samples.values() if name in samples.now.agents]
             traffic = _traffic(self._samples.values(), name)
             self._add_unhandled(traffic, name)
-            found.append(
-                TypeSummary(name, traffic, sum(counts), max(hosts[name], len(counts)), self._failure_ratio(name))
-            )
+            found.append(TypeSummary(name, traffic, sum(counts), hosts[name], self._failure_ratio(name)))
         return sorted(found, key=lambda one: (-one.traffic.per_s, -one.traffic.handled, one.type))
 
     def _add_unhandled(self, traffic: TrafficSummary, name: str) -> None:
@@ -285,11 +296,6 @@ class ClusterMonitor:
         )
         pairs = zip_longest(failed, slow)  # a screen with few lines shows both
         return [call for pair in pairs for call in pair if call is not None][:MAX_CALLS]
-
-
-def hosted_types(peer: PeerInfo) -> set[str]:
-    """The agent types that a process hosts, named as in its statistics."""
-    return set(map(without_uuids, peer.agent_types))
 
 
 def _is_slow(run: Run) -> bool:

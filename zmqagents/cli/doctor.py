@@ -70,6 +70,8 @@ async def find(target: Target, wait_s: float) -> list[Finding]:
         cluster_checks.check_others_clocks(view),
         cluster_checks.check_policies(view),
         cluster_checks.check_stores(view),
+        cluster_checks.check_store_access(view),
+        cluster_checks.check_split(view),
     ]
 
 

@@ -251,8 +251,9 @@ def keygen(
 def peers(*, target: Target, wait: DiscoveryWait = 3.0, as_json: AsJson = False, verbose: Verbose = False) -> None:
     """List a cluster's processes and their agent types.
 
-    Joins the cluster for a moment, as a process without agents. STATE is up, busy, suspected, unreachable or known (no
-    connection yet); PATH is the route of messages to it.
+    Joins the cluster for a moment, as a process without agents. STATE is up, draining, withdrawn (it has lost the
+    store), busy, suspected, unreachable or known (no connection yet); PATH is the route of messages to it. Hosts that
+    lag behind in state version or message classes are named below the table.
     """
     from zmqagents.cli.peers import show_peers
 
@@ -390,8 +391,8 @@ def doctor(*, target: Target, wait: DiscoveryWait = 2.0, as_json: AsJson = False
     """Diagnose settings and connectivity, and suggest fixes.
 
     Checks this host's settings, key, interfaces, multicast, ports, open-file limit and clock. Then joins the cluster to
-    find rejected peers, and mismatched protocol versions, size limits, clocks, policies or state stores. Fails if a
-    check fails.
+    find rejected peers, mismatched protocol versions, size limits, clocks, policies or state stores, workers that
+    have lost the store, and a split cluster. Fails if a check fails.
     """
     from zmqagents.cli.doctor import diagnose
 

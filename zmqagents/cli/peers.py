@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from msgspec import to_builtins
+
+from zmqagents.admin.hosts import ReleaseLag, describe_lags, release_lags, status_of
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.target import Target
 from zmqagents.runtime.peer_info import HostedAgents, PeerInfo
@@ -21,10 +24,14 @@ async def show_peers(target: Target, *, wait_s: float, as_json: bool) -> None:
     async with ZmqAgentRuntime(**target.guest_settings()) as runtime:
         found = await settled_peers(runtime, wait_s)
         cluster = runtime.config.cluster
+    lags = release_lags(found)
     if as_json:
-        print_json({"cluster": cluster, "peers": [as_document(peer) for peer in found]})
+        print_json({"cluster": cluster, "peers": [as_document(peer, lags[peer.node_id]) for peer in found]})
     elif found:
         print_table(_HEADINGS, [_row(peer) for peer in found])
+        for peer in found:
+            if lags[peer.node_id]:
+                print_note(describe_lags(peer.instance_id, lags[peer.node_id]))
     else:
         print_note(f"no other process is in cluster {cluster!r}; `zmqagents doctor` can diagnose why")
 
@@ -43,12 +50,15 @@ async def settled_peers(runtime: ZmqAgentRuntime, wait_s: float) -> list[PeerInf
     return found
 
 
-def as_document(peer: PeerInfo) -> dict[str, Any]:
+def as_document(peer: PeerInfo, lags: list[ReleaseLag]) -> dict[str, Any]:
     """The peer as JSON."""
     return {
         "instance_id": peer.instance_id,
         "node_id": peer.node_id,
         "state": peer.state,
+        "draining": peer.draining,
+        "withdrawn": list(peer.withdrawn),
+        "behind": to_builtins(lags),
         "path": peer.path,
         "forwarder": peer.forwarder or None,
         "source": peer.source,
@@ -65,7 +75,14 @@ def as_document(peer: PeerInfo) -> dict[str, Any]:
 
 
 def _hosting(one: HostedAgents) -> dict[str, Any]:
-    return {"type": one.type, "policy": one.policy, "weight": one.weight, "store": one.store or None}
+    return {
+        "type": one.type,
+        "policy": one.policy,
+        "weight": one.weight,
+        "store": one.store or None,
+        "state_version": one.state_version,
+        "messages": one.messages,
+    }
 
 
 def _connections(peers: list[PeerInfo]) -> list[tuple[str, str, str]]:
@@ -76,7 +93,7 @@ def _row(peer: PeerInfo) -> tuple[str, ...]:
     agents = [f"{one.type} ({one.policy} {one.weight})" for one in peer.hosted] + [*peer.pinned]
     return (
         peer.instance_id or "-",
-        peer.state,
+        status_of(peer, peer.state),
         f"{peer.path} {peer.forwarder}".rstrip(),
         peer.endpoint or "-",
         ", ".join(agents) or "-",

@@ -16,6 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from zmqagents._text import counted, printable
+from zmqagents.admin.hosts import describe_lags
 from zmqagents.admin.monitor import (
     ClusterMonitor,
     ClusterSummary,
@@ -34,6 +35,7 @@ PERIOD_S = 1.0
 OTHER_COLUMNS_CHARS = 56  # what the columns beside a process name need
 MIN_NAME_CHARS = 12
 MAX_CELL_CHARS = 18
+MAX_NOTES = 4
 
 
 class _Section(NamedTuple):
@@ -67,6 +69,8 @@ def _print(summary: ClusterSummary, cluster: str, *, as_json: bool) -> None:
     for section in _sections(summary, sys.maxsize):
         if section.rows:
             print_table(section.headings, section.rows)
+    for note in _notes(summary):
+        print_note(note)
     if not summary.processes:
         print_note(f"no processes found in cluster {cluster!r}; run `zmqagents doctor` to find out why")
 
@@ -78,13 +82,26 @@ def _render(summary: ClusterSummary, cluster: str, width: int, height: int) -> G
     title = f"{cluster}: {processes}, {counted(agents, 'agent')} of {types}. Ctrl-C to quit"
     sections = _sections(summary, max(width - OTHER_COLUMNS_CHARS, MIN_NAME_CHARS))
     rendered: list[Table | Text] = [Text(printable(title), style="bold")]
-    left = height - 1 - len(sections)  # the title and the headings
+    notes = _notes(summary)
+    if len(notes) > MAX_NOTES:
+        notes[MAX_NOTES - 1 :] = [f"and {len(notes) - MAX_NOTES + 1} more; `zmqagents top --json` has all"]
+    rendered += [Text(printable(note), style="yellow", no_wrap=True, overflow="ellipsis") for note in notes]
+    left = height - len(rendered) - len(sections)  # one heading each
     for index, section in enumerate(sections):
         share = max(left // (len(sections) - index), 1)
         shown = section.rows[:share]
         left -= len(shown)
         rendered.append(_table(section.headings, shown))
     return Group(*rendered)
+
+
+def _notes(summary: ClusterSummary) -> list[str]:
+    processes = summary.processes
+    return [
+        *(f"{one.process} is split from {', '.join(one.split_from)}" for one in processes if one.split_from),
+        *(f"{one.process} can't reach the store" for one in processes if not one.store_reachable),
+        *(describe_lags(one.process, one.behind) for one in processes if one.behind),
+    ]
 
 
 def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
@@ -99,7 +116,9 @@ def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
 
 
 def _style(cell: str) -> str:
-    return "bold red" if cell in ("blocked", "busy", "suspected", "unreachable") or cell.endswith("Error") else ""
+    if cell in ("blocked", "busy", "suspected", "unreachable", "withdrawn") or cell.endswith("Error"):
+        return "bold red"
+    return "yellow" if cell == "draining" else ""
 
 
 def _sections(summary: ClusterSummary, name_chars: int) -> list[_Section]:

@@ -17,7 +17,8 @@ import msgspec
 from msgspec import Struct
 
 from zmqagents._tasks import create_task
-from zmqagents.admin.monitor import POLL_ERRORS, hosted_types
+from zmqagents.admin.hosts import ReleaseLag, release_lags, served_types, status_of
+from zmqagents.admin.monitor import POLL_ERRORS
 from zmqagents.runtime.peer_info import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.telemetry.stats import Stats
@@ -38,7 +39,10 @@ class ProcessSample(Struct, omit_defaults=True):
     state: str
     path: str
     types: list[str] = []
-    """Those that it hosts, named as in its statistics."""
+    """Those for which it accepts new agents, named as in its statistics."""
+    withdrawn: list[str] = []
+    behind: list[str] = []
+    """The types in which it lags behind other hosts, each with what it lacks."""
     late_s: float = 0.0
     """For how long its response is overdue; 0 if it has responded."""
     stats: Stats | None = msgspec.field(default=None, name="figures")
@@ -124,7 +128,7 @@ class SampleFeed:
         await asyncio.sleep(max(0.0, started_s + min(pause_s, INTERVAL_S) - loop.time()))
         states = {(one.node, one.state) for one in sample.processes}
         while loop.time() < started_s + pause_s:
-            if states != {(peer.node_id, peer.state) for peer in self._others()}:
+            if states != {(peer.node_id, status_of(peer, peer.state)) for peer in self._others()}:
                 return
             await asyncio.sleep(MEMBERSHIP_CHECK_S)
 
@@ -139,13 +143,16 @@ class SampleFeed:
                 self._pending[peer.node_id] = now_s, create_task(self._stats_of(peer))
         if self._pending:
             await asyncio.wait([task for _, task in self._pending.values()], timeout=LATE_S)
-        processes = [self._sample_of(peer) for peer in peers]
+        lags = release_lags(peers)
+        processes = [self._sample_of(peer, lags[peer.node_id]) for peer in peers]
         for node_id in self._pending.keys() - {peer.node_id for peer in peers}:  # it has gone
             self._pending.pop(node_id)[1].cancel()
         return ClusterSample(self._cluster, time.time() * 1_000, processes)
 
-    def _sample_of(self, peer: PeerInfo) -> ProcessSample:
-        process = ProcessSample(peer.instance_id, peer.node_id, peer.state, peer.path, sorted(hosted_types(peer)))
+    def _sample_of(self, peer: PeerInfo, lags: list[ReleaseLag]) -> ProcessSample:
+        process = ProcessSample(peer.instance_id, peer.node_id, status_of(peer, peer.state), peer.path)
+        process.types, process.withdrawn = sorted(served_types(peer)), list(peer.withdrawn)
+        process.behind = list(map(str, lags))
         since_s, task = self._pending[peer.node_id]
         if task.done():
             del self._pending[peer.node_id]

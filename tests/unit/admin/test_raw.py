@@ -119,7 +119,7 @@ async def test_event_without_a_class_reaches_the_listed_recipients(wired: WiredC
 async def test_peers_report_hosted_types_content_types_and_versions(wired: WiredCluster) -> None:
     _, caller = await wired.pair(Echo, weight=7, placements={"echo": "random"}, max_message_bytes=1 << 20)
     (peer,) = caller.peers()
-    assert peer.hosted == (HostedAgents("echo", "random", 7),)
+    assert peer.hosted == (HostedAgents("echo", "random", 7, messages=("Text",)),)
     assert peer.reads["Text"] == (JSON, TAGGED_JSON)
     assert (peer.path, peer.connected) == ("direct", True)
     assert peer.endpoint in peer.endpoints

@@ -24,6 +24,7 @@ from zmqagents.discovery.interfaces import Adapter, Choice, LocalAddress
 from zmqagents.keys import make_key
 from zmqagents.protocol.connections.greeting import VERSIONS
 from zmqagents.runtime.peer_info import HostedAgents, PeerInfo
+from zmqagents.runtime.telemetry.stats import Stats
 
 CONFIG = RuntimeConfig()
 LO = Adapter("lo", 1, ("127.0.0.1", "::1"))
@@ -280,6 +281,17 @@ class TestCluster:
         ]
         is_status(cluster_checks.check_stores(view(*peers[1:])), Severity.OK)
         is_status(cluster_checks.check_stores(view(*peers)), Severity.FAIL, "cart: memory at one, 3f2a91c0 at two")
+
+
+def test_lost_store_and_split_cluster_fail():
+    healthy = ClusterView((a_peer(),), (), (Stats("worker-1", "1"),))
+    is_status(cluster_checks.check_store_access(healthy), Severity.OK)
+    is_status(cluster_checks.check_split(healthy), Severity.OK)
+    stats = Stats("worker-2", "2", store_reachable=False), Stats("worker-3", "3", split_from=["worker-4"])
+    broken = ClusterView((a_peer(withdrawn=("cart",)),), (), stats)
+    lost = "worker-1 has lost it and withdrawn from cart; worker-2 has lost it"
+    is_status(cluster_checks.check_store_access(broken), Severity.FAIL, lost)
+    is_status(cluster_checks.check_split(broken), Severity.FAIL, "worker-3 can't reach worker-4")
 
 
 def test_finding_is_json() -> None:

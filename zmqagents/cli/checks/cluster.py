@@ -6,18 +6,22 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 
+from zmqagents.admin.monitor import POLL_ERRORS
 from zmqagents.cli.checks.findings import Finding, fail, ok, warn
 from zmqagents.cli.target import Target
 from zmqagents.config import RuntimeConfig
 from zmqagents.protocol.connections.greeting import VERSIONS
 from zmqagents.runtime.peer_info import HostedAgents, PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.telemetry.stats import Stats
 
 CLUSTER, REJECTED, VERSION, SIZES, CLOCKS, POLICIES, STORES = (
     "cluster", "kept out", "versions", "message sizes", "others' clocks", "policies", "stores",
 )  # fmt: skip
+STORE_ACCESS, SPLIT = "store access", "split"
 
 REJECTED_PREFIX = "no connection with "
 INCOMPATIBLE = "and this process can't talk: "
@@ -34,6 +38,8 @@ class ClusterView:
     peers: tuple[PeerInfo, ...]
     log: tuple[str, ...]
     """The runtime's warnings and errors."""
+    stats: tuple[Stats, ...] = ()
+    """Of the peers that have reported theirs."""
 
 
 class _LogCollector(logging.Handler):
@@ -58,10 +64,17 @@ async def join_and_observe(target: Target, wait_s: float) -> ClusterView:
         async with ZmqAgentRuntime(**target.guest_settings()) as runtime:
             await asyncio.sleep(wait_s)
             peers = tuple(runtime.peers())
-        return ClusterView(peers, tuple(collector.lines))
+            stats = await asyncio.gather(*(_stats_of(runtime, peer) for peer in peers if peer.hosted or peer.pinned))
+        return ClusterView(peers, tuple(collector.lines), tuple(filter(None, stats)))
     finally:
         logger.removeHandler(collector)
         logger.propagate = propagated
+
+
+async def _stats_of(runtime: ZmqAgentRuntime, peer: PeerInfo) -> Stats | None:
+    with suppress(*POLL_ERRORS):
+        return await runtime.stats(peer)
+    return None
 
 
 def check_cluster(config: RuntimeConfig, view: ClusterView) -> Finding:
@@ -153,6 +166,29 @@ def check_stores(view: ClusterView) -> Finding:
     """Whether all hosts of a type persist its agents in the same store, or all in memory."""
     advice = "give all processes that host the type the same setting `state` (ZMQAGENTS_STATE)"
     return _check_agreement(view, STORES, lambda one: one.store, advice)
+
+
+def check_store_access(view: ClusterView) -> Finding:
+    """Whether all hosts can reach their store."""
+    withdrawn = {_label(peer): peer.withdrawn for peer in view.peers if peer.withdrawn}
+    lost = sorted({*withdrawn, *(stats.process for stats in view.stats if not stats.store_reachable)})
+    if not lost:
+        return ok(STORE_ACCESS, "no process reports that it has lost its store")
+    seen = [
+        f"{name} has lost it" + (f" and withdrawn from {_names(withdrawn[name])}" if name in withdrawn else "")
+        for name in lost
+    ]
+    advice = "check the store, and the network and credentials of these processes; they recover by themselves"
+    return fail(STORE_ACCESS, "; ".join(seen[:MAX_NAMES]), advice)
+
+
+def check_split(view: ClusterView) -> Finding:
+    """Whether processes of this cluster share a store, but can't reach each other."""
+    splits = [f"{stats.process} can't reach {_names(stats.split_from)}" for stats in view.stats if stats.split_from]
+    if not splits:
+        return ok(SPLIT, "no process reports another that uses its store but is not a member")
+    advice = "connect them: check seeds, broker_url, cluster keys and firewalls. Run `zmqagents doctor` on both sides"
+    return fail(SPLIT, f"{'; '.join(splits[:MAX_NAMES])}, although they share a store", advice)
 
 
 def _check_agreement(view: ClusterView, check: str, value_of: Callable[[HostedAgents], str], advice: str) -> Finding:

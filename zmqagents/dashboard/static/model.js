@@ -1,7 +1,7 @@
 // What the page knows of the cluster. Processes only count; rates come from two samples of the same process.
 
 import { typeOf } from "./colours.js";
-import { count, duration, labels, percent } from "./format.js";
+import { count, duration, labels, percent, plural } from "./format.js";
 import { merge, percentile, since } from "./histogram.js";
 import { alertsOf, queuesOf } from "./queues.js";
 
@@ -50,7 +50,7 @@ class Process {
   }
 
   update(reported, atMs) {
-    Object.assign(this, { name: reported.process, state: reported.state, types: reported.types ?? [], lateS: reported.late_s ?? 0, seenMs: atMs });
+    Object.assign(this, { name: reported.process, state: reported.state, types: reported.types ?? [], withdrawn: reported.withdrawn ?? [], behind: reported.behind ?? [], lateS: reported.late_s ?? 0, seenMs: atMs });
     const now = reported.figures;
     if (!now) {
       this.fade(atMs);
@@ -135,6 +135,9 @@ class Process {
     }
     for (const one of held) warn("held", one.longest_s, `${one.handler} blocked the event loop of ${this.name} for ${duration(one.longest_s)}:`, `at ${one.place}. Use an async API or a thread.`);
     found.push(...this.hungHandlers());
+    if (this.state === "draining") {
+      found.push({ level: "info", kind: "draining", weight: this.runningCount, title: `${this.name} is draining:`, text: `${plural(this.runningCount, "handler")} running, ${plural(this.agents, "agent")} left.` });
+    }
     for (const one of this.stats?.waiting ?? []) {
       if (one.why === "host" && one.to) warn("host", one.count, `${count(one.count)} messages wait for ${one.to}:`, `no process hosts it now, or it is migrating. They are queued on ${this.name}.`);
       if (one.why === "room" && one.count > 100) warn("room", one.count, `${count(one.count)} messages wait for ${one.process}:`, `it is at capacity. They are queued on ${this.name}.`);
@@ -207,9 +210,7 @@ export class Cluster {
       total.running += process.runningCount;
       for (const name of process.types) type(name).processes.add(process.node);
       for (const [name, count] of Object.entries(process.stats?.agents ?? {})) {
-        const of = type(name);
-        of.agents += count;
-        of.processes.add(process.node);
+        type(name).agents += count;
       }
       for (const row of process.handled) {
         const of = type(row.to);
@@ -313,7 +314,7 @@ export class Cluster {
       found.push({ level: "bad", kind: "fails", weight: part, title: `${type.name} fails ${percent(part)} of its messages:`, text: `${mostly}${error}${nearly}.${also.length ? ` Affected callers: ${also.join(", ")}.` : ""}` });
     }
     for (const process of this.processes.values()) found.push(...process.diagnose());
-    found.push(...this.queues.flatMap(alertsOf));
+    found.push(...this.queues.flatMap(alertsOf), ...this.hostFindings());
     for (const one of this.gone) {
       const seconds = Math.round((this.atMs - one.atMs) / 1_000);
       found.push({ level: "info", kind: "gone", weight: one.atMs, title: `${one.name} left the cluster`, text: `${seconds < 120 ? `${seconds} s` : duration(seconds)} ago.` });
@@ -333,6 +334,24 @@ export class Cluster {
     }
     const order = { bad: 0, warn: 1, info: 2 };
     return found.sort((a, b) => order[a.level] - order[b.level] || a.place - b.place);
+  }
+
+  // Splits, lost stores and older releases. Processes with the same problem share one finding.
+  hostFindings() {
+    const found = new Map();
+    const report = (process, level, kind, [one, many], text) => {
+      const names = [...(found.get(kind + text)?.names ?? []), process.name];
+      const title = names.length === 1 ? `${names[0]} ${one}:` : `${names.length > 2 ? `${names[0]} and ${names.length - 1} more` : names.join(" and ")} ${many}:`;
+      found.set(kind + text, { level, kind, weight: names.length, title, text, names });
+    };
+    for (const process of this.processes.values()) {
+      const { stats, withdrawn, behind } = process;
+      if (stats?.split_from?.length) report(process, "bad", "split", ["sees a split cluster", "see a split cluster"], `no connection with ${stats.split_from.join(", ")}, on the same store. Check seeds, keys and firewalls.`);
+      if (withdrawn.length) report(process, "bad", "store", ["has lost the store", "have lost the store"], `withdrawn from ${withdrawn.join(", ")} until it is reachable again.`);
+      else if (stats?.store_reachable === false) report(process, "bad", "store", ["has lost the store", "have lost the store"], "persisted agents and jobs wait until it is reachable again.");
+      if (behind.length) report(process, "info", "behind", ["lags behind", "lag behind"], `${behind.join(", ")}.`);
+    }
+    return [...found.values()];
   }
 
   // The slowest and the failed handlers of the last minute, including those that still run.

@@ -143,7 +143,7 @@ export class Page {
         const state = process.isBusy ? "busy" : process.state;
         const types = Object.entries(process.stats?.agents ?? {}).sort();
         return html`<tr title=${process.stats ? `${process.name} on ${process.stats.host}, pid ${process.stats.pid}, ${process.stats.version}` : `${process.name} reports no statistics`}>
-          <td class="process">${this.cluster.label(process.name)}</td><td><span class="state ${state}">${state}</span></td>
+          <td class="process">${this.cluster.label(process.name)}</td><td><span class="state ${state}">${state}</span>${process.behind.length ? html` <span class="state" title=${process.behind.join(", ")}>behind</span>` : ""}</td>
           <td><span class="bar agents" style="width:${Math.max(2, 74 * Math.sqrt(process.agents / max))}px">${types.map(([type, number]) => html`<i title="${type}: ${number}" style="flex:${number};background:${colourOf(type)}"></i>`)}</span> <small>${count(process.agents)}</small></td>
           <td><span class="bar cpu" title=${percent(process.cpu)}><i class=${process.cpu > 0.9 ? "hot" : ""} style="width:${Math.min(100, 100 * process.cpu)}%"></i></span></td>
           <td class="n">${size(process.stats?.memory_bytes)}</td><td class="n ${process.lagS > 0.2 ? "hot" : ""}">${process.stats || process.lateS ? duration(process.lagS) : "–"}</td>

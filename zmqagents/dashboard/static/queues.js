@@ -23,7 +23,7 @@ export function queuesOf(processes) {
       sum.refused += now.refused - (before?.refused ?? 0);
       merge(sum.waits, since(before, now));
     }
-    for (const backlog of process.stats?.backlogs ?? []) {
+    for (const backlog of (process.state !== "draining" && process.stats?.backlogs) || []) { // a draining host no longer measures them
       if (!backlog.depth) continue;
       const sum = queue(backlog.to); // every host reports the same stored queue
       sum.jobs = Math.max(sum.jobs, backlog.depth);
