@@ -9,7 +9,7 @@ import pytest
 
 from tests.effort import soak
 from tests.integration.actors import ask, start, told
-from tests.integration.clusters import Cluster
+from tests.integration.clusters import Cluster, within
 from tests.integration.processes import Launch, Program
 
 pytestmark = pytest.mark.integration
@@ -110,3 +110,29 @@ async def test_agents_of_a_busy_process_are_not_duplicated_by_a_joining_process(
     for asked in await asyncio.gather(*adding):
         assert {pid for pid, _ in asked["answers"].values()} == {busy.pid}
     assert sorted(await ask(busy, "executed")) == sorted([[key, 1] for key in KEYS] + 2 * [[key, 2] for key in KEYS])
+
+
+async def test_persisted_agents_continue_beside_a_blocked_process_and_lose_nothing_when_it_resumes(
+    cluster, launch, tmp_path
+):
+    settings = {"kinds": {"tally": "tally"}, "state": f"sqlite:///{tmp_path}/state.db", "discovery": "none"}
+
+    async def add(actor):
+        answers = (await ask(actor, "add", keys=KEYS, number=1))["answers"].values()
+        assert not [error for error in answers if isinstance(error, str)], actor.stderr
+        return {pid for pid, _ in answers}, {total for _, total in answers}
+
+    async def duplicates_resolved():
+        while set(await ask(busy, "active")) & set(await ask(joined, "active")):  # noqa: ASYNC110 - other processes
+            await asyncio.sleep(0.05)
+
+    [busy] = await start(launch, cluster.name, "busy", **settings)
+    await add(busy)
+    seed = await ask(busy, "endpoint")
+    await busy.tell("block", until=str(tmp_path / "resume"))
+    await busy.report("blocked")
+    [joined] = await start(launch, cluster.name, "joined", count=False, seeds=seed, join_timeout_s=0.2, **settings)
+    assert await add(joined) == ({joined.pid}, {2})
+    (tmp_path / "resume").touch()
+    await within(duplicates_resolved())
+    assert [(await add(actor))[1] for actor in (busy, joined)] == [{3}, {4}]

@@ -17,11 +17,12 @@ from tests.simulation.store import SharedStore
 from tests.simulation.world import Scenario, run_seed
 from tests.unit.protocol.builders import reply, request
 from zmqagents.protocol import effects as e
-from zmqagents.protocol.agents import census
+from zmqagents.protocol.agents import census, claims
 from zmqagents.protocol.agents.census import BUSY_S, FENCED_BUSY_S, MAX_DIALLED, REPORT_WAIT_S, CensusTaker
 from zmqagents.protocol.connections.idle import UNUSED_AFTER_S
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.records import CENSUS_REPORTS, IN_MEMORY, HostedType
+from zmqagents.runtime.activations.state_manager import FRESH_S
 
 WORKER = HostedType("by_key", 1)
 PERSISTED = replace(WORKER, store="the store")
@@ -183,6 +184,15 @@ def test_invariants_hold_when_every_census_uses_reports(profile, seed, monkeypat
     assert report.violation is None, explain(report)
 
 
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 20))])
+def test_no_confirmed_change_is_lost_when_censuses_skip_busy_hosts(seed, monkeypatch):
+    monkeypatch.setattr(census, "FENCED_BUSY_S", 2 * FRESH_S)
+    for module in (census, claims):
+        monkeypatch.setattr(module, "fencing_store", lambda hosted: "the store")
+    report = run_seed(Scenario(seed=seed, nodes=4, seconds=8.0, faults=PROFILES["kept-all"]))
+    assert report.violation is None, explain(report)
+
+
 # -- a blocked host --------------------------------------------------------------------------------------------
 
 
@@ -261,3 +271,14 @@ def test_host_that_wakes_up_loses_no_change_and_leaves_one_activation(names):
     new.network.run(2.0)
     assert len(hosts_of(key, [blocked, new])) == 1
     assert {text.split()[1] for text in responses(*(one.ask(key, READ) for one in (blocked, caller, new)))} == {"4"}
+
+
+def test_surviving_activation_reloads_what_the_woken_host_has_written():
+    blocked, caller, new, key = blocked_and_new(PERSISTED, ("b", "a"), blocked_s=20.0)
+    queued = caller.ask(key, "call")
+    responses(new.ask(key, "call"), within_s=FENCED_BUSY_S + 1.0)
+    while blocked.is_held_up:  # the store confirms this activation until just before the other host resumes
+        responses(new.ask(key, "call"))
+        new.network.run(0.3)
+    [late] = responses(queued)
+    assert responses(new.ask(key, READ)) == [f"{new.name} {int(late.split()[1]) + 1}"]

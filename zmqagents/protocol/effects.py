@@ -125,7 +125,10 @@ class SaveForMigration(Effect, frozen=True):
 
 
 class Evicted(Effect, frozen=True):
-    """An agent has left this node: close its instance. ``lost`` says why its state was lost, if it was."""
+    """An agent has left this node: close its instance. ``lost`` says why its state was lost, if it was.
+
+    If ``to`` is this node, the agent stays, but its instance may be out of date: the next message loads it again.
+    """
 
     agent: AgentKey
     to: NodeId | None

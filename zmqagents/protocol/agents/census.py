@@ -367,7 +367,7 @@ class CensusTaker:
             self._state.effects.append(CensusDelayed(agent_type, silent, wait.waited_s, given_up=False))
 
     def _time_out_fenced(self, agent_type: str, census: _Census, wait: _Wait) -> None:
-        store = _fencing_store(self._state.membership.own.types.get(agent_type))
+        store = fencing_store(self._state.membership.own.types.get(agent_type))
         if not store:
             return
         claimants = self._directory.claimants(agent_type)
@@ -375,7 +375,7 @@ class CensusTaker:
             node_id
             for node_id in self._missing(agent_type, census)
             if wait.waited_s - wait.asked_s.get(node_id, math.inf) >= FENCED_BUSY_S
-            and _fencing_store(claimants[node_id]) == store
+            and fencing_store(claimants[node_id]) == store
         )
         if busy or self._awaits_unidentified(census):
             census.answered.update(busy)
@@ -383,6 +383,6 @@ class CensusTaker:
             self._state.effects.append(CensusDelayed(agent_type, busy, wait.waited_s, given_up=True, is_fenced=True))
 
 
-def _fencing_store(hosted: HostedType | None) -> str:
+def fencing_store(hosted: HostedType | None) -> str:
     """The store that has every acknowledged change of the type's agents on that host; empty if there is none."""
     return "" if hosted is None or hosted.store == IN_MEMORY or hosted.write_behind else hosted.store

@@ -14,9 +14,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 
-from zmqagents.protocol.agents.activations import SCAN_BATCH, ActivationDirectory, ActivationEntry
-from zmqagents.protocol.agents.census import CensusReporter, CensusTaker, SendFrame
+from zmqagents.protocol.agents.activations import ACTIVE, SCAN_BATCH, ActivationDirectory, ActivationEntry
+from zmqagents.protocol.agents.census import CensusReporter, CensusTaker, SendFrame, fencing_store
 from zmqagents.protocol.agents.migration import MigrationManager
+from zmqagents.protocol.effects import Evicted
 from zmqagents.protocol.members.directory import HostsChanged
 from zmqagents.protocol.members.placement import rendezvous_score
 from zmqagents.protocol.state import NodeState
@@ -199,7 +200,7 @@ class Claims:
         """
         if self._state.node_id < other:
             self._contest(activation.key, other)
-            self._send(other, f.Yield(activation.key))
+            self._send_yield(other, activation.key)
         else:
             known = self._entries.get(activation.key, other)
             winner, loser = min(known, other), max(known, other)
@@ -209,6 +210,14 @@ class Claims:
                 self._send(winner, f.Rival(activation.key, loser))
             self._contest(activation.key, self._state.node_id)
             self._send(winner, f.Rival(activation.key, self._state.node_id))
+
+    def _send_yield(self, loser: NodeId, key: AgentKey) -> bool:
+        """The local activation survives. If it is persisted, the loser may have written since it was loaded."""
+        activation, own = self._activations.get(key), self._state.membership.own
+        is_idle = activation is not None and activation.state is ACTIVE and not activation.running
+        if is_idle and fencing_store(own.types.get(agent_type_of(key))):
+            self._state.effects.append(Evicted(key, own.node_id, ""))
+        return self._send(loser, f.Yield(key))
 
     def _contest(self, key: AgentKey, loser: NodeId) -> None:
         if key in self._contested or len(self._contested) < MAX_CONTESTED:
@@ -249,7 +258,7 @@ class Claims:
         if loser == own and not here:
             return False
         if here and own not in self._contested.get(key, ()):
-            return self._send(loser, f.Yield(key))
+            return self._send_yield(loser, key)
         return winner is not None and self._send(winner, f.Rival(key, loser))
 
     def rival(self, peer: NodeId, frame: f.Rival) -> None:
@@ -260,7 +269,7 @@ class Claims:
                 activation.claimed_at = None  # if the agent stays after all, claim it again
             self._send(peer, f.Disclaim(frame.agent))
         elif self._state.node_id < frame.node:
-            self._send(frame.node, f.Yield(frame.agent))
+            self._send_yield(frame.node, frame.agent)
 
     def yielded(self, peer: NodeId, frame: f.Yield) -> None:
         """The peer has a duplicate of a local agent: ours ends if the peer's id is lower."""
