@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from tests.effort import examples
 from zmqagents.protocol.link.fragments import FragmentLimits, Reassembler
-from zmqagents.protocol.link.link import Greeting, Link, LinkLimits, Status
+from zmqagents.protocol.link.link import Greeting, Link, LinkLimits, LinkStatus
 from zmqagents.protocol.link.windows import weight_bytes
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import decode_envelope, encode_envelope
@@ -72,7 +72,7 @@ class Side:
         abandoned = self.link.reset(session + 1)
         left = [*abandoned.maybe_delivered, *abandoned.never_sent]
         values = self.sent[session]
-        assert status is Status.UP or not abandoned.maybe_delivered
+        assert status is LinkStatus.UP or not abandoned.maybe_delivered
         never = left if certain else abandoned.never_sent
         self.never_delivered.update(values[entry.number] for entry in never)
         self.acknowledged.update(set(values.values()) - {values[entry.number] for entry in left})
@@ -100,7 +100,7 @@ class Side:
             elif isinstance(frame, f.Welcome):
                 self._welcome(envelope.session, frame, now_s)
             elif isinstance(frame, f.Bye):
-                if self.link.status is Status.UP and envelope.session == self.link.peer_session:
+                if self.link.status is LinkStatus.UP and envelope.session == self.link.peer_session:
                     self.reset(certain=True)
                     self.greet_at_s = now_s + GREET_AGAIN_S
             elif isinstance(frame, f.Ping):
@@ -230,10 +230,10 @@ class LinkMachine(RuleBasedStateMachine):
         if greets:
             one.greet(self.now_s)
 
-    @precondition(lambda self: any(side.link.status is Status.UP for side in self.sides))
+    @precondition(lambda self: any(side.link.status is LinkStatus.UP for side in self.sides))
     @rule(side=sides_)
     def link_is_closed_with_bye(self, side: int) -> None:
-        one = self.sides[side] if self.sides[side].link.status is Status.UP else self.sides[1 - side]
+        one = self.sides[side] if self.sides[side].link.status is LinkStatus.UP else self.sides[1 - side]
         one.close()
         one.greet_at_s = self.now_s + GREET_AGAIN_S
 
@@ -274,7 +274,9 @@ class LinkMachine(RuleBasedStateMachine):
             assert receiver.delivered[sender.link.session] == sender.sent[sender.link.session]
 
     def is_settled(self) -> bool:
-        return all(side.link.status is Status.UP and side.link.is_quiet() and not side.outbox for side in self.sides)
+        return all(
+            side.link.status is LinkStatus.UP and side.link.is_quiet() and not side.outbox for side in self.sides
+        )
 
 
 TestLink = pytest.mark.slow(LinkMachine.TestCase)

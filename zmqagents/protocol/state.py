@@ -11,7 +11,7 @@ from zmqagents.protocol.link.calls import Adoption, CallLimits, PendingCalls, Se
 from zmqagents.protocol.link.events import EventInbox, EventLimits, EventOutbox, Sent
 from zmqagents.protocol.link.fragments import BufferFactory, Reassembler, in_memory
 from zmqagents.protocol.link.link import Link, LinkLimits
-from zmqagents.protocol.link.peer import Peer, Sync
+from zmqagents.protocol.link.peer import Peer, SyncProgress
 from zmqagents.protocol.members.directory import Directory
 from zmqagents.protocol.members.membership import Membership
 from zmqagents.protocol.wire.codec import DEFAULT_MAX_PAYLOAD_BYTES, encode_envelope
@@ -156,7 +156,7 @@ class NodeState:
         """End the link's session (SPEC.md section 4): calls fail, and unfinished events go to ``on_link_lost``."""
         was_up = peer.link.up
         abandoned = peer.link.reset(self._take_session())
-        peer.sync = Sync()
+        peer.sync = SyncProgress()
         peer.handling = EventInbox(self.limits.events)
         peer.reassembler = Reassembler(self.limits.link.fragments, self.gather)
         peer.controls.clear()

@@ -59,7 +59,7 @@ class BoundedTables(Bounded):
         yield "dials", len(dialling.data), 3 * lives
         yield "sighted nodes", len(dialling.discovered), lives
         for reason, candidates in dialling.candidates._nodes.items():
-            yield f"{reason.name.lower()} candidates", len(candidates), min(RULES[reason].most, lives)
+            yield f"{reason.name.lower()} candidates", len(candidates), min(RULES[reason].max_count, lives)
         departing = len(node._departures._until_s)  # listened to until their last messages have arrived
         yield "gossip dials", len(dialling.gossip.nodes()), members + departing
         yield "suspicions", len(suspicions._suspects), members

@@ -37,7 +37,7 @@ class Reason(Enum):
 
 @dataclass(frozen=True, slots=True)
 class _Rule:
-    most: int
+    max_count: int
     """The size of the table. For forwarded members, which are all listed, the number of concurrent dials."""
     first_wait_s: float = 0.0
     """After a failed attempt; doubles each time."""
@@ -87,7 +87,7 @@ class Candidates:
         """Add a candidate; the oldest is dropped if the table is full."""
         table = self._nodes[reason]
         self.drop(reason, node_id)
-        if len(table) >= RULES[reason].most:
+        if len(table) >= RULES[reason].max_count:
             self.drop(reason, next(iter(table)))
         candidate = table[node_id] = _candidate(reason, node_id, endpoints, dial_at_s)
         return candidate
@@ -146,7 +146,7 @@ class Candidates:
         record = self._state.membership.get(peer.node_id)
         if record is None or not record.endpoints or peer.dialled is not None or peer.accepted:
             return
-        if self._direct_attempts >= RULES[Reason.FORWARDED].most:
+        if self._direct_attempts >= RULES[Reason.FORWARDED].max_count:
             return
         candidate = self._forwarded(peer.node_id, now_s)
         if candidate.connection is not None:

@@ -25,7 +25,7 @@ from zmqagents.protocol.wire.codec import encode_envelope
 from zmqagents.protocol.wire.ids import CallId, NodeId
 
 
-class Status(Enum):
+class LinkStatus(Enum):
     """The state of a link (SPEC.md section 4)."""
 
     IDLE = auto()
@@ -129,7 +129,7 @@ class Link:
     def _start(self, session: int) -> None:
         self.session = session
         self.peer_session = 0
-        self.status = Status.IDLE
+        self.status = LinkStatus.IDLE
         self.up = False
         """Whether ``status`` is UP: data may flow."""
         self._next_number = 1
@@ -328,8 +328,8 @@ class Link:
     def path_usable(self) -> None:
         """A path is usable, and the caller sends HELLO on it (SPEC.md section 4)."""
         self._hello_pending = True
-        if self.status is Status.IDLE:
-            self.status = Status.GREETING
+        if self.status is LinkStatus.IDLE:
+            self.status = LinkStatus.GREETING
 
     def hello(self, session: int, known_session: int) -> Greeting:
         """Handle a HELLO. On RESET_FIRST, call ``reset``, then this again with known session 0."""
@@ -340,7 +340,7 @@ class Link:
             return Greeting.IGNORE
         if known_session == 0 and session <= self._previous_peer_session and session != self.peer_session:
             return Greeting.GREET  # frames of that session were delivered before the last reset
-        if self.status is Status.UP and session > self.peer_session:
+        if self.status is LinkStatus.UP and session > self.peer_session:
             return Greeting.RESET_FIRST
         self._adopt(session)
         return Greeting.ADOPTED
@@ -350,16 +350,16 @@ class Link:
         if known_session != self.session or session == 0 or session < self.peer_session:
             self.counters.stale_envelopes += 1
             return Greeting.IGNORE
-        if self.status is Status.UP and session > self.peer_session:
+        if self.status is LinkStatus.UP and session > self.peer_session:
             return Greeting.RESET_FIRST
-        if self.status is Status.UP and not self._hello_pending:
+        if self.status is LinkStatus.UP and not self._hello_pending:
             return Greeting.IGNORE  # a duplicate: nothing has been lost since the first
         self._adopt(session)
         return Greeting.ADOPTED
 
     def _adopt(self, session: int) -> None:
         self.peer_session = session
-        self.status = Status.UP
+        self.status = LinkStatus.UP
         self.up = True
         self._hello_pending = False
         self._probe_wait_s = self._limits.probe_after_s
@@ -394,7 +394,7 @@ class Link:
             raise RemoteProtocolError(
                 WireCode.BAD_FIELD, f"acknowledges {envelope.ack} where {self._highest_sent} was the last sent"
             )
-        if self.status is Status.GREETING and ours and envelope.session:
+        if self.status is LinkStatus.GREETING and ours and envelope.session:
             self._adopt(envelope.session)
         if envelope.session != self.peer_session or not self.up:
             self.counters.stale_envelopes += envelope.first > 0

@@ -23,7 +23,7 @@ class HelloTimer:
 
 
 @dataclass(slots=True)
-class Liveness:
+class LivenessState:
     """The evidence about a peer that can't currently be dialled; maintained by ``liveness/``."""
 
     pinged_s: float = -math.inf
@@ -41,7 +41,7 @@ class Liveness:
 
 
 @dataclass(slots=True)
-class Sync:
+class SyncProgress:
     """Whether the peer has sent its membership table in this session; maintained by ``gossip/sync.py``."""
 
     pulled_at_s: float = -math.inf
@@ -106,8 +106,8 @@ class Peer:
 
     # State that belongs to a single component.
     greeting: HelloTimer = field(default_factory=HelloTimer)
-    liveness: Liveness = field(default_factory=Liveness)
-    sync: Sync = field(default_factory=Sync)
+    liveness: LivenessState = field(default_factory=LivenessState)
+    sync: SyncProgress = field(default_factory=SyncProgress)
 
     def __post_init__(self) -> None:
         self.label = self.label or short(self.node_id)

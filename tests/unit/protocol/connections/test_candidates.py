@@ -169,9 +169,9 @@ class TestTheDead:
         assert not any(bench.wait(1) for _ in range(60))
 
     def test_newest_dead_members_are_redialled_when_there_are_too_many(self, bench: Bench) -> None:
-        for number in range(DEAD.most + 1):
+        for number in range(DEAD.max_count + 1):
             bench.die(number, f"x{number}")
-        assert bench.wait(60) == [f"x{number}" for number in range(1, DEAD.most + 1)]
+        assert bench.wait(60) == [f"x{number}" for number in range(1, DEAD.max_count + 1)]
 
     def test_port_that_another_process_has_taken_is_not_dialled_again(self, bench: Bench) -> None:
         bench.die("a", "x")
@@ -200,10 +200,12 @@ class TestMembersAtForwarders:
         assert bench.wait(0.25) == []
 
     def test_concurrent_dials_are_bounded(self, bench: Bench) -> None:
-        for number in range(2 * FORWARDED.most):
+        for number in range(2 * FORWARDED.max_count):
             bench.forward(number, f"x{number}")
-        assert bench.wait(0.25) == [f"x{number}" for number in range(FORWARDED.most)]
-        assert bench.wait(FORWARDED.try_s) == [f"x{number}" for number in range(FORWARDED.most, 2 * FORWARDED.most)]
+        assert bench.wait(0.25) == [f"x{number}" for number in range(FORWARDED.max_count)]
+        assert bench.wait(FORWARDED.try_s) == [
+            f"x{number}" for number in range(FORWARDED.max_count, 2 * FORWARDED.most)
+        ]
 
     def test_member_whose_pub_is_reached_is_dialled_at_once(self, bench: Bench) -> None:
         bench.forward("a", "x")

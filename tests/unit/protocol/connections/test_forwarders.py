@@ -15,7 +15,7 @@ from zmqagents.protocol.connections.forwarders import (
     MAX_ROSTER,
     SILENT_AFTER_S,
 )
-from zmqagents.protocol.link.link import Status
+from zmqagents.protocol.link.link import LinkStatus
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, Heartbeat, decode_envelope, encode_envelope, encode_gossip
@@ -83,7 +83,7 @@ class Wire:
         self.hear(hello, source=PEER, session=7)
         session = self.node._state.peers[PEER].link.session
         self.hear(f.Welcome(1, "default", session, encode_record(RECORD)), source=PEER, session=7)
-        assert self.node._state.peers[PEER].link.status is Status.UP
+        assert self.node._state.peers[PEER].link.status is LinkStatus.UP
         self.said()
 
     def strays(self) -> list[str]:
@@ -322,5 +322,5 @@ class TestPaths:
         [header] = encode_envelope(f.Envelope(PEER, OWN, 7, 1, 0, 0, [request(1)]))
         wire.node.receive(wire.paths["f1"], [header[:-1]], wire.now_s)
         wire.settle()
-        assert wire.node._state.peers[PEER].link.status is not Status.UP
+        assert wire.node._state.peers[PEER].link.status is not LinkStatus.UP
         assert wire.attached

@@ -11,7 +11,7 @@ from tests.unit.protocol.builders import make_record, node_id, request
 from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol.connections.greeting import GREET_AGAIN_MAX_S, GREET_AGAIN_S, Greeter
 from zmqagents.protocol.effects import CallEnded, CallFailure, PeerRefused
-from zmqagents.protocol.link.link import Status
+from zmqagents.protocol.link.link import LinkStatus
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.state import NodeLimits, NodeState
 from zmqagents.protocol.wire import frames as f
@@ -67,7 +67,7 @@ def test_hello_carries_our_identity_and_known_session(side: Side) -> None:
     assert path == PATH
     assert envelope.frames == [f.Hello(1, 1, "default", 0, own.own_encoded)]
     assert (envelope.session, envelope.destination) == (side.peer.link.session, PEER)
-    assert side.peer.link.status is Status.GREETING
+    assert side.peer.link.status is LinkStatus.GREETING
 
 
 def test_hello_names_the_session_that_is_known_unless_it_is_to_be_forgotten(side: Side) -> None:
@@ -138,7 +138,7 @@ def test_hello_of_a_newer_session_resets_the_link_first(side: Side) -> None:
     assert side.greeter.hello(side.peer, PATH, 2, hello(old_session), NOW_S)
     assert side.state.effects == [CallEnded("token", PEER, CallFailure.UNDELIVERABLE)]
     assert side.peer.link.session > old_session
-    assert (side.peer.link.status, side.peer.link.peer_session) == (Status.UP, 2)
+    assert (side.peer.link.status, side.peer.link.peer_session) == (LinkStatus.UP, 2)
 
 
 def test_hello_that_refers_to_a_lost_link_is_answered_with_hello(side: Side) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from zmqagents.errors import LocalProtocolError, MessageTooLargeError, RemoteProtocolError, WireCode
 from zmqagents.protocol.link.fragments import CongestionWindow, FragmentLimits
-from zmqagents.protocol.link.link import Greeting, Link, LinkLimits, Status
+from zmqagents.protocol.link.link import Greeting, Link, LinkLimits, LinkStatus
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import MAX_HEADER_BYTES, decode_envelope
 
@@ -18,11 +18,11 @@ OURS, THEIRS = 5, 9
 NOW_S = 1_000.0
 
 
-def make_link(status: Status = Status.UP, **limits: Any) -> Link:
+def make_link(status: LinkStatus = LinkStatus.UP, **limits: Any) -> Link:
     link = Link(OWN, PEER, OURS, LinkLimits(**limits))
-    if status is not Status.IDLE:
+    if status is not LinkStatus.IDLE:
         link.path_usable()
-    if status is Status.UP:
+    if status is LinkStatus.UP:
         assert link.welcome(THEIRS, OURS) is Greeting.ADOPTED
     return link
 
@@ -69,33 +69,33 @@ class TestGreeting:
     """SPEC.md section 4."""
 
     def test_link_is_greeting_once_a_path_is_usable(self) -> None:
-        link = make_link(Status.IDLE)
+        link = make_link(LinkStatus.IDLE)
         link.path_usable()
-        assert link.status is Status.GREETING
+        assert link.status is LinkStatus.GREETING
 
     def test_link_sends_no_data_before_it_is_up(self) -> None:
-        for status in (Status.IDLE, Status.GREETING):
+        for status in (LinkStatus.IDLE, LinkStatus.GREETING):
             link = make_link(status)
             send(link, 1)
             assert not link.wants_transmit(NOW_S)
             assert transmit(link) == []
 
     def test_greeting_link_is_up_when_welcome_names_its_session(self) -> None:
-        link = make_link(Status.GREETING)
+        link = make_link(LinkStatus.GREETING)
         assert link.welcome(THEIRS, OURS) is Greeting.ADOPTED
-        assert (link.status, link.peer_session) == (Status.UP, THEIRS)
+        assert (link.status, link.peer_session) == (LinkStatus.UP, THEIRS)
 
     def test_link_ignores_welcome_that_names_another_session(self) -> None:
-        link = make_link(Status.GREETING)
+        link = make_link(LinkStatus.GREETING)
         assert link.welcome(THEIRS, OURS - 1) is Greeting.IGNORE
-        assert link.status is Status.GREETING
+        assert link.status is LinkStatus.GREETING
         assert link.counters.stale_envelopes == 1
 
-    @pytest.mark.parametrize("status", [Status.IDLE, Status.GREETING])
-    def test_link_is_up_when_hello_comes(self, status: Status) -> None:
+    @pytest.mark.parametrize("status", [LinkStatus.IDLE, LinkStatus.GREETING])
+    def test_link_is_up_when_hello_comes(self, status: LinkStatus) -> None:
         link = make_link(status)
         assert link.hello(THEIRS, 0) is Greeting.ADOPTED
-        assert (link.status, link.peer_session) == (Status.UP, THEIRS)
+        assert (link.status, link.peer_session) == (LinkStatus.UP, THEIRS)
 
     def test_up_link_sends_unacknowledged_again_when_hello_repeats_its_session(self) -> None:
         link = make_link()
@@ -110,7 +110,7 @@ class TestGreeting:
         assert link.hello(THEIRS + 1, 0) is Greeting.RESET_FIRST
         link.reset(OURS + 1)
         assert link.hello(THEIRS + 1, 0) is Greeting.ADOPTED
-        assert (link.session, link.peer_session, link.status) == (OURS + 1, THEIRS + 1, Status.UP)
+        assert (link.session, link.peer_session, link.status) == (OURS + 1, THEIRS + 1, LinkStatus.UP)
 
     def test_up_link_is_reset_when_welcome_has_a_newer_session(self) -> None:
         link = make_link()
@@ -123,9 +123,9 @@ class TestGreeting:
         assert link.counters.stale_envelopes == 1
 
     def test_link_greets_peer_that_refers_to_an_earlier_session(self) -> None:
-        link = make_link(Status.IDLE)
+        link = make_link(LinkStatus.IDLE)
         assert link.hello(THEIRS, OURS - 1) is Greeting.GREET
-        assert link.status is Status.IDLE
+        assert link.status is LinkStatus.IDLE
 
     def test_link_greets_peer_whose_session_was_adopted_before_a_reset(self) -> None:
         link = make_link()
@@ -144,14 +144,14 @@ class TestGreeting:
         assert transmit(link) == []
 
     def test_greeting_link_is_up_when_an_envelope_acknowledges_its_session(self) -> None:
-        link = make_link(Status.GREETING)
+        link = make_link(LinkStatus.GREETING)
         assert receive(link, 1) == [1]
-        assert (link.status, link.peer_session) == (Status.UP, THEIRS)
+        assert (link.status, link.peer_session) == (LinkStatus.UP, THEIRS)
 
     def test_greeting_link_stays_so_when_an_envelope_acknowledges_another_session(self) -> None:
-        link = make_link(Status.GREETING)
+        link = make_link(LinkStatus.GREETING)
         assert receive(link, 1, ack_session=OURS - 1) == []
-        assert link.status is Status.GREETING
+        assert link.status is LinkStatus.GREETING
 
     @pytest.mark.parametrize("session", [THEIRS - 1, THEIRS + 1])
     def test_up_link_drops_and_counts_data_of_another_session(self, session: int) -> None:
@@ -196,7 +196,7 @@ class TestReset:
         transmit(link)
         receive(link, 1, 2)
         link.reset(OURS + 1)
-        assert (link.status, link.session, link.peer_session) == (Status.IDLE, OURS + 1, 0)
+        assert (link.status, link.session, link.peer_session) == (LinkStatus.IDLE, OURS + 1, 0)
         assert link.is_quiet()
         assert link.deadline_s() is None
         link.hello(THEIRS + 1, 0)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from tests.integration.clusters import eventually, node_of, within
 from tests.unit.runtime.wired import WiredCluster
-from zmqagents import ConfigError, MsgpackSerializer, Placement, RuntimeConfig, idempotent, placement
+from zmqagents import ConfigError, MsgpackSerializer, Placement, RuntimeConfig, idempotent, persistent, placement
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.wire.ids import short
 from zmqagents.protocol.wire.records import IN_MEMORY, HostedType
@@ -120,6 +120,14 @@ class TestHostedType:
     def test_type_defaults_to_by_key_with_the_process_weight(self) -> None:
         assert hosted(Forgetful) == hosted(None) == HostedType("by_key", 100)
         assert hosted(Forgetful, weight=7) == HostedType("by_key", 7)
+
+    def test_type_with_periodic_snapshots_is_announced_as_written_behind(self) -> None:
+        @persistent(every_s=5)
+        class Periodic(Mover):
+            pass
+
+        assert hosted(Periodic).write_behind
+        assert not hosted(Mover).write_behind
 
     def test_class_placement_overrides_defaults(self) -> None:
         assert hosted(Mover, weight=7) == MOVER
