@@ -10,9 +10,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.message import DEAD_QUEUE, PREFIX, DurableMessage, Kind, prefix_of, queue_of, split_key
 from zmqagents.runtime.durable.reminders.rows import ReminderRow
+from zmqagents.runtime.durable.scheduler import backlogs
 from zmqagents.runtime.durable.storage import NOTICE_QUEUE, MessageStore, message_of, new_version
+from zmqagents.runtime.inspection.stored import unfinished
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
 
 PAGE = 100  # records read at a time; each may have megabytes
@@ -77,7 +80,7 @@ async def dead_letters(store: RecordStore) -> AsyncIterator[DurableMessage]:
 async def pending_messages(store: RecordStore, prefix: str) -> AsyncIterator[DurableMessage]:
     """The unfinished messages of the agent types that have this prefix, without bodies. No finished one is read."""
     async for agent_type in _agent_types(store, prefix):
-        async for page in MessageStore(store).in_queue(queue_of(agent_type)):
+        async for page in unfinished(store, agent_type):
             for message in page:
                 yield message
 
@@ -132,8 +135,14 @@ async def forget(store: RecordStore, agent: str) -> None:
 async def export_records(store: RecordStore, prefix: str) -> AsyncIterator[Any]:
     """Records as JSON values, byte for byte. Pending reminders are left out: they have an export format already."""
     keys = _key_prefix(prefix) if prefix else ""
-    async for one in _records(store, keys, lambda one: one.queue != NOTICE_QUEUE and not _is_reminder(one)):
-        yield msgspec.to_builtins(_Exported(one.key, one.queue, one.due_ms, one.header, one.body or b""))
+    async for one in _records(store, keys, _is_exported):
+        is_in_backlog = one.queue.startswith(backlogs.PREFIX)  # hosts rebuild backlogs, and release 0.2.0 reads none
+        queue = queue_of(agent_type_of(one.queue.removeprefix(backlogs.PREFIX))) if is_in_backlog else one.queue
+        yield msgspec.to_builtins(_Exported(one.key, queue, one.due_ms, one.header, one.body or b""))
+
+
+def _is_exported(record: StoredRecord) -> bool:
+    return record.queue != NOTICE_QUEUE and not record.key.startswith(backlogs.PREFIX) and not _is_reminder(record)
 
 
 def parse_record(exported: Any) -> StoredRecord:

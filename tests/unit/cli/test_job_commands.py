@@ -15,7 +15,8 @@ from tests.unit.runtime.durable.workers import WORKER, Work, Worker
 from zmqagents import JobFailedError
 from zmqagents.cli.main import app
 from zmqagents.runtime.durable import storage
-from zmqagents.runtime.durable.message import DurableMessage, Kind
+from zmqagents.runtime.durable.message import DurableMessage, Kind, key_of
+from zmqagents.runtime.durable.scheduler.backlogs import Backlogs
 from zmqagents.state import open_store
 
 
@@ -128,6 +129,19 @@ def test_listing_unfinished_jobs_reads_no_finished_ones(monkeypatch):
     assert states("--status queued") == {"later": "queued"}
     assert decoded
     assert {"finished", "dead"}.isdisjoint(decoded)
+
+
+def test_backlog_is_listed_and_exported_as_ordinary_queued_jobs(tmp_path):
+    async def move_to_backlog():
+        store = open_store(f"sqlite://{tmp_path}/shop.db")
+        records = storage.MessageStore(store)
+        await Backlogs(records).add("worker/1", [await records.get(key_of("worker/1", Kind.JOB, "later"))])
+        await store.close()
+
+    before = run("state export")
+    asyncio.run(move_to_backlog())
+    assert states("--status queued") == {"later": "queued"}
+    assert run("state export") == before
 
 
 def test_import_restores_what_forget_has_deleted(tmp_path):

@@ -26,7 +26,8 @@ from zmqagents.runtime.durable.message import (
     queue_of,
 )
 from zmqagents.runtime.durable.reminders import rows as reminder_rows
-from zmqagents.runtime.durable.storage import MessageStore
+from zmqagents.runtime.durable.scheduler.backlogs import markers_of
+from zmqagents.runtime.durable.storage import PAGE, START, MessageStore
 from zmqagents.runtime.inspection.reports import (
     Inspection,
     InspectRequest,
@@ -38,6 +39,7 @@ from zmqagents.runtime.inspection.reports import (
 from zmqagents.runtime.serialization.content_types import JSON, OCTETS
 from zmqagents.runtime.serialization.tagged.document import simplified
 from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import RecordStore
 
 MAX_SCANNED = 2_000  # headers of each kind; some milliseconds of the host's event loop
 MAX_LISTED = 20
@@ -63,8 +65,26 @@ async def read(store: GroupCommit, request: InspectRequest) -> Inspection:
         return Inspection(store=store.name, stored=await _read_agent(store, request.agent, preview))
     report = StoredReport()
     if store.has_records:
-        _add(report, await _scan(report, MessageStore(store).in_queue(queue_of(request.agent))))
+        _add(report, await _scan(report, unfinished(store, request.agent)))
     return Inspection(store=store.name, stored=report)
+
+
+async def unfinished(store: RecordStore, agent_type: str) -> AsyncIterator[list[DurableMessage]]:
+    """The pending messages of a type from all of its queues, a page at a time, without bodies."""
+    seen: set[str] = set()  # a job may move between the queues meanwhile
+    async for queue in _queues_of(store, agent_type):
+        async for page in MessageStore(store).in_queue(queue):
+            yield [message for message in page if message.key not in seen]
+            seen.update(message.key for message in page)
+
+
+async def _queues_of(store: RecordStore, agent_type: str) -> AsyncIterator[str]:
+    yield queue_of(agent_type)
+    after = START
+    while markers := await store.queued_records(markers_of(agent_type), after, PAGE):
+        for marker in markers:
+            yield marker.key
+        after = markers[-1].due_ms, markers[-1].key
 
 
 async def _read_agent(store: GroupCommit, agent: str, formatted: PayloadFormat) -> StoredReport:
