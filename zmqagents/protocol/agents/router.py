@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from zmqagents.protocol.agents.activations import ACTIVE, ActivationDirectory, ActivationEntry
+from zmqagents.protocol.agents.activations import ACTIVE, DRAINING, ActivationDirectory, ActivationEntry
 from zmqagents.protocol.agents.arrivals import Arrivals
 from zmqagents.protocol.agents.call_chains import Chains
 from zmqagents.protocol.agents.census import SendFrame
@@ -122,6 +122,11 @@ class AgentRouter:
         """Whether the agent is active here and not about to migrate."""
         activation = self.activations.get(key)
         return activation is not None and activation.state is ACTIVE
+
+    def is_draining(self, key: AgentKey) -> bool:
+        """Whether the agent migrates as soon as its handlers have ended."""
+        activation = self.activations.get(key)
+        return activation is not None and activation.state is DRAINING
 
     def send_home(self, key: AgentKey) -> None:
         """Migrate the agent if it is active here, and its home is another node."""

@@ -217,6 +217,11 @@ class Pool:
         if redirects:
             self.redirect([turn])
 
+    def is_occupied(self, key: AgentKey) -> bool:
+        """Whether another message would have to wait for one of the agent's turns."""
+        agent = self._agents.get(key)
+        return agent is not None and agent.per_agent is not None and len(agent.holders) >= agent.per_agent
+
     def remove(self, turn: Turn) -> None:
         """Its handler has ended, or it has given up waiting."""
         agent = self._agents[turn.key]

@@ -65,7 +65,9 @@ class Turns:
         turn.per_agent, turn.first = limits.concurrency.per_agent, first
         handler.turn = turn
         handler.lineage += (turn.id,)
-        pool.add(turn, interleaves=interleaves, redirects=self._leaving and self._can_move(turn))
+        # The queue of a migrating agent must not grow. But a message that needs only a slot may be awaited here.
+        is_going = self._leaving or (self._node.agents.is_draining(turn.key) and pool.is_occupied(turn.key))
+        pool.add(turn, interleaves=interleaves, redirects=is_going and self._can_move(turn))
         if turn.granted is None:
             return
         max_queued = pool.limits.max_queued
