@@ -204,7 +204,7 @@ class TestMembersAtForwarders:
             bench.forward(number, f"x{number}")
         assert bench.wait(0.25) == [f"x{number}" for number in range(FORWARDED.max_count)]
         assert bench.wait(FORWARDED.try_s) == [
-            f"x{number}" for number in range(FORWARDED.max_count, 2 * FORWARDED.most)
+            f"x{number}" for number in range(FORWARDED.max_count, 2 * FORWARDED.max_count)
         ]
 
     def test_member_whose_pub_is_reached_is_dialled_at_once(self, bench: Bench) -> None:
