@@ -84,19 +84,20 @@ class _NonMember:
     heartbeat: Heartbeat
     since_s: float
     has_renewed: bool = False
-    is_refusing: bool = False
-    """Whether its port has refused a connection. If it renews its heartbeat after that, a firewall did."""
-    is_firewalled: bool = False
+    probe_at_s: float = 0.0
+    refused_ms: int | None = None
+    """When its port refused a connection, or was found to belong to another process."""
     running: set[AgentKey] = field(default_factory=set)
     """Agents whose records name it as their runner, since its latest heartbeat. That may not list them yet."""
 
     @property
     def is_alive(self) -> bool:
-        return self.is_firewalled or not self.is_refusing
+        """A heartbeat after a refusal shows that a firewall refused."""
+        return self.refused_ms is None or self.heartbeat.written_ms > self.refused_ms
 
     def update(self, heartbeat: Heartbeat) -> None:
         if heartbeat != self.heartbeat:
-            self.heartbeat, self.has_renewed, self.is_firewalled = heartbeat, True, self.is_refusing
+            self.heartbeat, self.has_renewed = heartbeat, True
             self.running.clear()
 
 
@@ -230,9 +231,9 @@ class Liveness:
     async def _write(self, *, max_age_s: float) -> None:
         asked_s = self._now_s()
         async with self._writing:
-            if self._store is None or self._written_s > asked_s - max_age_s:
+            if (store := self._store) is None or self._written_s > asked_s - max_age_s:
                 return
-            started_s, now_ms, own = self._now_s(), self._store.now_ms(), self._node.record
+            started_s, now_ms, own = self._now_s(), store.now_ms(), self._node.record
             agents = frozenset(self._busy if self._is_split else ())
             self._reserved &= agents
             heartbeat = Heartbeat(
@@ -240,8 +241,8 @@ class Liveness:
             )
             expires_ms = now_ms + int(self._lease_s * 1_000)
             record = StoredRecord(PREFIX + own.node_id.hex(), expires_ms, QUEUE, expires_ms, encode(heartbeat))
-            await self._store.transact([Transaction([Write(record.key, None, record)])])
-            self._detect_outage(self._store.now_ms())
+            await store.transact([Transaction([Write(record.key, None, record)])])
+            self._detect_outage(store.now_ms())
             self._written_s, self._written_ms = started_s, now_ms
 
     def _detect_outage(self, now_ms: int) -> None:
@@ -255,18 +256,18 @@ class Liveness:
         """Concurrent callers share one scan."""
         asked_s = self._now_s()
         async with self._scanning:
-            if self._store is None or self._scanned_s > asked_s - max_age_s:
+            if (store := self._store) is None or self._scanned_s > asked_s - max_age_s:
                 return
-            started_s, now_ms = self._now_s(), self._store.now_ms()
-            records = await self._read_all(self._store)
-            self._detect_outage(self._store.now_ms())
+            started_s, now_ms = self._now_s(), store.now_ms()
+            records = await self._read_all(store)
+            self._detect_outage(store.now_ms())
             expired_ms = self._outage_ms[0] if now_ms < self._outage_ms[1] else now_ms
-            await self._update(records, expired_ms, now_ms)
+            await self._update(store, records, expired_ms)
             self._scanned_s = started_s
             self._report()
             self._legacy_waits_s = {key: s for key, s in self._legacy_waits_s.items() if s > started_s - MAX_LEASE_S}
             obsolete = [record for record in records if record.due_ms < now_ms - RETENTION_MS]
-            await self._store.transact([Transaction([Write(one.key, one.version, None)]) for one in obsolete])
+            await store.transact([Transaction([Write(one.key, one.version, None)]) for one in obsolete])
 
     @staticmethod
     async def _read_all(store: GroupCommit) -> list[StoredRecord]:
@@ -276,8 +277,8 @@ class Liveness:
             records = records + page
         return records
 
-    async def _update(self, records: list[StoredRecord], expired_ms: int, now_ms: int) -> None:
-        known, non_members, suspects = set(), {}, []
+    async def _update(self, store: GroupCommit, records: list[StoredRecord], expired_ms: int) -> None:
+        known, non_members, first_probes = set(), {}, []
         for record in records:
             try:
                 heartbeat = msgspec.msgpack.decode(record.header, type=Heartbeat)
@@ -289,21 +290,23 @@ class Liveness:
                 continue
             other = non_members[node_id] = self._non_members.get(node_id) or _NonMember(heartbeat, self._now_s())
             other.update(heartbeat)
-            is_overdue = now_ms - heartbeat.written_ms > 1_500 * BEAT_S
-            if not other.is_refusing and (is_overdue or node_id not in self._non_members):
-                suspects.append(other)
-        refusals = await asyncio.gather(*(self._is_killed(other.heartbeat) for other in suspects))
-        for other, refuses in zip(suspects, refusals, strict=True):
-            other.is_refusing = refuses
+            if other.refused_ms is None and other.probe_at_s <= self._now_s():
+                other.probe_at_s = math.inf
+                probe = self._tasks.spawn(self._probe(other, store), self._tasks.context)
+                if node_id not in self._non_members:  # later probes must not delay the scan: they may time out
+                    first_probes.append(probe)
+        if first_probes:
+            await asyncio.wait(first_probes)
         self._known, self._non_members = known, non_members
 
-    async def _is_killed(self, heartbeat: Heartbeat) -> bool:
-        """Whether nothing listens at the first of its endpoints that means the same here."""
-        for endpoint in heartbeat.endpoints:
-            with suppress(ValueError):
-                if heartbeat.machine == self._machine or not parse_address(parse_numeric(endpoint).host).is_loopback:
-                    return await self._refuses(endpoint)
-        return False
+    async def _probe(self, other: _NonMember, store: GroupCommit) -> None:
+        """Try the first of its endpoints that means the same here."""
+        is_local = other.heartbeat.machine == self._machine
+        endpoint = next((one for one in other.heartbeat.endpoints if is_local or _is_routable(one)), None)
+        is_reused = any(endpoint in record.endpoints for record in self._node.membership.live())  # by its successor
+        if endpoint is not None and (is_reused or await self._refuses(endpoint)):
+            other.refused_ms = store.now_ms()
+        other.probe_at_s = self._now_s() + POLL_S
 
     def _report(self) -> None:
         own, before = self._node.record, self.split_from
@@ -326,3 +329,10 @@ class Liveness:
 
 def _label(heartbeat: Heartbeat) -> str:
     return printable(f"{heartbeat.instance_id} ({short(heartbeat.node_id)})")
+
+
+def _is_routable(endpoint: str) -> bool:
+    try:
+        return not parse_address(parse_numeric(endpoint).host).is_loopback
+    except ValueError:
+        return False
