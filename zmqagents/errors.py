@@ -116,6 +116,14 @@ class JobFailedError(JobError):
     """The job is a dead letter: it has crashed three processes, or its payload or its agent's state is unusable."""
 
 
+class InputRequiredError(ZmqAgentsError):
+    """The conversation waits for the answers to its open requests, and takes no message until then."""
+
+
+class InvalidAnswerError(ZmqAgentsError, ValueError):
+    """The answers don't match the conversation's open requests. Nothing has changed."""
+
+
 class DeliveryError(ZmqAgentsError):
     """A message failed. ``peer`` is the label of the process concerned, if any.
 

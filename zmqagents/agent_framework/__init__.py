@@ -30,7 +30,7 @@ from zmqagents.agent_framework.wire import (  # noqa: F401
     FrameworkUpdate,
     agent_type,
 )
-from zmqagents.hosting.jobs import TurnJob
-from zmqagents.hosting.turn import Turn, current_turn
+from zmqagents.conversations.handles import TurnJob
+from zmqagents.conversations.turn import Turn, current_turn
 
 __all__ = ["RemoteAgent", "Turn", "TurnJob", "current_turn", "host"]

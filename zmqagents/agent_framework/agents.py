@@ -24,11 +24,11 @@ from zmqagents.agent_framework.wire import (
     conversation_type,
 )
 from zmqagents.config import Concurrency
-from zmqagents.hosting.checks import HostedAgent
-from zmqagents.hosting.limits import check_per_agent, configured
-from zmqagents.hosting.objects import copied
-from zmqagents.hosting.recent import RecentTurns
-from zmqagents.hosting.turn import Turn, digest_of
+from zmqagents.conversations.agent import HostedAgent
+from zmqagents.conversations.hosting import check_per_agent, configured
+from zmqagents.conversations.objects import copied
+from zmqagents.conversations.transcript import RecentTurns
+from zmqagents.conversations.turn import Turn, digest_of
 from zmqagents.runtime.limits.concurrency import share_slots
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 

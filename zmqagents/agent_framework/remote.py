@@ -39,10 +39,9 @@ from zmqagents.agent_framework.wire import (
     response_of,
     to_dict,
 )
-from zmqagents.hosting.checks import check_runtime
-from zmqagents.hosting.jobs import TurnJob
-from zmqagents.hosting.objects import copied
-from zmqagents.hosting.recent import check_turn_id
+from zmqagents.conversations.handles import TurnJob, check_runtime
+from zmqagents.conversations.objects import copied
+from zmqagents.conversations.turn import check_turn_id
 from zmqagents.runtime.durable.jobs.options import Retry
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 

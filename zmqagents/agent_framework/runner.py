@@ -26,8 +26,8 @@ from autogen_core import CancellationToken
 
 from zmqagents.agent_framework.streams import as_stream
 from zmqagents.agent_framework.wire import FrameworkAnswer, FrameworkTurn, FrameworkUpdate, answer_of, to_dict
-from zmqagents.hosting.objects import referenced_by
-from zmqagents.hosting.turn import Turn, TurnToken
+from zmqagents.conversations.objects import referenced_by
+from zmqagents.conversations.turn import Turn, TurnToken
 from zmqagents.runtime.calls.streaming import send_part
 
 logger = logging.getLogger("zmqagents")

@@ -14,7 +14,7 @@ from uuid import UUID
 from agent_framework import AgentResponse, exceptions
 from pydantic import BaseModel
 
-from zmqagents.hosting.objects import copied
+from zmqagents.conversations.objects import copied
 from zmqagents.runtime.serialization.json_codecs import JsonSerializer
 from zmqagents.runtime.serialization.names import class_key, is_class, loaded_subclass
 

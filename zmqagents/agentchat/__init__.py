@@ -24,7 +24,7 @@ from zmqagents.agentchat.compat import Participant, control  # noqa: F401
 from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.seat import Seat  # noqa: F401
 from zmqagents.agentchat.wire import ChatControl, ChatTurn, ChatTurnAnswer, ChatTurnPart, Written  # noqa: F401
-from zmqagents.hosting.jobs import TurnJob
-from zmqagents.hosting.turn import Turn, current_turn
+from zmqagents.conversations.handles import TurnJob
+from zmqagents.conversations.turn import Turn, current_turn
 
 __all__ = ["RemoteAgent", "Turn", "TurnJob", "current_turn", "host"]

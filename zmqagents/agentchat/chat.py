@@ -17,10 +17,10 @@ from zmqagents.agentchat.remote import forgotten
 from zmqagents.agentchat.seat import History, Seat
 from zmqagents.agentchat.wire import ChatControl, ChatTask, ChatTurn, ChatTurnAnswer, ChatTurnPart, Written, read, write
 from zmqagents.config import Concurrency
-from zmqagents.hosting.checks import HostedAgent
-from zmqagents.hosting.limits import check_per_agent, configured
-from zmqagents.hosting.recent import RecentTurns
-from zmqagents.hosting.turn import Turn
+from zmqagents.conversations.agent import HostedAgent
+from zmqagents.conversations.hosting import check_per_agent, configured
+from zmqagents.conversations.transcript import RecentTurns
+from zmqagents.conversations.turn import Turn
 from zmqagents.runtime.calls.streaming import send_part
 from zmqagents.runtime.durable.scheduler.attempt import current_attempt
 from zmqagents.runtime.limits.concurrency import concurrency, interleave

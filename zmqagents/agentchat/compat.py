@@ -27,8 +27,8 @@ from autogen_agentchat.tools._task_runner_tool import TaskRunnerTool
 from autogen_core import CancellationToken, MessageContext
 from autogen_core.tools import BaseTool, FunctionTool, StaticWorkbench
 
-from zmqagents.hosting.objects import referenced_by
-from zmqagents.hosting.turn import TurnToken
+from zmqagents.conversations.objects import referenced_by
+from zmqagents.conversations.turn import TurnToken
 from zmqagents.runtime.autogen_compat import patch
 
 Participant: TypeAlias = ChatAgent | Team

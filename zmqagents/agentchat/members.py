@@ -13,7 +13,7 @@ from autogen_core import CancellationToken
 
 from zmqagents.agentchat.compat import ChatToken, Participant, control, inner_agents, load_state, saves_inner_agents
 from zmqagents.agentchat.remote import RemoteAgent
-from zmqagents.hosting.objects import copied
+from zmqagents.conversations.objects import copied
 from zmqagents.runtime.context import RunningHandler
 
 logger = logging.getLogger("zmqagents")

@@ -22,11 +22,10 @@ from autogen_core import AgentId, CancellationToken
 from typing_extensions import Self
 
 from zmqagents.agentchat.wire import RESPONSE_SERIALIZERS, ChatControl, ChatTask, ChatTurn, ChatTurnAnswer, read, write
+from zmqagents.conversations.handles import TurnJob, check_runtime
+from zmqagents.conversations.objects import copied
+from zmqagents.conversations.turn import check_turn_id
 from zmqagents.errors import StateError
-from zmqagents.hosting.checks import check_runtime
-from zmqagents.hosting.jobs import TurnJob
-from zmqagents.hosting.objects import copied
-from zmqagents.hosting.recent import check_turn_id
 from zmqagents.runtime.durable.jobs.options import Retry
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 

@@ -15,8 +15,8 @@ from typing import Any, TypeAlias
 from autogen_agentchat.messages import BaseChatMessage, BaseMessage, ModelClientStreamingChunkEvent, TextMessage
 from pydantic import BaseModel
 
+from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import SerializationError
-from zmqagents.hosting.turn import digest_of
 from zmqagents.runtime.serialization import json_text
 from zmqagents.runtime.serialization.json_codecs import JsonSerializer, TaggedJsonSerializer
 from zmqagents.runtime.serialization.names import class_key, loaded_subclass

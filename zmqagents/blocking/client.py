@@ -13,9 +13,11 @@ from opentelemetry.trace import TracerProvider
 from typing_extensions import Self, Unpack
 
 from zmqagents._platform.forking import after_fork
+from zmqagents.blocking.conversations import BlockingConversation
 from zmqagents.blocking.handles import BlockingJob, BlockingStream
 from zmqagents.blocking.runtime_thread import CLOSED, RuntimeThread
 from zmqagents.config import Settings, make_config, new_instance_id
+from zmqagents.conversations.client import Conversation
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.runtime.durable.jobs.options import Retry
 from zmqagents.runtime.events.dead_letters import DeadLetter
@@ -204,6 +206,15 @@ class BlockingClient:
     def job(self, agent: AgentId, job_id: str) -> BlockingJob:
         """Return a handle to a job that any process has submitted."""
         return BlockingJob(self._connect, self._connect().runtime.job(agent, job_id))
+
+    def conversation(self, name: str, id: str) -> BlockingConversation:  # noqa: A002
+        """Return a conversation with a hosted agent, as ``zmqagents.conversations.Conversation`` does.
+
+        Args:
+            name: The name under which the agent is hosted.
+            id: Names the conversation, for example after its user.
+        """
+        return BlockingConversation(self._connect, Conversation(self._connect().runtime, name, id))
 
     def wait_for_agents(self, agent_type: str | AgentType, /, count: int = 1, timeout_s: float = 30.0) -> None:
         """Wait until ``count`` processes host the agent type.

@@ -42,7 +42,7 @@ class BlockingStream:
 
     def __iter__(self) -> Generator[Any, None, None]:
         with nullcontext() if self._entered else self:
-            yield from _iterate(self._thread, self._stream)
+            yield from iterate(self._thread, self._stream)
 
     def answer(self) -> Any:
         """Wait for the handler's return value, and discard any unread parts."""
@@ -107,14 +107,16 @@ class BlockingJob:
             after: The number of the last part already read, to resume after it.
         """
         thread = self._connect()
-        yield from _iterate(thread, thread.runtime.job(self.agent, self.id).parts(after))
+        yield from iterate(thread, thread.runtime.job(self.agent, self.id).parts(after))
 
     def _run(self, method: Callable[[Job], Awaitable[T]]) -> T:
         thread = self._connect()
         return thread.run(lambda: method(thread.runtime.job(self.agent, self.id)))
 
 
-def _iterate(thread: RuntimeThread, items: AsyncIterator[T]) -> Generator[T, None, None]:
+def iterate(thread: RuntimeThread, items: AsyncIterator[T]) -> Generator[T, None, None]:
+    """Read an asynchronous iterator on the runtime's thread."""
+
     async def advance() -> object:
         async for item in items:
             return item

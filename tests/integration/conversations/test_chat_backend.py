@@ -10,7 +10,7 @@ from playwright.async_api import async_playwright, expect
 from examples.chat_backend.provider import CLOSING
 from examples.chat_backend.research import SECTIONS
 from tests.integration.clusters import eventually, within
-from tests.integration.hosting.chat_backend import chat_backend
+from tests.integration.conversations.chat_backend import chat_backend
 from tests.requirements import require_tool
 from tests.timeouts import DEADLINE_S
 

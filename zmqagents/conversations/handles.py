@@ -1,4 +1,4 @@
-"""A turn that runs as a job."""
+"""The handle of a turn that a ``RemoteAgent`` has submitted."""
 
 from __future__ import annotations
 
@@ -9,6 +9,15 @@ from typing import Any, Generic, TypeVar
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
 
 ResponseT = TypeVar("ResponseT")
+
+
+def check_runtime(runtime: object) -> None:
+    """Raises TypeError unless it is a runtime, or a wrapper of one."""
+    if not hasattr(runtime, "send_message"):
+        raise TypeError(
+            f"RemoteAgent needs a ZmqAgentRuntime, not {type(runtime).__name__}. With a BlockingClient, use its method"
+            " conversation(), or pass a string to its call, stream or submit"
+        )
 
 
 class TurnJob(Generic[ResponseT]):

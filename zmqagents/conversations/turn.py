@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+import logging
+import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -14,6 +16,9 @@ from typing import Any, TypeVar
 from autogen_core import CancellationToken
 
 from zmqagents._tasks import Exit, catch_exit, create_task, result_or_exit
+from zmqagents._text import check_text
+
+logger = logging.getLogger("zmqagents")
 
 T = TypeVar("T")
 
@@ -52,6 +57,25 @@ def current_turn() -> Turn:
     return turn
 
 
+def agent_type(name: str) -> str:
+    """The agent type of a name, which may have characters that AutoGen's types can't have: Research_Agent."""
+    return re.sub(r"[^\w.-]", "_", name)
+
+
+def conversation_type(name: str) -> str:
+    """The agent type of the conversations of an Agent Framework agent, whose own type serves callers' sessions."""
+    return f"{agent_type(name)}.conversations"
+
+
+def check_turn_id(turn_id: object) -> str:
+    """Raises TypeError or ValueError unless it is a non-empty string."""
+    if not isinstance(turn_id, str):
+        raise TypeError(f"turn_id={turn_id!r:.80}: write a string, such as the id of the user's message")
+    if not turn_id:
+        raise ValueError("turn_id is empty: write a string, such as the id of the user's message")
+    return check_text("the turn id", turn_id)
+
+
 def digest_of(value: Any) -> str:
     """A hash of plain data."""
     return hashlib.blake2b(json.dumps(value, default=repr).encode(), digest_size=16).hexdigest()
@@ -64,6 +88,8 @@ class TurnToken(CancellationToken):
         super().__init__()
         self._turn = _turn.get()
         self._tasks: set[asyncio.Task[Any]] = set()
+        self.is_interrupted = False
+        """Whether the turn was cancelled from outside, rather than through this token."""
 
     def cancel(self) -> None:
         """Abort the turn."""
@@ -71,6 +97,23 @@ class TurnToken(CancellationToken):
             for task in self._tasks:
                 task.cancel()
             super().cancel()
+
+    def add_callback(self, callback: Callable[[], None]) -> None:
+        """A callback that raises neither keeps the others from running, nor replaces the turn's own error."""
+
+        def guarded() -> None:
+            try:
+                callback()
+            except Exception:
+                logger.exception("a callback raised while a turn was cancelled")
+
+        super().add_callback(guarded)
+
+    def link_future(self, future: asyncio.Future[Any]) -> asyncio.Future[Any]:
+        """AutoGen's MCP tools pass a coroutine here, which has no ``cancel``; it ends with the task that awaits it."""
+        if hasattr(future, "cancel"):
+            self.add_callback(future.cancel)  # type: ignore[arg-type]
+        return future
 
     @contextmanager
     def including_this_task(self) -> Iterator[None]:
@@ -96,9 +139,12 @@ class TurnToken(CancellationToken):
         self._turn = turn
         task = create_task(run())
         task.add_done_callback(lambda _: task.cancelled() or task.exception())  # nobody may be waiting any more
+        ended = caller.link_future(asyncio.shield(task))
+        self.link_future(ended)
         try:
-            result: T = result_or_exit(await caller.link_future(asyncio.shield(task)))
+            result: T = result_or_exit(await ended)
         except (Exception, asyncio.CancelledError):
+            self.is_interrupted = caller.is_cancelled() or not self.is_cancelled()
             self.cancel()
             await self.wait_stopped()
             raise

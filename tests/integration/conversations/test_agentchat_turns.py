@@ -153,7 +153,7 @@ async def test_shutdown_frees_a_team_and_persists_nothing_of_its_turn(cluster, t
 
 @pytest.mark.parametrize("shared", [True, False], ids=["object", "factory"])
 async def test_agent_that_ignores_cancellation_is_not_reused_while_it_runs(there, here, monkeypatch, shared):
-    monkeypatch.setattr("zmqagents.hosting.turn.CLEANUP_S", 0.05)
+    monkeypatch.setattr("zmqagents.conversations.turn.CLEANUP_S", 0.05)
     trap = Trap()
 
     async def stubborn(task):

@@ -1,0 +1,142 @@
+"""The blocking counterparts of ``Conversation`` and ``SubmittedTurn``."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
+from typing import Any, TypeVar
+
+from zmqagents.blocking.handles import iterate
+from zmqagents.blocking.runtime_thread import RuntimeThread
+from zmqagents.conversations.client import Conversation, SubmittedTurn
+from zmqagents.conversations.messages import File, HistoryEntry, InputRequest, TurnResponse
+from zmqagents.runtime.durable.jobs.handle import JobPart, JobStatus
+from zmqagents.runtime.durable.jobs.options import Retry
+
+T = TypeVar("T")
+
+
+class BlockingConversation:
+    """A ``Conversation`` with blocking methods, from ``BlockingClient.conversation``."""
+
+    def __init__(self, connect: Callable[[], RuntimeThread], conversation: Conversation) -> None:
+        self._connect = connect
+        self.name: str = conversation.name
+        self.id: str = conversation.id
+
+    def __repr__(self) -> str:
+        return f"BlockingConversation({self.name!r}, {self.id!r})"
+
+    def send(
+        self,
+        text: str = "",
+        *,
+        files: Iterable[File] = (),
+        data: Any = None,
+        answers: Mapping[str, Any] | None = None,
+        turn_id: str | None = None,
+        timeout_s: float | None = None,
+    ) -> TurnResponse:
+        """Take a turn as a call, as ``Conversation.send`` does. Ctrl-C cancels it."""
+        return self._run(
+            lambda chat: chat.send(text, files=files, data=data, answers=answers, turn_id=turn_id, timeout_s=timeout_s)
+        )
+
+    def submit(
+        self,
+        text: str = "",
+        *,
+        files: Iterable[File] = (),
+        data: Any = None,
+        answers: Mapping[str, Any] | None = None,
+        turn_id: str | None = None,
+        retry: Retry | None = None,
+        retention_s: float = 86_400.0,
+    ) -> BlockingTurn:
+        """Run a turn as a job, as ``Conversation.submit`` does."""
+        turn = self._run(
+            lambda chat: chat.submit(
+                text, files=files, data=data, answers=answers, turn_id=turn_id, retry=retry, retention_s=retention_s
+            )
+        )
+        return BlockingTurn(self._connect, turn)
+
+    def answer(
+        self,
+        answers: Mapping[str, Any],
+        *,
+        turn_id: str | None = None,
+        retry: Retry | None = None,
+        retention_s: float = 86_400.0,
+    ) -> BlockingTurn:
+        """Submit the answers to all open requests, as ``Conversation.answer`` does."""
+        turn = self._run(lambda chat: chat.answer(answers, turn_id=turn_id, retry=retry, retention_s=retention_s))
+        return BlockingTurn(self._connect, turn)
+
+    def dismiss(self) -> bool:
+        """Drop the open requests, and roll back the turns that have led to them. Returns False if none was open."""
+        return self._run(Conversation.dismiss)
+
+    def history(self, last: int | None = None) -> list[HistoryEntry]:
+        """Return the input and the response of each finished turn, or of the ``last`` ones, oldest first."""
+        return self._run(lambda chat: chat.history(last))
+
+    def pending(self) -> list[InputRequest]:
+        """Return the requests that wait for an answer."""
+        return self._run(Conversation.pending)
+
+    def turn(self, turn_id: str) -> BlockingTurn:
+        """Return a handle to a turn that any process has submitted."""
+        return BlockingTurn(self._connect, Conversation(self._connect().runtime, self.name, self.id).turn(turn_id))
+
+    def active_turn(self) -> BlockingTurn | None:
+        """Return the oldest submitted turn that is unfinished, if there is one."""
+        turn = self._run(Conversation.active_turn)
+        return None if turn is None else BlockingTurn(self._connect, turn)
+
+    def delete(self) -> None:
+        """Delete the conversation, with its history and its turns."""
+        self._run(Conversation.delete)
+
+    def _run(self, method: Callable[[Conversation], Awaitable[T]]) -> T:
+        thread = self._connect()
+        return thread.run(lambda: method(Conversation(thread.runtime, self.name, self.id)))
+
+
+class BlockingTurn:
+    """A ``SubmittedTurn`` with blocking methods."""
+
+    def __init__(self, connect: Callable[[], RuntimeThread], turn: SubmittedTurn) -> None:
+        self._connect = connect
+        self._conversation = turn.conversation.name, turn.conversation.id
+        self.id: str = turn.id
+
+    def __repr__(self) -> str:
+        return f"BlockingTurn({self._conversation!r}, {self.id!r})"
+
+    def parts(self, after: int = 0) -> Generator[JobPart, None, None]:
+        """Iterate over the parts, from the one after number ``after``, as ``SubmittedTurn.parts`` does."""
+        thread = self._connect()
+        yield from iterate(thread, self._turn(thread).parts(after))
+
+    def result(self, timeout_s: float | None = None) -> TurnResponse:
+        """Wait for the turn to finish, and return its response. Neither a timeout nor Ctrl-C cancels the turn."""
+        return self._run(lambda turn: turn.result(timeout_s))
+
+    def status(self) -> JobStatus:
+        """Return the job's state, attempts and last error."""
+        return self._run(SubmittedTurn.status)
+
+    def cancel(self) -> bool:
+        """Cancel the turn and roll it back, as ``SubmittedTurn.cancel`` does."""
+        return self._run(SubmittedTurn.cancel)
+
+    def retry(self) -> bool:
+        """Queue a failed or cancelled turn again. Returns False if it is in any other state."""
+        return self._run(SubmittedTurn.retry)
+
+    def _turn(self, thread: RuntimeThread) -> SubmittedTurn:
+        return Conversation(thread.runtime, *self._conversation).turn(self.id)
+
+    def _run(self, method: Callable[[SubmittedTurn], Awaitable[T]]) -> T:
+        thread = self._connect()
+        return thread.run(lambda: method(self._turn(thread)))

@@ -1,0 +1,51 @@
+"""Conversations with agents of any framework: persisted, atomic, and continued by any process.
+
+In the process that runs the agent::
+
+    await host(runtime, agent_or_factory, name="support", per_cluster=8)
+
+In any other, which needs no framework::
+
+    response = await Conversation(runtime, "support", "ann").send("Hello")
+"""
+
+from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
+from zmqagents.conversations.client import Conversation, SubmittedTurn
+from zmqagents.conversations.context import TurnContext, ask, current_context
+from zmqagents.conversations.hosting import host
+from zmqagents.conversations.messages import (
+    File,
+    HistoryEntry,
+    InputRequest,
+    TextDelta,
+    ToolCall,
+    ToolResult,
+    TurnInput,
+    TurnResponse,
+)
+from zmqagents.conversations.turn import Turn, current_turn
+from zmqagents.errors import InputRequiredError, InvalidAnswerError
+
+__all__ = [
+    "Adapter",
+    "Conversation",
+    "File",
+    "HistoryEntry",
+    "InputRequest",
+    "InputRequiredError",
+    "InvalidAnswerError",
+    "Resource",
+    "SubmittedTurn",
+    "TextDelta",
+    "ToolCall",
+    "ToolResult",
+    "Turn",
+    "TurnContext",
+    "TurnInput",
+    "TurnResponse",
+    "TurnResult",
+    "ask",
+    "current_context",
+    "current_turn",
+    "host",
+]

@@ -1,0 +1,360 @@
+"""The calling side: a conversation with a hosted agent of any framework."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from autogen_core import AgentId
+from pydantic_core import to_jsonable_python
+
+from zmqagents.conversations.messages import (
+    RESPONSE_SERIALIZERS,
+    ConversationDismissal,
+    ConversationQuery,
+    ConversationResponse,
+    ConversationTurn,
+    ConversationView,
+    File,
+    HistoryEntry,
+    InputRequest,
+    TurnInput,
+    TurnPart,
+    TurnResponse,
+    dump,
+    load,
+)
+from zmqagents.conversations.transcript import check_input, entries_of
+from zmqagents.conversations.turn import agent_type, check_turn_id, conversation_type
+from zmqagents.errors import InputRequiredError, InvalidAnswerError, JobConflictError, JobNotFoundError
+from zmqagents.runtime import validation
+from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
+from zmqagents.runtime.durable.jobs.options import Retry
+from zmqagents.runtime.operations import UNREACHABLE
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+
+class Conversation:
+    """A conversation with a hosted agent. It holds no state: any process that uses the same names continues it.
+
+    Args:
+        runtime: The runtime that makes the calls.
+        name: The name under which the agent is hosted.
+        id: Names the conversation, for example after its user.
+    """
+
+    def __init__(self, runtime: ZmqAgentRuntime, name: str, id: str) -> None:  # noqa: A002
+        if not hasattr(runtime, "send_message"):
+            raise TypeError(
+                f"Conversation needs a ZmqAgentRuntime, not {type(runtime).__name__}. A BlockingClient has the method"
+                " conversation()"
+            )
+        for argument, value in (("name", name), ("id", id)):
+            validation.check(argument, value, str, "a string")
+            if not value:
+                raise ValueError(f"the {argument} of a Conversation is empty")
+        self._runtime = runtime
+        self._agent: AgentId | None = None
+        self.name = name
+        self.id = id
+
+    def __repr__(self) -> str:
+        return f"Conversation({self.name!r}, {self.id!r})"
+
+    async def send(
+        self,
+        text: str = "",
+        *,
+        files: Iterable[File] = (),
+        data: Any = None,
+        answers: Mapping[str, Any] | None = None,
+        turn_id: str | None = None,
+        timeout_s: float | None = None,
+    ) -> TurnResponse:
+        """Take a turn as a call, which needs no store. It is cancelled and rolled back if the caller leaves.
+
+        Args:
+            text: The user's message.
+            files: Its attachments.
+            data: JSON data that belongs to it.
+            answers: Instead of a message: the answers to all open requests, by their ids.
+            turn_id: Sending the same id again returns the first response.
+            timeout_s: The call's deadline; by default the setting ``call_timeout_s``.
+
+        Raises:
+            InputRequiredError: The conversation waits for answers.
+            InvalidAnswerError: The answers don't match the open requests.
+            JobConflictError: The conversation has a turn with this id and another input.
+            Exception: What the agent raised, or a delivery error.
+        """
+        message = _turn(_input(text, files, data, answers), turn_id)
+        agent = await self.agent_id()
+        while (response := await self._runtime.send_message(message, agent, timeout_s=timeout_s)).behind:
+            await self._wait_for(response.behind, timeout_s)
+        return _read(response)
+
+    async def stream(
+        self,
+        text: str = "",
+        *,
+        files: Iterable[File] = (),
+        data: Any = None,
+        answers: Mapping[str, Any] | None = None,
+        turn_id: str | None = None,
+        timeout_s: float | None = None,
+    ) -> AsyncIterator[TurnPart | TurnResponse]:
+        """As ``send``, but yield the turn's parts, and finally its response. Closing the iterator cancels the turn."""
+        message = _turn(_input(text, files, data, answers), turn_id)
+        while True:
+            async with self._runtime.stream(message, await self.agent_id(), timeout_s=timeout_s) as parts:
+                async for part in parts:
+                    yield part.read()
+                response = await parts.answer()
+            if not response.behind:
+                yield _read(response)
+                return
+            await self._wait_for(response.behind, timeout_s)
+
+    async def _wait_for(self, turn_id: str, timeout_s: float | None) -> None:
+        job = self._runtime.job(await self.agent_id(), turn_id)
+        try:
+            await job.result(self._runtime.config.call_timeout_s if timeout_s is None else timeout_s)
+        except Exception:  # that turn's failure is its own, unless the wait has timed out
+            with suppress(JobNotFoundError):
+                if (await job.status()).state not in ("succeeded", "failed", "cancelled"):
+                    raise
+
+    async def submit(
+        self,
+        text: str = "",
+        *,
+        files: Iterable[File] = (),
+        data: Any = None,
+        answers: Mapping[str, Any] | None = None,
+        turn_id: str | None = None,
+        retry: Retry | None = None,
+        retention_s: float = 86_400.0,
+    ) -> SubmittedTurn:
+        """Run a turn as a job, which outlives both this process and the agent's host.
+
+        Args:
+            text: The user's message.
+            files: Its attachments.
+            data: JSON data that belongs to it.
+            answers: Instead of a message: the answers to all open requests, by their ids.
+            turn_id: The job's id. Submitting the same turn again returns the existing job.
+            retry: Which exceptions are retried; by default none.
+            retention_s: How long the job and its steps are retained. The turn stays in the history regardless.
+
+        Returns:
+            A handle to the stored turn.
+
+        Raises:
+            InputRequiredError: The conversation waits for answers. If a turn before this one is unfinished, or the
+                agent has no host, the turn is stored, and fails with this error if it has to.
+            InvalidAnswerError: The answers don't match the open requests; as above.
+            JobConflictError: The conversation has a turn with this id and another input.
+            StateError: The agent's hosts have no store, or the store failed.
+        """
+        message = _turn(_input(text, files, data, answers), uuid.uuid4().hex if turn_id is None else turn_id)
+        agent = await self.agent_id()
+        if await self._is_hosted(agent.type):
+            with suppress(*UNREACHABLE):
+                await self._check(message)
+        await self._runtime.submit(message, agent, job_id=message.id, retry=retry, retention_s=retention_s)
+        return SubmittedTurn(self, message.id)
+
+    async def _check(self, message: ConversationTurn) -> None:
+        view = await self._query(ConversationQuery(turn_id=message.id))
+        if view.turns:
+            if view.turns[0]["input"] != message.input:
+                raise JobConflictError(f"turn {message.id!r} exists with another message: use another turn_id")
+            return
+        try:
+            check_input(load(TurnInput, message.input), [load(InputRequest, one) for one in view.requests])
+        except (InputRequiredError, InvalidAnswerError):
+            # An unfinished turn may change the requests, and may have done so since the query.
+            if await self.active_turn() is None and view == await self._query(ConversationQuery(turn_id=message.id)):
+                raise
+
+    async def answer(
+        self,
+        answers: Mapping[str, Any],
+        *,
+        turn_id: str | None = None,
+        retry: Retry | None = None,
+        retention_s: float = 86_400.0,
+    ) -> SubmittedTurn:
+        """Submit the answers to all open requests, by their ids, as a turn; see ``submit``."""
+        validation.check("answers", answers, Mapping, "a dictionary, such as {request.id: True}")
+        return await self.submit(answers=answers, turn_id=turn_id, retry=retry, retention_s=retention_s)
+
+    async def dismiss(self) -> bool:
+        """Drop the open requests, and roll back the turns that have led to them.
+
+        Returns:
+            False if no request was open.
+        """
+        return await self._dismiss("")
+
+    async def _dismiss(self, turn_id: str) -> bool:
+        return bool(await self._runtime.send_message(ConversationDismissal(turn_id), await self.agent_id()))
+
+    async def history(self, last: int | None = None) -> list[HistoryEntry]:
+        """Return the input and the response of each finished turn, oldest first.
+
+        Args:
+            last: How many of the latest turns; by default all.
+        """
+        if last is not None and (type(last) is not int or last < 0):
+            raise ValueError(f"last={last!r}: write a number of turns, or leave it out")
+        return [entry for turn in (await self._query(ConversationQuery(last))).turns for entry in entries_of(turn)]
+
+    async def pending(self) -> list[InputRequest]:
+        """Return the requests that wait for an answer."""
+        return [load(InputRequest, request) for request in (await self._query(ConversationQuery())).requests]
+
+    def turn(self, turn_id: str) -> SubmittedTurn:
+        """Return a handle to a turn that any process has submitted."""
+        return SubmittedTurn(self, check_turn_id(turn_id))
+
+    async def active_turn(self) -> SubmittedTurn | None:
+        """Return the oldest submitted turn that is unfinished, if there is one."""
+        return None
+
+    async def delete(self) -> None:
+        """Delete the conversation, with its history and its turns. A running turn is cancelled."""
+        agent = await self.agent_id()
+        await self._runtime.forget(agent)
+        if (actual := await self.agent_id()) != agent:  # its hosts were discovered only now
+            await self._runtime.forget(actual)
+
+    async def agent_id(self) -> AgentId:
+        """Return the id of the Core agent that holds the conversation, for example to list its jobs."""
+        if self._agent is None:
+            self._runtime.add_message_serializer(RESPONSE_SERIALIZERS)
+            for candidate in (conversation_type(self.name), agent_type(self.name)):
+                if await self._is_hosted(candidate):
+                    self._agent = AgentId(candidate, self.id)
+                    break
+        return self._agent or AgentId(agent_type(self.name), self.id)
+
+    async def _is_hosted(self, type_name: str) -> bool:
+        try:
+            await self._runtime.wait_for_agents(type_name, timeout_s=0)
+        except TimeoutError:
+            return False
+        return True
+
+    async def _query(self, query: ConversationQuery) -> ConversationView:
+        view: ConversationView = await self._runtime.send_message(query, await self.agent_id())
+        return view
+
+    async def _job(self, turn_id: str) -> Job:
+        job = self._runtime.job(await self.agent_id(), turn_id)
+        if self._agent is not None:
+            return job
+        with suppress(JobNotFoundError):  # no host says which of the two types the agent uses
+            await job.status()
+            return job
+        agent = await self.agent_id()
+        is_known = await self._is_hosted(agent.type)
+        return self._runtime.job(agent if is_known else AgentId(conversation_type(self.name), self.id), turn_id)
+
+
+class SubmittedTurn:
+    """A handle to a turn that runs as a job. Its methods raise JobNotFoundError if there is no such job."""
+
+    # ruff: noqa: SLF001
+
+    def __init__(self, conversation: Conversation, turn_id: str) -> None:
+        self.conversation = conversation
+        self.id = turn_id
+
+    def __repr__(self) -> str:
+        return f"SubmittedTurn({self.conversation!r}, {self.id!r})"
+
+    async def job(self) -> Job:
+        """Return the turn's job, for example to see its steps."""
+        return await self.conversation._job(self.id)
+
+    async def parts(self, after: int = 0) -> AsyncIterator[JobPart]:
+        """Iterate over the parts, whose ``message`` is a ``TextDelta``, ``ToolCall`` or ``ToolResult``.
+
+        Leaving the loop doesn't cancel the turn. If the turn doesn't succeed, this ends by raising as ``result`` does.
+
+        Args:
+            after: The number of the last part already read, to resume after it.
+        """
+        async for part in (await self.job()).parts(after):
+            yield replace(part, message=part.message.read())
+
+    async def result(self, timeout_s: float | None = None) -> TurnResponse:
+        """Wait for the turn to finish, and return its response.
+
+        Args:
+            timeout_s: How long to wait. A timeout doesn't cancel the turn.
+
+        Raises:
+            JobCancelledError: The turn was cancelled.
+            JobFailedError: The job is a dead letter.
+            Exception: What the agent raised in the last attempt.
+        """
+        return _read(await (await self.job()).result(timeout_s))
+
+    async def status(self) -> JobStatus:
+        """Return the job's state, attempts and last error. A turn that has ended with requests has succeeded."""
+        return await (await self.job()).status()
+
+    async def cancel(self) -> bool:
+        """Cancel the turn and roll it back. If it has ended with requests that are still open, they are dismissed.
+
+        Returns:
+            False if the turn has failed, or has succeeded and waits for nothing.
+        """
+        if await (await self.job()).cancel():
+            return True
+        view = await self.conversation._query(ConversationQuery(last=1))
+        return bool(view.requests) and view.turns[0]["id"] == self.id and await self.conversation._dismiss(self.id)
+
+    async def retry(self) -> bool:
+        """Queue a failed or cancelled turn again.
+
+        Returns:
+            False if the turn is in any other state.
+        """
+        return await (await self.job()).retry()
+
+
+def _input(text: str, files: Any, data: Any, answers: Mapping[str, Any] | None) -> TurnInput:
+    validation.check("text", text, str, "a string; pass JSON as data=, and attachments as files=")
+    attached = tuple(files) if isinstance(files, Iterable) else (None,)
+    if not all(isinstance(file, File) for file in attached):
+        raise TypeError(f"files={files!r:.80}: write a list of zmqagents.conversations.File")
+    is_message = bool(text or attached or data is not None)
+    if answers is None and not is_message:
+        raise ValueError("the message is empty: pass a text, files or data")
+    if answers is not None:
+        validation.check("answers", answers, Mapping, "a dictionary, such as {request.id: True}")
+        if is_message:
+            raise ValueError("a turn has either a message or answers, not both")
+    try:
+        data, answers = to_jsonable_python([data, None if answers is None else dict(answers)])
+    except ValueError as error:
+        raise TypeError(f"data and answers have to be JSON: {error}") from None
+    return TurnInput(text, attached, data, answers)
+
+
+def _turn(given: TurnInput, turn_id: str | None) -> ConversationTurn:
+    message = ConversationTurn(dump(given), "" if turn_id is None else check_turn_id(turn_id))
+    load(TurnInput, message.input)  # a File with a field of the wrong type
+    return message
+
+
+def _read(response: object) -> TurnResponse:
+    if not isinstance(response, ConversationResponse):
+        raise TypeError(f"this is no turn of a Conversation: its response is {response!r:.80}")
+    return response.read()

@@ -1,0 +1,254 @@
+"""What an adapter gets for one turn: its input, the stream of parts, and steps.
+
+A step is recorded twice. In a job, the runtime stores it, for the next attempt. In every turn, it is also noted in
+memory, for ``ask``: a turn that asks is cancelled, its notes are persisted with the conversation, and the turn that
+answers runs the same input again with them.
+
+*Rejected:* raising an exception out of ``ask``. Frameworks show it to the model as the tool's result, or hang.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal, TypeVar
+
+from autogen_core import CancellationToken
+
+from zmqagents.conversations.messages import InputRequest, TurnInput, TurnPart, to_json
+from zmqagents.conversations.turn import Turn, TurnToken, digest_of
+from zmqagents.errors import MessageTooLargeError, SerializationError
+
+logger = logging.getLogger("zmqagents")
+
+T = TypeVar("T")
+
+SETTLE_S = 0.02  # for the parallel tools of one model response to start, and to ask as well
+MAX_SETTLE_S = 60.0  # for running steps to finish before a turn pauses; they may need a lock that the asking one holds
+
+StoreStep = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
+
+
+@dataclass
+class Journal:
+    """The notes of a turn and of the paused turns that it continues, by the path of the step or question."""
+
+    steps: dict[str, Any] = field(default_factory=dict)
+    answers: dict[str, Any] = field(default_factory=dict)
+
+
+@dataclass
+class _Scope:
+    """A turn, or a running step."""
+
+    turn: TurnContext
+    path: str
+    is_recording: bool
+    """False after a step in it has left no record: that runs again, and what follows would not match its result."""
+    counts: Counter[str] = field(default_factory=Counter)
+
+    def child(self, name: str) -> str:
+        self.counts[name] += 1
+        return name if self.counts[name] == 1 else f"{name} #{self.counts[name]}"
+
+
+_scope: ContextVar[_Scope | None] = ContextVar("zmqagents_turn_scope", default=None)
+
+
+class PausedError(Exception):
+    """The turn was cancelled because it waits for answers."""
+
+
+class _UnstorableError(Exception):
+    """The result of a step can't be dumped."""
+
+
+class TurnContext:
+    """One attempt at a turn."""
+
+    def __init__(
+        self,
+        identity: Turn,
+        input: TurnInput,  # noqa: A002
+        state: Any,
+        token: TurnToken,
+        *,
+        send: Callable[[TurnPart], Awaitable[None]] | None = None,
+        store_step: StoreStep | None = None,
+        journal: Journal | None = None,
+    ) -> None:
+        self.identity = identity
+        """The same as ``current_turn()``."""
+        self.input = input
+        """Its ``answers`` are complete and valid, and have the ids that the adapter gave its requests."""
+        self.state = state
+        """From the last ``TurnResult``; None in the first turn. Don't change it: a rollback needs it."""
+        self.token = token
+        """Cancelled when the turn is aborted."""
+        self.journal = journal or Journal()
+        self.requests: dict[str, InputRequest] = {}
+        self._send = send
+        self._store_step = store_step
+        self._root = _Scope(self, "", is_recording=True)
+        self._running: set[str] = set()
+        self._is_catching_up = bool(self.journal.steps)  # the paused turn has sent those parts
+        self._pausing: asyncio.TimerHandle | None = None
+        self._is_paused = False
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether the turn is a job whose steps are stored."""
+        return self._store_step is not None
+
+    async def emit(self, part: TurnPart) -> None:
+        """Stream a part to the caller. Within a step, it is stored with the step, and sent again on replay."""
+        if self._send is not None and not self._is_catching_up:
+            await self._send(part)
+
+    async def step(
+        self,
+        name: str,
+        function: Callable[[], Awaitable[T]],
+        *,
+        dump: Callable[[T], Any] = lambda result: result,
+        load: Callable[[Any], T] = lambda record: record,
+    ) -> T:
+        """Run a model call or a tool call, unless an earlier attempt at this turn has finished it.
+
+        A step that raises leaves no record. So return an error that the model gets to see, instead of raising it.
+
+        Args:
+            name: Identifies the step, together with the count of equal names in the enclosing step. Concurrent steps
+                need different names: include the id of the tool call. Never include a prompt.
+            function: Makes the call.
+            dump: Converts the result to JSON data or standard Python values. If it raises, or the record is too large,
+                the rest of the turn runs unrecorded.
+            load: The inverse of ``dump``. It is called only on replay.
+
+        Returns:
+            The function's result, or the recorded one.
+        """
+        current = _scope.get()
+        scope = current if current is not None and current.turn is self else self._root
+        name = scope.child(name)
+        path = f"{scope.path}{name}/"
+        if path in self.journal.steps:
+            return load(self.journal.steps[path])
+        self._is_catching_up = False
+        results: list[T] = []
+        is_recording = scope.is_recording
+
+        async def perform() -> Any:
+            previous = _scope.set(_Scope(self, path, is_recording))
+            try:
+                results.append(await function())
+            finally:
+                _scope.reset(previous)
+            try:
+                return dump(results[0]) if is_recording else None
+            except Exception as error:
+                raise _UnstorableError(repr(error)) from error
+
+        self._running.add(path)
+        try:
+            record = await (self._store_step(name, perform) if self._store_step and is_recording else perform())
+        except Exception as error:
+            scope.is_recording = False
+            if not results or not isinstance(error, _UnstorableError | SerializationError | MessageTooLargeError):
+                raise
+            logger.warning("step %r of %r can't be stored, so a retry repeats it: %s", name, self.identity.agent, error)
+            return results[0]
+        finally:
+            self._running.remove(path)
+        if is_recording:
+            self._note(path, record)
+        return results[0] if results else load(record)
+
+    def _note(self, path: str, record: Any) -> None:
+        steps = self.journal.steps
+        for inner in [known for known in steps if known.startswith(path)]:
+            del steps[inner]
+        steps[path] = record
+
+    async def run(self, work: Callable[[], Awaitable[T]], caller: CancellationToken) -> T:
+        """For the host: run the turn until it ends. Raises PausedError if it asks instead."""
+
+        async def run_in_scope() -> T:
+            _scope.set(self._root)
+            return await work()
+
+        try:
+            return await self.token.run(self.identity, run_in_scope, caller)
+        except (Exception, asyncio.CancelledError):
+            if self._is_paused and not self.token.is_interrupted:
+                raise PausedError from None
+            raise
+        finally:
+            if self._pausing is not None:
+                self._pausing.cancel()
+
+    async def _ask(self, scope: _Scope, request: InputRequest) -> Any:
+        path = scope.path + scope.child("ask")
+        if not scope.is_recording:  # the model is asked again, and its next wish must not get this approval
+            path += f" {digest_of(vars(request))}"
+        if path in self.journal.answers:
+            return self.journal.answers[path]
+        self.requests[path] = replace(request, id=path)
+        loop = asyncio.get_running_loop()
+        if self._pausing is None:
+            self._pausing = loop.call_later(SETTLE_S, self._pause, loop.time() + MAX_SETTLE_S)
+        try:
+            await loop.create_future()
+        finally:
+            if not self._is_paused:  # the tool has given up, for example after a timeout
+                del self.requests[path]
+
+    def _pause(self, deadline_s: float) -> None:
+        loop, self._pausing = asyncio.get_running_loop(), None
+        if not self.requests:
+            return
+        is_settled = all(any(asking.startswith(path) for asking in self.requests) for path in self._running)
+        if is_settled or loop.time() >= deadline_s:
+            self._is_paused = True
+            self.token.cancel()
+        else:
+            self._pausing = loop.call_later(SETTLE_S, self._pause, deadline_s)
+
+
+def current_context() -> TurnContext | None:
+    """Return the context of the turn that this task works on; None outside a turn."""
+    scope = _scope.get()
+    return None if scope is None else scope.turn
+
+
+async def ask(
+    text: str, *, kind: Literal["approval", "question"] = "question", tool: str | None = None, arguments: Any = None
+) -> Any:
+    """In a tool of a hosted agent: end the turn with a request, and return its answer in the turn that brings it.
+
+    The tool then runs again from its start, so ask before it has any effect. Finished steps are not repeated.
+
+    Args:
+        text: What to show to the person.
+        kind: An ``"approval"`` is answered with True or False, a ``"question"`` with any JSON value.
+        tool: The name of the tool, for the request.
+        arguments: JSON data that describes the request.
+
+    Returns:
+        The answer.
+
+    Raises:
+        RuntimeError: No turn of a conversation is running.
+    """
+    if not isinstance(text, str):
+        raise TypeError(f"ask({text!r:.80}): write the question as a string, and pass data as arguments=")
+    if kind not in ("approval", "question"):
+        raise ValueError(f"kind={kind!r}: write 'approval' or 'question'")
+    scope = _scope.get()
+    if scope is None:
+        raise RuntimeError("ask() works only in a turn of a conversation with an agent that was passed to host()")
+    return await scope.turn._ask(scope, InputRequest("", kind, text, tool, to_json(arguments)))  # noqa: SLF001

@@ -1,0 +1,168 @@
+"""``host``: picks the adapter, checks the agent, and registers the type of its conversations."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict, dataclass, replace
+from importlib import import_module
+from typing import Any, TypeAlias, TypeVar, cast
+
+from autogen_core import Agent
+
+from zmqagents.config import Concurrency
+from zmqagents.conversations.adapter import Adapter
+from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, TRANSCRIPT_KEY, ConversationAgent
+from zmqagents.conversations.source import AgentSource
+from zmqagents.conversations.turn import agent_type
+from zmqagents.errors import ConfigError
+from zmqagents.runtime.activations.persistence import persistent
+from zmqagents.runtime.limits.concurrency import concurrency
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+logger = logging.getLogger("zmqagents")
+
+AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
+Migrate: TypeAlias = Callable[[Any, int], Any]
+
+ADAPTERS: dict[str, str] = {
+    "langgraph": "zmqagents.langgraph:LangGraphAdapter",
+    "pydantic_ai": "zmqagents.pydantic_ai:PydanticAIAdapter",
+}
+"""The adapters in this package, by the top-level module of their framework. They are imported when needed."""
+
+
+@dataclass(frozen=True)
+class HostOptions:
+    """The options that all ``host`` functions have. Raises ConfigError."""
+
+    limits: Concurrency
+    expire_s: float | None = None
+    version: int = 1
+    migrate: Migrate | None = None
+    max_history: int = DEFAULT_MAX_HISTORY
+
+    def __post_init__(self) -> None:
+        if type(self.max_history) is not int or self.max_history < 1:
+            raise ConfigError(f"max_history={self.max_history!r}: write a number of turns, 1 or more")
+        if self.migrate is not None and not callable(self.migrate):
+            raise TypeError(f"migrate={self.migrate!r:.80}: write a function that takes a state and its version")
+
+
+async def host(
+    runtime: ZmqAgentRuntime,
+    agent: object,
+    *,
+    name: str | None = None,
+    adapter: type[Adapter[Any]] | None = None,
+    per_process: int | None = None,
+    per_cluster: int | None = None,
+    max_queued: int | None = None,
+    expire_s: float | None = None,
+    version: int = 1,
+    migrate: Migrate | None = None,
+    max_history: int = DEFAULT_MAX_HISTORY,
+) -> None:
+    """Serve an agent of any framework to ``Conversation``. Several processes can host the same name.
+
+    Args:
+        runtime: The runtime that hosts the conversations.
+        agent: An agent, or a factory that creates one for each conversation.
+        name: The name by which callers find it; by default the agent's own.
+        adapter: The adapter of its framework; by default the built-in one for the agent's class.
+        per_process: The maximum number of concurrent turns in this process, as in ``@concurrency``.
+        per_cluster: The maximum number of concurrent turns in all hosts together.
+        max_queued: The maximum number of queued turns, as in ``@concurrency``.
+        expire_s: Delete a conversation after it has been unused for this long.
+        version: The version of the agent's state, as in ``@persistent``.
+        migrate: Takes the agent's state from an earlier version, and that version; returns the present shape.
+        max_history: How many finished turns ``Conversation.history`` retains. It doesn't limit the model's context.
+
+    Raises:
+        TypeError: No adapter takes the agent, or a part of it can't be isolated, persisted and rolled back.
+        ValueError: The agent has no name, or the name is taken.
+        ConfigError: An option is invalid.
+    """
+    limits = Concurrency(per_process=per_process, per_cluster=per_cluster, max_queued=max_queued)
+    options = HostOptions(limits, expire_s, version, migrate, max_history)
+    source = source_of(agent, adapter)
+    name = source.first.name if name is None else name
+    if not name or not isinstance(name, str):
+        raise ValueError("host() needs a name, by which callers find the agent: pass name='support'")
+    if unsupported := list(source.first.unsupported()):
+        raise TypeError(f"{name!r} can't be hosted: {'; '.join(unsupported)}")
+    await getattr(source.first, "_register", register)(runtime, source, name, options)
+
+
+def source_of(agent: Any, adapter: Any) -> AgentSource:
+    """Raises TypeError unless it is an agent or a factory of them."""
+    if adapter is not None and not (isinstance(adapter, type) and issubclass(adapter, Adapter)):
+        raise TypeError(f"adapter={adapter!r:.80}: write a subclass of zmqagents.conversations.Adapter")
+    first, factory = agent, None
+    found = _adapter_for(first, adapter)
+    if found is None and callable(agent):
+        first, factory = agent(), agent
+        found = _adapter_for(first, adapter)
+    if found is None:
+        frameworks = "AgentChat, Agent Framework, LangGraph or Pydantic AI (for others, pass adapter=)"
+        expected = frameworks if adapter is None else adapter.__name__
+        raise TypeError(f"host() takes an agent for {expected}, or a function that returns one, not {first!r:.80}")
+    return AgentSource(found, first, factory)
+
+
+def _adapter_for(agent: object, given: type[Adapter[Any]] | None) -> type[Adapter[Any]] | None:
+    candidates = _built_in_adapters(agent) if given is None else [given]
+    return next((one for one in candidates if not isinstance(agent, type) and one.accepts(agent)), None)
+
+
+def _built_in_adapters(agent: object) -> Iterator[type[Adapter[Any]]]:
+    for framework in dict.fromkeys(cls.__module__.partition(".")[0] for cls in type(agent).__mro__):
+        if framework in ADAPTERS:
+            module, _, name = ADAPTERS[framework].partition(":")
+            yield getattr(import_module(module), name)
+
+
+async def register(
+    runtime: ZmqAgentRuntime,
+    source: AgentSource,
+    name: str,
+    options: HostOptions,
+    base: type[ConversationAgent] = ConversationAgent,
+    type_name: str | None = None,
+) -> type[ConversationAgent]:
+    """Register a subclass of ``base`` with these options, and return it."""
+    takes_turns = source.is_shared and source.first.is_exclusive
+    cls = configured(base, replace(options.limits, per_process=1) if takes_turns else options.limits, options.expire_s)
+    await cls.register(runtime, type_name or agent_type(name), lambda: cls(source, name, options.max_history))
+    if unrecorded := list(source.first.unrecorded()):
+        logger.warning("a retried turn of %r repeats what is not recorded: %s", name, "; ".join(unrecorded))
+    return cls
+
+
+def configured(base: AgentClassT, limits: Concurrency, expire_s: float | None = None) -> AgentClassT:
+    """A subclass with these options."""
+    cls = cast("AgentClassT", type(base.__name__, (base,), {"__module__": base.__module__, "__doc__": base.__doc__}))
+    return persistent(expire_s=expire_s)(concurrency(**asdict(limits))(cls))
+
+
+def migration_of(state_key: str, migrate: Migrate) -> Migrate:
+    """Applies the application's ``migrate`` to the agent's states within a stored conversation."""
+
+    def converted(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
+        state = stored[state_key]
+        return {**stored, state_key: None if state is None else migrate(state, version)}
+
+    def convert(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
+        result = converted(stored, version)
+        waiting = result.get(TRANSCRIPT_KEY, {}).get("waiting") or {}
+        if "before" in waiting:
+            waiting["before"] = converted(waiting["before"], version)
+        return result
+
+    return convert
+
+
+def check_per_agent(per_agent: int | None) -> None:
+    """Raises ConfigError unless it is 1 or None."""
+    if per_agent not in (None, 1):
+        raise ConfigError(f"per_agent={per_agent!r}: a conversation takes one turn at a time; write 1, or leave it out")

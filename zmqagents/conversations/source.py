@@ -1,0 +1,72 @@
+"""Creates the adapters of one hosted agent, and closes what was created for them.
+
+Only comparison can tell what a factory creates from what it reuses: a resource that occurs in two of its results is
+shared, and is never closed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+from weakref import finalize
+
+from zmqagents.conversations.adapter import Adapter
+
+logger = logging.getLogger("zmqagents")
+
+_uses: dict[int, int] = {}
+"""How many results of factories have had a resource, by its ``id``. Several hosted agents may share one."""
+
+
+class AgentSource:
+    """``first`` is the hosted object, or the first result of ``factory``."""
+
+    def __init__(self, adapter_class: type[Adapter[Any]], first: object, factory: Callable[[], object] | None) -> None:
+        self._adapter_class = adapter_class
+        self._factory = factory
+        self._created = 0
+        self.first = self._adapt(first)
+        self._unused = [self.first]
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether all conversations have the same agent."""
+        return self._factory is None
+
+    def create(self) -> Adapter[Any]:
+        """The adapter for a conversation. Raises what the factory raises."""
+        if self._factory is None:
+            return self._adapter_class(self.first.agent)
+        return self._unused.pop() if self._unused else self._adapt(self._factory())
+
+    def _adapt(self, agent: object) -> Adapter[Any]:
+        if not self._adapter_class.accepts(agent):
+            raise TypeError(f"the function given to host() has to return an agent each time, not {agent!r:.80}")
+        adapter = self._adapter_class(agent)
+        self._created += 1
+        for key, owner in {id(resource.owner): resource.owner for resource in adapter.resources()}.items():
+            if key not in _uses:
+                try:
+                    finalize(owner, _uses.pop, key, None).atexit = False
+                except TypeError:  # it has no weak references, so its id might come to stand for another object
+                    continue
+            _uses[key] = _uses.get(key, 0) + (2 if self.is_shared else 1)
+        return adapter
+
+    async def close(self, adapter: Adapter[Any]) -> None:
+        """Close the resources that only this adapter has. What they raise is logged."""
+        resources = {id(resource.owner): resource for resource in adapter.resources()}
+        if self._factory is None or not resources:
+            return
+        if self._created == 1:
+            try:
+                self._unused.append(self._adapt(self._factory()))
+            except Exception:
+                logger.debug("the factory has raised, so its only agent counts as unshared", exc_info=True)
+        for key, resource in resources.items():
+            if _uses.get(key) == 1:
+                try:
+                    await resource.close()
+                except Exception:
+                    logger.exception("closing %s of a hosted agent failed", type(resource.owner).__name__)

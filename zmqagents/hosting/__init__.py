@@ -1,1 +1,0 @@
-"""What the AgentChat and Agent Framework integrations share: turns, their ids, their jobs and their limits."""
