@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from dataclasses import dataclass, fields, replace
 from importlib import import_module
 from typing import Any, TypeAlias, TypeVar, cast
 
-from autogen_core import Agent
+from autogen_core import Agent, AgentId
 
 from zmqagents.config import Concurrency
 from zmqagents.conversations.adapter import Adapter
@@ -58,6 +58,8 @@ async def host(
     per_process: int | None = None,
     per_cluster: int | None = None,
     max_queued: int | None = None,
+    per_minute: int | None = None,
+    fair_by: Callable[[AgentId], Hashable] | None = None,
     expire_s: float | None = None,
     version: int = 1,
     migrate: Migrate | None = None,
@@ -73,6 +75,8 @@ async def host(
         per_process: The maximum number of concurrent turns in this process, as in ``@concurrency``.
         per_cluster: The maximum number of concurrent turns in all hosts together.
         max_queued: The maximum number of queued turns, as in ``@concurrency``.
+        per_minute: The maximum number of turns that start per minute in all hosts together.
+        fair_by: Maps a conversation's ``AgentId`` to its tenant. Tenants take the free slots in rotation.
         expire_s: Delete a conversation after it has been unused for this long.
         version: The version of the agent's state, as in ``@persistent``.
         migrate: Takes the agent's state from an earlier version, and that version; returns the present shape.
@@ -83,7 +87,9 @@ async def host(
         ValueError: The agent has no name, or the name is taken.
         ConfigError: An option is invalid.
     """
-    limits = Concurrency(per_process=per_process, per_cluster=per_cluster, max_queued=max_queued)
+    limits = Concurrency(
+        per_process=per_process, per_cluster=per_cluster, max_queued=max_queued, per_minute=per_minute, fair_by=fair_by
+    )
     options = HostOptions(limits, expire_s, version, migrate, max_history)
     source = source_of(agent, adapter)
     name = source.first.name if name is None else name
@@ -142,7 +148,8 @@ async def register(
 def configured(base: AgentClassT, limits: Concurrency, expire_s: float | None = None) -> AgentClassT:
     """A subclass with these options."""
     cls = cast("AgentClassT", type(base.__name__, (base,), {"__module__": base.__module__, "__doc__": base.__doc__}))
-    return persistent(expire_s=expire_s)(concurrency(**asdict(limits))(cls))
+    given = {one.name: getattr(limits, one.name) for one in fields(limits)}
+    return persistent(expire_s=expire_s)(concurrency(**given)(cls))
 
 
 def migration_of(state_key: str, migrate: Migrate) -> Migrate:
