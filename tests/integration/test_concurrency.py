@@ -147,6 +147,39 @@ async def test_busy_agent_does_not_occupy_the_slots_of_others(scene):
     assert (await host.stats()).queues[0].count == 5
 
 
+@pytest.mark.parametrize(
+    ("fair_by", "order"),
+    [
+        (None, "a1 a1 a2 a3 b1 a1"),
+        (lambda agent: agent.key[0], "a1 a1 b1 a2 a3 a1"),
+        (lambda agent: {"b1": "b"}[agent.key], "a1 a1 a2 a3 b1 a1"),
+        (lambda agent: [], "a1 a1 a2 a3 b1 a1"),
+    ],
+    ids=["agents", "tenants", "raises", "unhashable"],
+)
+async def test_slots_go_to_tenants_and_their_agents_in_rotation(scene, fair_by, order):
+    await scene.host("a", per_process=1, fair_by=fair_by)
+    calls = []
+    for queued, key in enumerate(["a1", "a1", "a1", "a2", "a3", "b1"]):
+        calls.append(scene.call(f"a/{key}", key))
+        await scene.reaches(started=1, queued=queued)
+    assert succeeded(await scene.finish(*calls))
+    assert scene.started == order.split()
+
+
+async def test_job_that_waits_for_the_rate_stays_queued_also_after_a_restart(scene, tmp_path):
+    scene.open("x", "y")
+    host = await scene.host("a", f"sqlite:///{tmp_path}/state.db", per_minute=1, max_queued=0)
+    await within(scene.call("a/1", "x"))
+    await scene.caller.submit(Work("y"), AgentId("a", "2"), job_id="y")
+    await scene.reaches(started=1, queued=1)
+    await within(host.stop())
+    await host.start()
+    await scene.reaches(started=1, queued=1)
+    status = await host.job(AgentId("a", "2"), "y").status()
+    assert (status.state, status.attempts) == ("queued", 0)
+
+
 async def test_interleaved_handler_skips_the_queue_and_persists_no_half_turn(scene, tmp_path):
     await scene.host("a", f"sqlite:///{tmp_path}/state.db", per_agent=1, per_process=1, max_queued=1)
     calls = [scene.call("a/1", name, "a/1") for name in "xy"]
@@ -302,7 +335,18 @@ async def test_settings_override_the_class_which_overrides_its_base(cluster):
     assert runtime._registry.limits["a"].concurrency == Concurrency(per_agent=1, per_process=4, max_queued=5)
 
 
-@pytest.mark.parametrize("limits", [{"per_agent": 0}, {"per_process": 1.5}, {"max_queued": -1}, {"per_host": 1}, 8])
+@pytest.mark.parametrize(
+    "limits",
+    [
+        {"per_agent": 0},
+        {"per_process": 1.5},
+        {"max_queued": -1},
+        {"per_minute": 0},
+        {"fair_by": "key"},
+        {"per_host": 1},
+        8,
+    ],
+)
 async def test_invalid_limit_is_named(cluster, limits):
     with pytest.raises(ConfigError, match=r"concurrency\['a'\]"):
         cluster.make(concurrency={"a": limits})
