@@ -8,6 +8,7 @@ from functools import partial
 
 from zmqagents.config import RuntimeConfig
 from zmqagents.errors import LocalProtocolError
+from zmqagents.protocol.wire.records import LEAVING
 from zmqagents.runtime.activations.migration import Handoff
 from zmqagents.runtime.activations.placement import ConflictLog
 from zmqagents.runtime.activations.releases import ReleaseMonitor
@@ -22,6 +23,7 @@ from zmqagents.runtime.dispatch.deduplication import Deduplicator
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.inbox import Inbox, Receipts
 from zmqagents.runtime.dispatch.quarantine import Quarantine
+from zmqagents.runtime.durable.announcements import Announcements
 from zmqagents.runtime.durable.codec import Codec
 from zmqagents.runtime.durable.events.outbox import Outbox
 from zmqagents.runtime.durable.events.publisher import DurableEvents
@@ -52,6 +54,7 @@ from zmqagents.runtime.events.suspects import Suspects
 from zmqagents.runtime.inspection.inspector import INSPECT, Inspector
 from zmqagents.runtime.legacy.reminders import ReminderMigration, send_as_call
 from zmqagents.runtime.limits.deadlocks import DeadlockDetector
+from zmqagents.runtime.limits.rate import RateLimiter
 from zmqagents.runtime.limits.slot_leases import SlotLeases
 from zmqagents.runtime.limits.turns import Turns
 from zmqagents.runtime.long_polls import LongPolls
@@ -121,7 +124,12 @@ class Services:
             self.turns,
             releases=self._releases,
             deduplicator=Deduplicator(catalog.states, registry.payloads, registry.exceptions),
-            inbox=Inbox(catalog, Receipts(catalog.states, config.event_retention_s)),
+            inbox=Inbox(
+                catalog,
+                Receipts(catalog.states, config.event_retention_s),
+                unhandled=registry.unhandled,
+                is_stopping=lambda: self.node.record.phase is LEAVING,
+            ),
             interventions=registry.interventions,
             payloads=registry.payloads,
             counts=registry.counts,
@@ -171,6 +179,9 @@ class Services:
         self.tasks.sentry.add_done_callback(lambda _: deadlocks.close())
         leases = SlotLeases(self.node, self.turns, self.operations)
         self.tasks.sentry.add_done_callback(lambda _: leases.close())
+        store = registry.store if registry.store is not None and registry.store.has_records else None
+        self._rates = RateLimiter(self.node, self.turns, self.operations, store)
+        self.tasks.sentry.add_done_callback(lambda _: self._rates.close())
 
     def _wire_durable(self) -> None:
         config, registry, operations = self._config, self._registry, self.operations
@@ -178,6 +189,7 @@ class Services:
         records = MessageStore(store) if store is not None and store.has_records else None
         rows = None if store is None else ReminderRows(store)
         self.liveness = Liveness(self.node, store, self.cluster.refuses, self.background)
+        self._announcements = Announcements(self.node, operations, records, int(config.event_retention_s * 1_000))
         homes = Homes(self.node, self.client, operations, self.record.refresh, self.liveness)
         codec = Codec(registry.payloads, registry.exceptions, config.max_message_bytes)
         parts = PartBuffers(codec.encode, codec.max_bytes)
@@ -247,7 +259,7 @@ class Services:
         """The scheduler delivers stored events through their relay, and their upkeep uses the scheduler."""
         config, registry, node, operations = self._config, self._registry, self.node, self.operations
         states, clock = registry.catalog.states, clock_of(registry.store)
-        retention_ms = int(config.event_retention_s * 1_000)
+        announcements, retention_ms = self._announcements, self._announcements.retention_ms
         writes = Tasks(self.driver.changed)  # they continue while this process leaves
         identity = states.store_identity if store else None
         records = EventRecords(node, operations, clock, identity, config.max_message_bytes)
@@ -263,10 +275,18 @@ class Services:
         if store and relay:
             EventServer(operations, store, scheduler, subscribers)
             upkeep = EventUpkeep(
-                node, store, records, subscribers, scheduler=scheduler, relay=relay, retention_ms=retention_ms
+                node, store, records, subscribers, scheduler=scheduler, relay=relay, announcements=announcements
             )
         events = DurableEvents(
-            node, operations, records, outbox, subscribers, upkeep=upkeep, dead_letters=self.dead_letters, tasks=writes
+            node,
+            operations,
+            records,
+            outbox,
+            subscribers,
+            announcements=announcements,
+            upkeep=upkeep,
+            dead_letters=self.dead_letters,
+            tasks=writes,
         )
         return scheduler, events, upkeep
 
@@ -310,6 +330,7 @@ class Services:
         self._conflicts.poll()
         self.subscriptions.poll()
         self.turns.hosts_changed()
+        self._rates.hosts_changed()
         self.durable.hosts_changed()
         self._expiry.poll()
 

@@ -76,3 +76,5 @@ class Outcome(Struct):
     status: Status
     response: Any = None
     error: BaseException | None = None
+    committed: bool = False
+    """For an event whose handler raised: whether its changes are persisted all the same, with its receipt."""

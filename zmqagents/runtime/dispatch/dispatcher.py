@@ -166,11 +166,14 @@ class Dispatcher:
         if handler.is_exclusive:
             await self._states.settle(key)
         if not context.is_rpc and self._inbox.is_needed(key):
-            event = identity_of(handler.token, delivery.stamp, context, is_first=not delivery.redelivered)
-            outcome = await self._inbox.handle(key, event, partial(self._invoke_event, identity, handler, delivery))
-            return outcome or Outcome(_HANDLED)
+            return await self._through_inbox(identity, handler, delivery)
         ready = self._catalog.ready(key)
-        agent = ready or await self._catalog.get(key)
+        try:
+            agent = ready or await self._catalog.get(key)
+        except Exception:
+            if context.is_rpc:
+                raise
+            return await self._through_inbox(identity, handler, delivery)  # which retries the activation
         activation = self._states.get(key)
         if activation is not None and delivery.defers_commit:
             if handler.is_exclusive and (activation.every_s or key in self._catalog.pinned):
@@ -182,6 +185,11 @@ class Dispatcher:
             invoke = partial(self._invoke, agent, identity, delivery.message, handler, delivery)
             return await self._deduplicator.handle(activation, delivery, invoke, is_first=is_first)
         return await self._invoke(agent, identity, delivery.message, handler, delivery)
+
+    async def _through_inbox(self, identity: AgentId, handler: RunningHandler, delivery: Delivery) -> Outcome:
+        event = identity_of(handler.token, delivery.stamp, delivery.context, is_first=not delivery.redelivered)
+        outcome = await self._inbox.handle(handler.key, event, partial(self._invoke_event, identity, handler, delivery))
+        return outcome or Outcome(_HANDLED)
 
     async def _invoke_event(
         self, identity: AgentId, handler: RunningHandler, delivery: Delivery, agent: Agent

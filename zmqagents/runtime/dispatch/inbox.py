@@ -7,6 +7,9 @@ only from its publisher's memory, and an outcome of the agent's row is enough.
 An event that can't start at once waits in its agent's queue. One task for each queue activates the agent, looks up the
 receipts of all that wait, and starts them in order. While the store is down it retries without limit; the events stay
 unacknowledged, which slows their publishers. An event whose commit fails returns to its place in the queue.
+
+A failed activation is retried there too, for some seconds, so that a brief fault costs neither events nor their order.
+A stored event whose handler raises gets no receipt, so that it can be retried, unless its changes can't be undone.
 """
 
 from __future__ import annotations
@@ -16,22 +19,26 @@ import hashlib
 from bisect import insort
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count, takewhile
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, TypeAlias
 from zlib import crc32
 
 from autogen_core import Agent, MessageContext
 
 from zmqagents._tasks import create_task, raise_if_interrupted
-from zmqagents.errors import StateError, StoreError
+from zmqagents.errors import StateError, StateVersionError, StoreError
 from zmqagents.protocol.wire.frames import Stamp
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.activations.persistence import state_of
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
+from zmqagents.runtime.context import running_handler
+from zmqagents.runtime.dispatch.delivery import Outcome, Status
 from zmqagents.state.records import StoredRecord, Write
 
-T = TypeVar("T")
+_Run: TypeAlias = Callable[[Agent], Awaitable[Outcome]]
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.05, 1.0
 BATCH = 512  # receipts in one lookup
@@ -39,6 +46,13 @@ ALONE_AFTER = 3  # lost commits; then an event runs alone, since its neighbour m
 MAX_LOST_COMMITS = 8  # an outage costs one; more mean that the state can't be saved at all
 MAX_BACKOFF = 16  # times the duration of the handler
 PATIENCE_S = 90.0  # for the handlers that a queue waits for, which may in turn wait for a later event
+ACTIVATION_PAUSES_S = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
+MAX_RETRYING = 256  # events that wait for such a retry; more could fill their publishers' windows
+BROKEN_S = 60.0  # after the last retry, the agent's events get one attempt each for this long
+MAX_BROKEN = 10_000
+
+DURABLE = "!"
+"""Ends the base of the token of an event that was published with ``durable=True``."""
 
 RECEIPT_QUEUE = "receipts"
 _HANDLED = b"\x01"
@@ -53,12 +67,13 @@ class EventIdentity(NamedTuple):
     """Whether no duplicate can have reached the agent yet."""
     is_unique: bool = True
     """False if the name derives from a message id, which other events may share."""
+    is_stored: bool = False
 
 
 def identity_of(token: str | None, stamp: Stamp | None, context: MessageContext, *, is_first: bool) -> EventIdentity:
     """The best identity that an event has. ``is_first`` says that it was neither forwarded nor redelivered."""
     if token is not None:
-        return EventIdentity(base_of(token), is_token=True, is_first=False)
+        return EventIdentity(base_of(token), is_token=True, is_first=False, is_stored=is_stored(token))
     if stamp is not None:
         return EventIdentity(f"{stamp.node.hex()}:{stamp.number}", is_token=False, is_first=is_first)
     name = digest_of(context.message_id, str(context.topic_id), str(context.sender))
@@ -66,8 +81,13 @@ def identity_of(token: str | None, stamp: Stamp | None, context: MessageContext,
 
 
 def base_of(token: str) -> str:
-    """A token without the suffix that a retried dead letter has."""
+    """A token without the suffix in which the copies of an event differ."""
     return token.partition("#")[0]
+
+
+def is_stored(token: str | None) -> bool:
+    """Whether it is the token of a durable or outbox event, or of another that has come from the store."""
+    return token is not None and ("#" in token or token.endswith(DURABLE))
 
 
 def digest_of(*fields: str | int | None, payload: bytes = b"") -> str:
@@ -120,6 +140,7 @@ class Receipts:
 class _Entry:
     rank: int
     event: EventIdentity
+    is_exclusive: bool
     lost_commits: int = 0
     takeovers: int = 0
     activation: Activation | None = None
@@ -138,9 +159,12 @@ class _EventQueue:
     """Calls that came after waiting events, each with its rank."""
     task: asyncio.Task[None] | None = None
     stalled: bool = False
+    failed_activations: int = 0
+    initial_digest: int | None = None
+    """Of a state that is not in the store yet."""
 
     @property
-    def is_blocked(self) -> bool:
+    def must_wait(self) -> bool:
         """Whether the running events must end before others start: they will run again, or one has to run alone."""
         oldest = next(iter(self.running), None)
         if oldest is None:
@@ -150,15 +174,26 @@ class _EventQueue:
 
 
 class Inbox:
-    """The event queues of one process."""
+    """The event queues of one process. ``unhandled`` gets the errors of activations that are retried."""
 
-    def __init__(self, catalog: Catalog, receipts: Receipts) -> None:
+    def __init__(
+        self,
+        catalog: Catalog,
+        receipts: Receipts,
+        *,
+        unhandled: Callable[[BaseException], None],
+        is_stopping: Callable[[], bool],
+    ) -> None:
+        self._unhandled = unhandled
+        self._is_stopping = is_stopping
+        self._retrying: set[_EventQueue] = set()
+        self._broken_until_s: dict[AgentKey, float] = {}
         self._catalog = catalog
         self._receipts = receipts
         self._ranks = count()
         self.queues: dict[AgentKey, _EventQueue] = {}
 
-    async def handle(self, key: AgentKey, event: EventIdentity, run: Callable[[Agent], Awaitable[T]]) -> T | None:
+    async def handle(self, key: AgentKey, event: EventIdentity, run: _Run) -> Outcome | None:
         """The result of ``run`` once the state is committed; None if the agent has handled the event before.
 
         Raises what creating the agent raises, or StateError if its state can't be saved although the store works.
@@ -170,8 +205,10 @@ class Inbox:
                 event = event._replace(is_first=False)
                 first.duplicates = first.duplicates or asyncio.Event()
                 await first.duplicates.wait()
-        queue = self.queues.get(key) or self.queues.setdefault(key, _EventQueue())
-        entry = queue.entries[event.name] = _Entry(next(self._ranks), event)
+        queue, handler = self.queues.get(key) or self.queues.setdefault(key, _EventQueue()), running_handler()
+        entry = queue.entries[event.name] = _Entry(
+            next(self._ranks), event, handler is not None and handler.is_exclusive
+        )
         try:
             return await self._handle(key, queue, entry, run)
         finally:
@@ -185,17 +222,19 @@ class Inbox:
                 if queue.task is not None:
                     queue.task.cancel()
 
-    async def _handle(
-        self, key: AgentKey, queue: _EventQueue, entry: _Entry, run: Callable[[Agent], Awaitable[T]]
-    ) -> T | None:
+    async def _handle(self, key: AgentKey, queue: _EventQueue, entry: _Entry, run: _Run) -> Outcome | None:
         agent = (
-            self._catalog.ready(key) if entry.event.is_first and queue.task is None and not queue.is_blocked else None
+            self._catalog.ready(key) if entry.event.is_first and queue.task is None and not queue.must_wait else None
         )
         entry.activation = self._catalog.states.get(key)
         while (agent := agent or await self._wait(key, queue, entry)) is not None:
             queue.running[entry] = None
             started_s = asyncio.get_running_loop().time()
+            digest = None if entry.activation is None else entry.activation.digest or queue.initial_digest
             result = await run(agent)
+            if result.status is Status.RAISED and entry.event.is_stored and await self._undo(entry, digest):
+                return result
+            result.committed = entry.activation is not None
             try:
                 if entry.activation is not None:
                     await self._receipts.commit(entry.activation, entry.event)
@@ -213,6 +252,16 @@ class Inbox:
             else:
                 return result
         return None
+
+    async def _undo(self, entry: _Entry, digest: int | None) -> bool:
+        """Whether the failed handler leaves no trace in the persisted state, which had ``digest`` before it."""
+        activation = entry.activation
+        if activation is None or activation.ended:
+            return True
+        if entry.is_exclusive and not activation.every_s and activation.key not in self._catalog.pinned:
+            self._catalog.states.discard(activation, "an event has failed, and its changes were rolled back")
+            return True
+        return digest is not None and digest == await _digest_of(activation.agent)
 
     def _wait(self, key: AgentKey, queue: _EventQueue, entry: _Entry) -> asyncio.Future[Agent | None]:
         started: asyncio.Future[Agent | None] = asyncio.get_running_loop().create_future()
@@ -243,7 +292,7 @@ class Inbox:
                 if isinstance(error, StoreError) or isinstance(error.__cause__, StoreError):
                     await _stall(queue, pause_s)
                     pause_s = min(2 * pause_s, MAX_PAUSE_S)
-                else:
+                elif not await self._pause_for_retry(key, queue, error):
                     _, started = queue.waiting.pop(0)
                     if not started.done():
                         started.set_exception(error)
@@ -251,10 +300,36 @@ class Inbox:
         queue.task, queue.stalled = None, False
         _release_calls(queue)
 
+    async def _pause_for_retry(self, key: AgentKey, queue: _EventQueue, error: BaseException) -> bool:
+        """Returns False, at once, if the failed activation is not to be retried."""
+        now_s = asyncio.get_running_loop().time()
+        if queue.failed_activations == len(ACTIVATION_PAUSES_S):
+            if len(self._broken_until_s) >= MAX_BROKEN:
+                self._broken_until_s.clear()
+            self._broken_until_s[key] = now_s + BROKEN_S
+        if isinstance(error, StateVersionError) or self._is_stopping() or now_s < self._broken_until_s.get(key, now_s):
+            return False
+        if sum(len(one.waiting) for one in (queue, *self._retrying)) > MAX_RETRYING:
+            return False
+        self._unhandled(error)
+        self._retrying.add(queue)
+        try:
+            await _stall(queue, ACTIVATION_PAUSES_S[queue.failed_activations])
+        finally:
+            self._retrying.remove(queue)
+        queue.failed_activations += 1
+        return True
+
     async def _start_batch(self, key: AgentKey, queue: _EventQueue) -> None:
         before = self._catalog.states.get(key)
         agent = await self._catalog.get(key)
         activation = self._catalog.states.get(key)
+        queue.failed_activations = 0
+        if self._broken_until_s:
+            self._broken_until_s.pop(key, None)
+        is_new = activation is not None and activation.digest is None
+        if is_new and any(entry.event.is_stored and not entry.is_exclusive for entry, _ in queue.waiting[:BATCH]):
+            queue.initial_digest = await _digest_of(agent)
         if activation is not before:  # another process may have had the agent, and duplicates of these events
             for entry, _ in queue.waiting:
                 entry.event = entry.event._replace(is_first=entry.event.is_first and not entry.event.is_unique)
@@ -263,7 +338,7 @@ class Inbox:
         )
         doubtful = [entry.event for entry, _ in batch if not entry.event.is_first]
         handled = set() if activation is None else await self._receipts.find(activation, doubtful)
-        is_lost = self._catalog.instances.get(key) is not agent or queue.is_blocked
+        is_lost = self._catalog.instances.get(key) is not agent or queue.must_wait
         if is_lost or queue.waiting[: len(batch)] != batch:
             return
         del queue.waiting[: len(batch)]
@@ -275,6 +350,13 @@ class Inbox:
         _release_calls(queue, queue.waiting[0][0].rank if queue.waiting else None)
 
 
+async def _digest_of(agent: Agent) -> int | None:
+    """None if ``save_state`` fails, which its next commit reports."""
+    with suppress(Exception):
+        return hash(await state_of(agent))
+    return None
+
+
 async def _back_off(activation: Activation, takeovers: int, started_s: float) -> None:
     """Another process has claimed the agent. If both retried at once, each would keep failing the other's commit."""
     took_s = max(asyncio.get_running_loop().time() - started_s, FIRST_PAUSE_S)
@@ -284,7 +366,7 @@ async def _back_off(activation: Activation, takeovers: int, started_s: float) ->
 
 async def _wait_for_handlers(queue: _EventQueue) -> None:
     for _ in range(int(PATIENCE_S / FIRST_PAUSE_S)):
-        if not queue.is_blocked:
+        if not queue.must_wait:
             return
         await _stall(queue, FIRST_PAUSE_S)
     queue.running.clear()

@@ -26,6 +26,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmqagents._text import abridged
+from zmqagents.errors import StateVersionError
 from zmqagents.protocol.agents.event_order import MAX_CRASHES, POISON
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 
@@ -69,6 +70,17 @@ class RetryPolicy(Struct, frozen=True, array_like=True, gc=False):
     on: tuple[str, ...] = ("builtins.Exception",)
     backoff_ms: int = 1_000
     max_backoff_ms: int = 300_000
+
+
+class Blocked(Struct, frozen=True, array_like=True, gc=False):
+    """The wait of a message that no live host can handle; see ``blocked.py``."""
+
+    until_ms: int
+    """When it becomes a dead letter."""
+    due_ms: int
+    """Its place in its type's queue."""
+    state_version: int = 0
+    """The version of the agent's state, if that is the obstacle."""
 
 
 class EventHeader(Struct, frozen=True, array_like=True, gc=False):
@@ -182,6 +194,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     """The index of the journal's first outcome of a wait."""
     has_steps: bool = False
     """Whether the journal has steps or waits."""
+    blocked: Blocked | None = None
+    """It outlasts ``is_blocked`` until an attempt starts, so that a release doesn't extend the wait."""
     version: int = 0
     """Of its record; 0 before it is stored."""
     body: bytes | None = None
@@ -195,6 +209,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     @property
     def queue(self) -> str:
         """The queue of its record."""
+        if self.is_blocked:
+            return blocked_queue_of(agent_type_of(self.agent))
         if self.is_pending:
             return queue_of(agent_type_of(self.agent))
         if self.dead:
@@ -220,6 +236,11 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         """Whether it is waiting, and this signal may end that."""
         is_named = any(wait.kind == "signal" and wait.name == name for wait in self.waits)
         return self.status == "waiting" and (is_named or len(self.waits) == MAX_LISTED_WAITS)
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether it waits for a host that can handle it. ``error`` says why."""
+        return self.blocked is not None and self.state == "queued" and self.due_ms == self.blocked.until_ms
 
     @property
     def label(self) -> str:
@@ -255,7 +276,21 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
             started_ms=now_ms,
             changed_ms=now_ms,
             waits=(),
+            blocked=None,
         )
+
+    def blocked_by(self, error: StateVersionError | None, now_ms: int, until_ms: int) -> DurableMessage:
+        """No live host can load the agent's state or, without ``error``, has a handler for the message."""
+        reason = f"no host that can take the agent handles {self.type_name!r}" if error is None else str(error)
+        if until_ms <= now_ms:
+            return self.dead_lettered(f"it was blocked for event_retention_s: {reason}", now_ms)
+        blocked = Blocked(until_ms, self.unblocked().due_ms, 0 if error is None else error.stored_version)
+        text = abridged(f"blocked: {reason}", MAX_ERROR_CHARS)
+        return replace(self.released(now_ms, "blocked"), blocked=blocked, due_ms=until_ms, error=text)
+
+    def unblocked(self) -> DurableMessage:
+        """Back at its place in its type's queue."""
+        return replace(self, due_ms=self.blocked.due_ms, error=None) if self.blocked and self.is_blocked else self
 
     @property
     def max_group(self) -> float:
@@ -357,7 +392,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         """Queued again, with all of its retries. A job loses its signals, and its journal from the first wait on."""
         entries = self.entries if self.first_outcome is None else self.first_outcome
         fresh = replace(self.progressed(), failures=0, lost_commits=0, losses=0, entries=entries, first_outcome=None)
-        return replace(fresh, state="queued", dead=False, due_ms=due_ms, planned_ms=due_ms, changed_ms=due_ms)
+        fresh = replace(fresh, state="queued", dead=False, blocked=None)
+        return replace(fresh, due_ms=due_ms, planned_ms=due_ms, changed_ms=due_ms)
 
     def _ended(self, outcome: str, now_ms: int) -> DurableMessage:
         """Queued, with the running attempt of a job in its history."""
@@ -412,3 +448,8 @@ def split_key(key: str) -> tuple[AgentKey, str, str]:
 def queue_of(agent_type: str) -> str:
     """The queue of a type's pending messages."""
     return f"pending/{agent_type}"
+
+
+def blocked_queue_of(agent_type: str) -> str:
+    """The queue of those that are blocked. Release 0.2.0 doesn't read it, and so can't give them up."""
+    return f"blocked/{agent_type}"

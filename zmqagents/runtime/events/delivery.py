@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from typing import Any, TypeAlias
 
 from autogen_core import CancellationToken, MessageContext, TopicId
@@ -16,19 +17,20 @@ from msgspec.structs import replace
 from zmqagents._logging import get_logger
 from zmqagents._text import abridged, check_text, printable
 from zmqagents.driver import Driver
-from zmqagents.errors import SerializationError
+from zmqagents.errors import SerializationError, StateVersionError
 from zmqagents.protocol.link.events import Receipt
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
+from zmqagents.protocol.wire.records import LEAVING
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.dispatch.causality import Stamped
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
-from zmqagents.runtime.dispatch.inbox import base_of
+from zmqagents.runtime.dispatch.inbox import is_stored
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.storage import EventStorage
 from zmqagents.runtime.events.suspects import Suspects
-from zmqagents.runtime.events.tokens import DURABLE, new_token
+from zmqagents.runtime.events.tokens import new_token
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.serialization.exceptions import cancelled_itself
@@ -56,18 +58,31 @@ class _Arrival(Struct, gc=False):
     movable: bool = True
 
 
+class _UnhandledError(Exception):
+    """A stored event has to wait for a host that has a handler for its class."""
+
+
 class _EventDelivery(Delivery, eq=False, kw_only=True):
     arrival: _Arrival
     suspects: Suspects
     leave_quarantine: Callable[[], None] | None = None
+    must_block: Callable[[], Awaitable[bool]] | None = None
+    """Set for a stored event that has no handler here."""
 
     def gate(self) -> Awaitable[None] | None:
+        if self.must_block is not None:
+            return _refuse_if(self.must_block)
         frame = self.arrival.frame
         return self._pass_suspects() if self.suspects.waiting or (frame is not None and frame.crashes) else None
 
     async def _pass_suspects(self) -> None:
         arrival = self.arrival
         self.leave_quarantine = await self.suspects.admit(arrival.key, arrival.peer, arrival.receipt, arrival.frame)
+
+
+async def _refuse_if(must_block: Callable[[], Awaitable[bool]]) -> None:
+    if await must_block():
+        raise _UnhandledError
 
 
 class EventDelivery:
@@ -141,7 +156,7 @@ class EventDelivery:
             self._tasks.end(task)
 
     def _delivery_of(self, arrival: _Arrival, opened: Opened) -> _EventDelivery:
-        message, context, carrier, (cause, stamp), _ = opened
+        message, context, carrier, (cause, stamp), token = opened
         delivery = _EventDelivery(
             context, message, None, carrier, cause, stamp, refusable=False, arrival=arrival, suspects=self._suspects
         )
@@ -150,6 +165,10 @@ class EventDelivery:
             delivery.payload = frame.type_name, frame.content_type, frame.payload
             delivery.is_incoming = arrival.peer != self._node.node_id or stamp is None  # a stored event has no stamp
             delivery.redelivered = bool(frame.hops or frame.losses)
+        if token is not None and is_stored(token):
+            type_name = self._payloads.name_of_message(message) if frame is None else frame.type_name
+            if self._storage.is_unhandled(arrival.key, type_name):
+                delivery.must_block = partial(self._storage.must_block, arrival.key, type_name, token)
         return delivery
 
     def _ended(self, arrival: _Arrival, token: str | None, *, is_done: bool) -> None:
@@ -167,31 +186,45 @@ class EventDelivery:
         status, error = outcome.status, outcome.error
         if error is None or (status is Status.REFUSED and isinstance(error, MessageDroppedException)):
             return True
+        is_only_logged = status is Status.RAISED and not is_stored(opened[-1] if opened else None)
+        frame = None if is_only_logged else self._frame_of(arrival, opened)
         if isinstance(error, RedirectedError) or (status is Status.INTERRUPTED and self._tasks.cut_off):
-            frame = self._frame_of(arrival, opened)
-            if frame is None or not self._node.agents.hand_back(arrival.peer, arrival.receipt, frame, arrival.rank):
+            if not self._hand_back(arrival, frame):
                 self._cannot_leave(arrival, frame, opened)
             return False
-        if status in (Status.RAISED, Status.INTERRUPTED):
-            logger.error("Error processing publish message for %s", printable(arrival.key), exc_info=error)
-            self._log.handler_exception(message, agent_id(arrival.key), error)
-        if status is Status.INTERRUPTED:
-            self._unhandled(cancelled_itself(error) if isinstance(error, asyncio.CancelledError) else error)
-        elif status in (Status.RAISED, Status.NOT_ACTIVATED):
-            self._unhandled(error)
-            await self._dead_letter_if_durable(arrival, opened, error)
-        elif (frame := self._frame_of(arrival, opened)) is not None:
-            await self._dead_letter(frame, str(error))
-        elif opened is not None:
-            self._dead_letters.add_message(arrival.key, opened[0], opened[1], str(error))
+        if status is Status.NOT_ACTIVATED and self._node.record.phase is LEAVING and self._hand_back(arrival, frame):
+            return False
+        self._report(arrival.key, message, status, error)
+        if frame is not None and is_stored(frame.token):
+            await self._store_again(frame, outcome, error)
+        elif status not in (Status.RAISED, Status.INTERRUPTED):
+            if frame is not None:
+                await self._dead_letter(frame, _reason(status, error))
+            elif opened is not None:
+                self._dead_letters.add_message(arrival.key, opened[0], opened[1], _reason(status, error))
         return True
 
-    async def _dead_letter_if_durable(self, arrival: _Arrival, opened: Opened | None, error: BaseException) -> None:
-        """The dead letter gets a new token, because the old one has a receipt."""
-        is_durable = opened is not None and base_of(opened[-1] or "").endswith(DURABLE)
-        if is_durable and (frame := self._frame_of(arrival, opened)) is not None:
-            reason = f"its handler raised {abridged(repr(error), 300)}"
-            await self._dead_letter(replace(frame, token=new_token() + DURABLE), reason)
+    def _report(self, key: AgentKey, message: Any, status: Status, error: BaseException) -> None:
+        if status in (Status.RAISED, Status.INTERRUPTED):
+            logger.error("Error processing publish message for %s", printable(key), exc_info=error)
+            self._log.handler_exception(message, agent_id(key), error)
+        if status in (Status.RAISED, Status.INTERRUPTED, Status.NOT_ACTIVATED):
+            self._unhandled(cancelled_itself(error) if isinstance(error, asyncio.CancelledError) else error)
+
+    def _hand_back(self, arrival: _Arrival, frame: f.Event | None) -> bool:
+        return frame is not None and self._node.agents.hand_back(arrival.peer, arrival.receipt, frame, arrival.rank)
+
+    async def _store_again(self, frame: f.Event, outcome: Outcome, error: BaseException) -> None:
+        """A stored event is acknowledged only once it has a new record."""
+        status, reason = outcome.status, _reason(outcome.status, error)
+        if isinstance(error, (_UnhandledError, StateVersionError)) and status is not Status.RAISED:
+            await self._storage.block(frame, error if isinstance(error, StateVersionError) else None)
+        elif outcome.committed:  # a retry would repeat its changes; the old token has a receipt
+            await self._dead_letter(replace(frame, token=new_token()), reason)
+        elif status in (Status.RAISED, Status.NOT_ACTIVATED):
+            await self._storage.retry(frame, reason)
+        else:
+            await self._dead_letter(frame, reason)
 
     async def _dead_letter(self, frame: f.Event, reason: str) -> None:
         """The event is not acknowledged before its dead letter is stored."""
@@ -238,6 +271,14 @@ class EventDelivery:
             self._topics.clear()
         topic = self._topics[topic_type, source] = TopicId(topic_type, source)
         return topic
+
+
+def _reason(status: Status, error: BaseException) -> str:
+    if status in (Status.RAISED, Status.INTERRUPTED):
+        return f"its handler raised {abridged(repr(error), 300)}"
+    if status is Status.NOT_ACTIVATED:
+        return f"its agent could not be activated: {abridged(repr(error), 300)}"
+    return str(error)
 
 
 def frame_of(opened: Opened, keys: list[AgentKey], payloads: PayloadRegistry, accepts: Accepts) -> f.Event:

@@ -181,6 +181,7 @@ class Publisher:
         if durable or handler is None:
             accepted = await self._storage.accept(event, None)
         elif self._has_outbox and self._catalog.may_persist(handler.key):
+            event = replace(event, token=token + tokens.OUTBOX)
             accepted = await self._storage.accept(event, handler.key)
         return event.message_id, event.token, accepted
 

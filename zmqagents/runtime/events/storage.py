@@ -1,4 +1,4 @@
-"""What publishing and delivery need of the layer above them that stores events, ``events/publisher.py``."""
+"""What publishing and delivery need of the layer above them that stores events, ``durable/events/``."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple, Protocol
 
+from zmqagents.errors import StateVersionError
 from zmqagents.protocol.members.membership import MemberChange
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey
@@ -39,6 +40,18 @@ class EventStorage(Protocol):
 
     def give_up(self, event: Event, reason: str, *, may_wait: bool = False) -> list[asyncio.Task[Any]]:
         """Make it a dead letter; or, if it ``may_wait``, leave it in the store. Returns the tasks that write it."""
+
+    def is_unhandled(self, recipient: AgentKey, type_name: str) -> bool:
+        """Whether this process has no handler for the class."""
+
+    async def must_block(self, recipient: AgentKey, type_name: str, token: str) -> bool:
+        """Whether a stored event that ``is_unhandled`` waits for another release. Waits out an outage."""
+
+    async def block(self, event: Event, error: StateVersionError | None) -> None:
+        """Store an event for one recipient until a host can handle it, or as a dead letter if it is overdue."""
+
+    async def retry(self, event: Event, reason: str) -> None:
+        """Store a failed event for one recipient: for another attempt, or as a dead letter after the last."""
 
     def member_changed(self, change: MemberChange) -> None:
         """A member that is gone leaves subscriptions behind, and perhaps stored events."""

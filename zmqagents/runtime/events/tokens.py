@@ -5,24 +5,51 @@ The message id can't serve, since applications choose it, and may give one to ma
 
 from __future__ import annotations
 
+import re
 import secrets
 from collections import Counter
 from contextlib import suppress
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.runtime.activations.placement import idempotent_messages
 from zmqagents.runtime.context import RunningHandler
-from zmqagents.runtime.dispatch.inbox import base_of, digest_of, identity_of
+from zmqagents.runtime.dispatch.inbox import DURABLE, base_of, digest_of, identity_of
 from zmqagents.runtime.identities import is_generated_id
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
-DURABLE = "!"
-"""Ends the token of an event that was published with ``durable=True``."""
+__all__ = ["DURABLE", "OUTBOX", "History", "derived_token", "message_id_of", "named_token", "new_token", "revived"]
+
+OUTBOX = "#o"
+"""Ends the token of an event that is stored with its publisher's state."""
+
+_HISTORY = re.compile(r"[^#]*#([0-9a-f]{1,13})\.(b|[0-9])\.")
 
 _idempotent_messages = cache(idempotent_messages)
+
+
+class History(NamedTuple):
+    """What has happened to a stored event at its subscribers. It travels in the token, which every release relays."""
+
+    first_us: int = 0
+    """When a subscriber first stored it again; 0 if none has."""
+    failures: int = 0
+    was_blocked: bool = False
+
+    @classmethod
+    def of(cls, token: str | None) -> History:
+        """The history in a token."""
+        found = _HISTORY.match(token or "")
+        if found is None:
+            return cls()
+        return cls(int(found[1], 16), was_blocked=True) if found[2] == "b" else cls(int(found[1], 16), int(found[2]))
+
+    def token(self, earlier: str) -> str:
+        """For the next delivery: it has the same receipt, but is no duplicate of the earlier one."""
+        count = "b" if self.was_blocked else self.failures
+        return f"{base_of(earlier)}#{self.first_us:x}.{count}.{secrets.token_hex(4)}"
 
 
 def new_token() -> str:

@@ -103,7 +103,7 @@ async def test_durable_event_with_an_id_has_one_effect_until_its_agent_is_forgot
     await eventually(lambda: is_settled(data, publisher))
     assert booked(data) == [1, 2]
     await within(host.forget(BOOK))
-    assert list(data.records) == ["subscriptions/book"]
+    assert sorted(data.records) == ["announced/book/Note", "subscriptions/book"]
 
 
 @pytest.mark.parametrize("how", ["outbox", "durable", "durable without a store"])
@@ -145,7 +145,7 @@ async def test_event_that_has_waited_too_long_is_a_dead_letter(start_host, data)
 async def test_receipts_expire(start_host, data):
     host = await start_host(Book, event_retention_s=0.05)
     await within(host.publish_message(Note(1), NOTES, durable=True))
-    await eventually(lambda: booked(data) and list(data.records) == ["subscriptions/book"])
+    await eventually(lambda: booked(data) and sorted(data.records) == ["announced/book/Note", "subscriptions/book"])
 
 
 async def test_plain_event_for_an_absent_subscriber_is_warned_of_once(wired, caplog):
@@ -172,11 +172,12 @@ async def test_durable_event_that_cannot_be_stored_is_an_error(wired, start_host
 
 async def test_durable_event_whose_handler_raises_can_be_retried(start_host, data, monkeypatch):
     monkeypatch.setattr("zmqagents.runtime.durable.scheduler.sweeper.SWEEP_S", 0.05)
+    monkeypatch.setattr("zmqagents.runtime.durable.events.publisher.RETRY_PAUSES_MS", ())
     host = await start_host(Book)
     await within(host.publish_message(Note(-1), NOTES, message_id="n", durable=True))
     await eventually(lambda: [(one.id, one.dead) for one in stored(data)] == [("n", True)])
     [letter] = stored(data)
-    await MessageStore(MemoryRecordStore(data)).swap(letter, letter.requeued(0))
+    await MessageStore(MemoryRecordStore(data)).swap_with_notice(letter, letter.requeued(0))
     await eventually(lambda: is_settled(data))
     assert booked(data) == [-1]
 

@@ -2,6 +2,9 @@
 
 An event for a recipient that has a host is *held* (``outbox.py``) and sent at once. One for a recipient without a host
 is *parked*: stored for the scheduler. Later events for that recipient are parked behind it until it is under way.
+
+A subscriber that can't finish a stored event stores it again and acknowledges it, so the retry holds no window, turn or
+drain, and the publisher needs to know nothing of it.
 """
 
 from __future__ import annotations
@@ -9,28 +12,31 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Collection
+from collections.abc import Collection, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
-from zmqagents.errors import MessageTooLargeError, StateError, StoreError
+from zmqagents._text import abridged
+from zmqagents.errors import MessageTooLargeError, StateError, StateVersionError, StoreError
 from zmqagents.protocol.agents.event_order import POISON
 from zmqagents.protocol.members.membership import Change, MemberChange
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import Phase
+from zmqagents.runtime.dispatch.inbox import base_of
+from zmqagents.runtime.durable.announcements import Announcements
 from zmqagents.runtime.durable.events.outbox import RETRY_S, HeldEvent, Outbox
 from zmqagents.runtime.durable.events.records import ABSENT_SUBSCRIBERS, UNAVAILABLE, EventRecords, StoreRequest
 from zmqagents.runtime.durable.events.subscribers import Subscribers
 from zmqagents.runtime.durable.events.upkeep import EventUpkeep
-from zmqagents.runtime.durable.message import DurableMessage
+from zmqagents.runtime.durable.message import MAX_ERROR_CHARS, PREFIX, DurableMessage
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.storage import Accepted
-from zmqagents.runtime.events.tokens import new_token, revived
+from zmqagents.runtime.events.tokens import History, new_token, revived
 from zmqagents.runtime.identities import is_agent_key
 from zmqagents.runtime.operations import UNREACHABLE, Operations
 from zmqagents.runtime.tasks import Tasks
@@ -41,6 +47,7 @@ MAX_PARKED_AGENTS = 100_000  # about 30 MiB; for the oldest beyond that, a new e
 MAX_UNWRITTEN = 16_384  # dead letters that wait for the store; further ones are only reported
 REMOTE_TRIES = 120  # a minute, for a process with the store to come back
 MAX_LOST_STORES = 8
+RETRY_PAUSES_MS = (500, 1_000, 2_000, 4_000)  # of a failed event; then it is a dead letter
 COUNT_S = 2.0  # for the store to count an attempt
 FLUSH_S = 2.0  # at a stop, for each bit of progress of the last writes
 
@@ -56,6 +63,7 @@ class DurableEvents:
         outbox: Outbox,
         subscribers: Subscribers,
         *,
+        announcements: Announcements,
         upkeep: EventUpkeep | None,
         dead_letters: DeadLetters,
         tasks: Tasks,
@@ -65,6 +73,8 @@ class DurableEvents:
         self._records = records
         self._outbox = outbox
         self._subscribers = subscribers
+        self._announcements = announcements
+        self.is_unhandled = announcements.is_unhandled
         self._upkeep = upkeep
         self._dead_letters = dead_letters
         self._tasks = tasks
@@ -89,9 +99,10 @@ class DurableEvents:
         if publisher is None:
             self._records.any_store()
         try:
+            await self._records.sync_clock()
             absent = [f"{name}/{event.topic_source}" for name in await self._absent_types(event.topic_type)]
             keys = dict.fromkeys([*event.recipients, *(key for key in absent if key != event.sender)])
-            messages = [self._records.message_of(event, key, token) for key in keys if is_agent_key(key)]
+            messages = [self._records.message_of(event, key, base_of(token)) for key in keys if is_agent_key(key)]
             parked, stored = [], []
             for message in messages:
                 self._subscribers.recipients.add(agent_type_of(message.agent))
@@ -197,7 +208,7 @@ class DurableEvents:
     def give_up(self, event: Event, reason: str, *, may_wait: bool = False) -> list[asyncio.Task[Any]]:
         """See ``EventStorage``."""
         writes: list[asyncio.Task[Any]] = []
-        can_store = self._has_seen_store and not self._closed and not self._tasks.cut_off
+        can_store = self._can_store()
         for key in event.recipients:
             if (event.token, key) in self._outbox.left_behind:
                 continue
@@ -210,26 +221,90 @@ class DurableEvents:
                 continue
             self._dead_letters.add_event(replace(event, recipients=[key]), reason)
             if can_store and is_agent_key(key) and (held is not None or len(self._unwritten) < MAX_UNWRITTEN):
-                writes.append(self._tasks.spawn(self._store_dead_letter(event, key, reason), self._tasks.context))
-                self._unwritten.add(writes[-1])
-                writes[-1].add_done_callback(self._unwritten.discard)
+                writes.append(self._spawn(self._store_dead_letter(event, key, reason)))
         return writes
 
+    async def must_block(self, recipient: AgentKey, type_name: str, token: str) -> bool:
+        """See ``EventStorage``."""
+        while not History.of(token).was_blocked:
+            with suppress(*UNAVAILABLE):
+                return await self._announcements.is_expected(recipient, type_name)
+            await asyncio.sleep(RETRY_S)
+        return True
+
+    async def block(self, event: Event, error: StateVersionError | None) -> None:
+        """See ``EventStorage``."""
+        await self._records.sync_clock()
+        earlier = History.of(event.token)
+        history = History(earlier.first_us or self._records.next_us(), was_blocked=True)
+        message = self._next_copy(event, history)
+        message = replace(message, created_us=history.first_us, due_ms=history.first_us // 1_000)
+        now_ms, retention_ms = self._records.now_us() // 1_000, self._announcements.retention_ms
+        await self._store_copy(event, message.blocked_by(error, now_ms, message.due_ms + retention_ms))
+
+    async def retry(self, event: Event, reason: str) -> None:
+        """See ``EventStorage``. A failure during an outage of the store may be due to that, and doesn't count."""
+        await self._records.sync_clock()
+        earlier, now_us = History.of(event.token), self._records.next_us()
+        failures = earlier.failures
+        with suppress(*UNAVAILABLE):
+            await self._records.ask(event.recipients[0], StoreRequest(is_parked=PREFIX))
+            failures += 1
+        history = History(earlier.first_us or now_us, failures)
+        message = replace(self._next_copy(event, history), attempts=failures, error=abridged(reason, MAX_ERROR_CHARS))
+        if failures > len(RETRY_PAUSES_MS):
+            await self._store_copy(event, message.dead_lettered(reason, now_us // 1_000))
+        else:
+            due_ms = now_us // 1_000 + RETRY_PAUSES_MS[max(failures - 1, 0)]
+            await self._store_copy(event, replace(message, created_us=history.first_us, due_ms=due_ms))
+
+    def _next_copy(self, event: Event, history: History) -> DurableMessage:
+        """It has a record of its own, because the holder of the present one deletes that."""
+        token = history.token(event.token or "")
+        return self._records.message_of(replace(event, token=token), event.recipients[0], token)
+
+    async def _store_copy(self, event: Event, message: DurableMessage) -> None:
+        if (event.token, message.agent) in self._outbox.left_behind:
+            return
+        if message.dead or not self._can_store():
+            writes = self.give_up(event, message.error or "")
+        else:
+            writes = [self._spawn(self._store(event, message))]
+        if writes:
+            await asyncio.wait(writes)
+
+    def _can_store(self) -> bool:
+        return self._has_seen_store and not self._closed and not self._tasks.cut_off
+
+    def _spawn(self, write: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self._tasks.spawn(write, self._tasks.context)
+        self._unwritten.add(task)
+        task.add_done_callback(self._unwritten.discard)
+        return task
+
     async def _store_dead_letter(self, event: Event, key: AgentKey, reason: str) -> None:
-        message = self._records.message_of(
-            replace(event, token=revived(event.token or new_token())), key, event.message_id
-        )
-        earlier = event.crashes or 0  # the frame is that of the last attempt
-        message = replace(message, attempts=earlier + 1, crashes=earlier + (reason == POISON))
-        request, tries = StoreRequest(put=message.dead_lettered(reason, self._records.clock.now_ms())), 0
+        await self._records.sync_clock()
+        token = revived(event.token or new_token())
+        message = self._records.message_of(replace(event, token=token), key, event.message_id)
+        crashes, failures = event.crashes or 0, History.of(event.token).failures  # before the last attempt
+        message = replace(message, attempts=crashes + failures + 1, crashes=crashes + (reason == POISON))
+        await self._store(event, message.dead_lettered(reason, self._records.now_us() // 1_000))
+
+    async def _store(self, event: Event, message: DurableMessage) -> None:
+        """Write what replaces the event for one recipient; at its scheduler if that is to run it."""
+        key, tries = message.agent, 0
+        at = None if message.dead else self._records.scheduler_of(key)
         while True:
             try:
-                await self._records.ask(key, request)
+                await self._records.ask(key, StoreRequest(put=message), at)
                 break
             except UNAVAILABLE as error:
+                at = None
                 tries += not self._records.has_store and self._outbox.get((event.token or "", key)) is None
                 if tries == REMOTE_TRIES or isinstance(error, MessageTooLargeError):
-                    logger.warning("the dead letter %s was not stored: %s", message.label, error)
+                    logger.warning("the undelivered %s was not stored: %s", message.label, error)
+                    if not message.dead:
+                        self._dead_letters.add_event(event, message.error or "")
                     self._has_seen_store = bool(self._records.members())
                     return
             await asyncio.sleep(RETRY_S)
@@ -242,6 +317,7 @@ class DurableEvents:
         record, is_gone = change.previous or change.record, change.change in (Change.LEFT, Change.DIED)
         has_store = self._records.has_our_store(record)
         self._has_seen_store |= has_store
+        self._announcements.member_changed(change.record)
         if record.phase is Phase.ACTIVE and (is_gone or change.record.phase is Phase.LEAVING):
             self._subscribers.left(record, is_stored=has_store)
             self.has_absent_subscribers |= bool(self._subscribers.known)
@@ -259,7 +335,7 @@ class DurableEvents:
                 break
 
     async def close(self) -> None:
-        """This process has left the cluster, which may have made further dead letters."""
+        """This process has left the cluster, which may have caused further dead letters."""
         if self._records.has_store and self._tasks:
             await self.flush()
         self._closed = True

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
+from types import NoneType
+
 from autogen_core.exceptions import UndeliverableException
 from msgspec import Struct
 
@@ -11,13 +15,18 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Event, Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import STORES_EVENTS, Phase, Record
+from zmqagents.runtime.dispatch.inbox import is_stored
 from zmqagents.runtime.durable.message import Body, DurableMessage, EventHeader, Kind, decode_body, encode
 from zmqagents.runtime.durable.storage import Clock
+from zmqagents.runtime.events.tokens import OUTBOX
 from zmqagents.runtime.flow_control import limit_bytes
 from zmqagents.runtime.operations import Operations, OperationSpec
 
 UNAVAILABLE = (ZmqAgentsError, UndeliverableException)
 """What reaching a record raises."""
+SYNC_US = 60_000_000  # how long a process without a store relies on its offset from the store's clock
+SYNC_TIMEOUT_S = 5.0
+MAX_DRIFT_US = 1_000_000  # a smaller change of the offset doesn't disturb the order of events
 
 
 class StoreRequest(Struct, omit_defaults=True):
@@ -32,6 +41,7 @@ class StoreRequest(Struct, omit_defaults=True):
 
 STORE_EVENT = OperationSpec[StoreRequest, bool](Operation.STORE_EVENT, StoreRequest, bool, background=True)
 ABSENT_SUBSCRIBERS = OperationSpec[str, list[str]](Operation.ABSENT_SUBSCRIBERS, str, list[str], background=True)
+STORE_TIME = OperationSpec[None, int](Operation.STORE_TIME, NoneType, int, background=True)
 
 
 class EventRecords:
@@ -42,7 +52,10 @@ class EventRecords:
     ) -> None:
         self._node = node
         self._operations = operations
-        self.clock = clock
+        self._clock = clock
+        self._offset_us = 0
+        self._synced: tuple[NodeId | None, int] = None, 0
+        self._syncing = asyncio.Lock()  # events pass in order
         self._max_message_bytes = max_message_bytes
         self.has_store = identity is not None
         self._feature = STORES_EVENTS + (identity or "")
@@ -75,7 +88,9 @@ class EventRecords:
 
     def any_store(self, agent: AgentKey = "/") -> NodeId:
         """A process that has the store. Raises StateError if there is none."""
-        node_id = self._node.node_id if self.has_store else self.scheduler_of(agent)
+        own = self._node.node_id if self.has_store else None
+        is_reachable = self.has_store and self.has_our_store(self._node.record)  # not while it has withdrawn
+        node_id = own if is_reachable else self.scheduler_of(agent) or own
         if node_id is None:
             raise StateError(
                 "a durable event needs a store, and no running process has one: set `state` (ZMQAGENTS_STATE) to an"
@@ -95,13 +110,36 @@ class EventRecords:
             node_id = self._node.node_id
         return await self._operations.ask(node_id, STORE_EVENT, request)
 
+    async def sync_clock(self) -> None:
+        """Without a store, learn its time from a member. Must precede ``now_us`` and ``message_of``."""
+        if self.has_store:
+            return
+        async with self._syncing:
+            member, (synced_with, synced_us) = min(self.members(), default=None), self._synced
+            if member is None or (member == synced_with and abs(self._clock.now_us() - synced_us) < SYNC_US):
+                return
+            with suppress(*UNAVAILABLE):  # an earlier release doesn't serve it
+                store_us = await self._operations.ask(member, STORE_TIME, None, timeout_s=SYNC_TIMEOUT_S)
+                self._offset_us = store_us - self._clock.now_us()
+                if self._created_us > store_us + MAX_DRIFT_US:
+                    self._created_us = store_us
+            self._synced = member, self._clock.now_us()
+
+    def now_us(self) -> int:
+        """The store's time."""
+        return self._clock.now_us() + self._offset_us
+
+    def next_us(self) -> int:
+        """As ``now_us``, but later than each earlier result, which orders this process's events."""
+        self._created_us = max(self.now_us(), self._created_us + 1)
+        return self._created_us
+
     def message_of(self, event: Event, recipient: AgentKey, record_id: str) -> DurableMessage:
-        """An event for one recipient, queued behind all that this process has made before."""
-        self._created_us = max(self.clock.now_us(), self._created_us + 1)
-        payload = bytes(event.payload)
+        """An event for one recipient, queued behind all that this process has created before."""
+        created_us, payload = self.next_us(), bytes(event.payload)
         header = EventHeader(event.topic_type, event.topic_source, event.message_id, event.token or record_id)
         body = Body((event.type_name, event.content_type, payload), event.sender, event.context, event=header)
-        times = self._created_us, self._created_us // 1_000
+        times = created_us, created_us // 1_000
         return DurableMessage(
             Kind.EVENT, recipient, record_id, event.type_name, *times, len(payload), body=encode(body)
         )
@@ -126,6 +164,6 @@ def event_of(message: DurableMessage) -> Event:
         payload=payload,
         losses=min(message.starts, 1),
         cause=DETACHED,
-        token=body.event.token,
+        token=body.event.token if is_stored(body.event.token) else body.event.token + OUTBOX,
         crashes=message.crashes or None,
     )

@@ -1,7 +1,7 @@
 """What a process with the store does for stored events (SPEC.md section 8.5).
 
-It serves their operations, also for processes without a store, persists subscriptions, recovers the events of lost
-holders, and expires old ones.
+It serves their operations, also for processes without a store, persists subscriptions and announcements, recovers the
+events of lost holders, releases blocked work, and expires old events.
 """
 
 from __future__ import annotations
@@ -15,7 +15,15 @@ from zmqagents.errors import StoreError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.dispatch.inbox import RECEIPT_QUEUE
-from zmqagents.runtime.durable.events.records import ABSENT_SUBSCRIBERS, STORE_EVENT, EventRecords, StoreRequest
+from zmqagents.runtime.durable.announcements import Announcements
+from zmqagents.runtime.durable.blocked import BlockedWork
+from zmqagents.runtime.durable.events.records import (
+    ABSENT_SUBSCRIBERS,
+    STORE_EVENT,
+    STORE_TIME,
+    EventRecords,
+    StoreRequest,
+)
 from zmqagents.runtime.durable.events.relay import EventRelay
 from zmqagents.runtime.durable.events.subscribers import Subscribers, hosted_types
 from zmqagents.runtime.durable.message import DurableMessage, Kind, queue_of
@@ -36,6 +44,10 @@ class EventServer:
         self._subscribers = subscribers
         operations.serve(STORE_EVENT, self._perform)
         operations.serve(ABSENT_SUBSCRIBERS, self._absent)
+        operations.serve(STORE_TIME, self._time)
+
+    async def _time(self, _: None) -> int:
+        return self._store.clock.now_us()
 
     async def _absent(self, topic_type: str) -> list[str]:
         return self._subscribers.stored_for_peer(topic_type)
@@ -81,7 +93,7 @@ class EventUpkeep:
         *,
         scheduler: Scheduler,
         relay: EventRelay,
-        retention_ms: int,
+        announcements: Announcements,
     ) -> None:
         self._node = node
         self._store = store
@@ -89,7 +101,9 @@ class EventUpkeep:
         self._subscribers = subscribers
         self._scheduler = scheduler
         self._relay = relay
-        self._retention_ms = retention_ms
+        self._announcements = announcements
+        self._blocked = BlockedWork(node, store, scheduler)
+        self._retention_ms = announcements.retention_ms
         self._expired_ms = self._store.clock.now_ms()
         self._has_lost_member = False
         self._changed = asyncio.Event()
@@ -99,9 +113,10 @@ class EventUpkeep:
         await self._subscribers.load(self._store.store)
 
     async def save(self) -> None:
-        """Write our subscriptions a last time."""
+        """Write our subscriptions and announcements a last time."""
         with suppress(StoreError):
             await self._subscribers.save(self._store.store)
+            await self._announcements.save([self._node.record])
 
     def wake(self, *, has_lost_member: bool = False) -> None:
         """Hosts or subscriptions have changed."""
@@ -126,24 +141,38 @@ class EventUpkeep:
         is_first = min(members, default=None) == self._node.node_id
         has_lost_member, self._has_lost_member = self._has_lost_member, False
         types = hosted_types(self._node.record) if has_lost_member else set()
-        for record in self._node.membership.live() if is_first else ():
-            if record.node_id not in members:
-                types |= hosted_types(record)
+        live = self._node.membership.live() if is_first else ()
+        storeless = [record for record in live if record.node_id not in members]
+        types.update(*map(hosted_types, storeless))
         await self._subscribers.save(self._store.store)
+        await self._announcements.save([self._node.record, *storeless])
+        hosted = {name for record in (self._node.record, *storeless) for name in hosted_types(record)}
+        ours = {name for name in hosted if self._is_responsible(name)}
+        await self._blocked.release_runnable(ours)
         sizes = await self._store.store.queue_sizes([queue_of(name) for name in types], self._store.clock.now_ms())
         for name, size in zip(types, sizes, strict=True):
             if size.length:
                 self._scheduler.queue(self._store, name).rescan()
         if has_lost_member:
             await self.load()
-        if is_first and abs(self._store.clock.now_ms() - self._expired_ms) >= min(EXPIRY_MS, self._retention_ms):
+        if abs(self._store.clock.now_ms() - self._expired_ms) >= min(EXPIRY_MS, self._retention_ms):
             self._expired_ms = self._store.clock.now_ms()
-            await self._expire()
+            await self._blocked.release_overdue(ours)
+            if is_first:
+                await self._expire()
+
+    def _is_responsible(self, agent_type: str) -> bool:
+        """Whether this process releases the type's blocked work."""
+        home = self._node.directory.home(f"{agent_type}/")
+        return home == self._node.node_id or home not in self._records.members()
 
     async def _expire(self) -> None:
         await self._store.purge_queue(RECEIPT_QUEUE, self._store.clock.now_ms())
+        await self._announcements.purge()
         for name, record in (await self._subscribers.load(self._store.store)).items():
             is_absent = not self._node.directory.process_count(name)
+            if is_absent:
+                await self._blocked.release_overdue([name])
             if is_absent and await self._expire_events(name) and record.due_ms <= self._store.clock.now_ms():
                 await self._store.store.transact([Transaction([Write(record.key, record.version, None)])])
 

@@ -1,0 +1,78 @@
+"""Releases durable work that no live host could handle, once one may, or once it has waited for ``event_retention_s``.
+
+A blocked message stands in a queue of its own, which the scheduler doesn't read, so it costs nothing and delays nobody.
+Releasing only makes it due again. Its next attempt runs it, blocks it again, or dead-letters it if it is overdue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+
+from zmqagents.protocol.node import Node
+from zmqagents.protocol.wire.ids import NodeId, agent_type_of
+from zmqagents.protocol.wire.records import HostedType
+from zmqagents.runtime.durable.message import DurableMessage, blocked_queue_of
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
+from zmqagents.runtime.durable.storage import PAGE, MessageStore
+from zmqagents.state.records import MAX_NUMBER
+
+RESCAN_S = 5.0  # after a change of hosts, until all have heard of it and have written what they blocked before
+
+
+class BlockedWork:
+    """The blocked messages of the types for which this process is responsible."""
+
+    def __init__(self, node: Node, store: MessageStore, scheduler: Scheduler) -> None:
+        self._node = node
+        self._store = store
+        self._scheduler = scheduler
+        self._hosts: dict[str, dict[NodeId, HostedType]] = {}
+        """By type: its hosts at the last scan."""
+        self._rescans_s: dict[str, float] = {}
+
+    async def release_runnable(self, agent_types: Collection[str]) -> None:
+        """Scan the queues of the types whose hosts have changed. Raises StoreError."""
+        now_s = asyncio.get_running_loop().time()
+        hosts = {name: dict(self._node.directory.claimants(name)) for name in agent_types}
+        changed = {name for name in agent_types if self._hosts.get(name) != hosts[name]}
+        later = {name: at_s for name, at_s in self._rescans_s.items() if at_s > now_s}
+        for agent_type in await self._with_work(changed | (self._rescans_s.keys() - later.keys()), MAX_NUMBER):
+            runnable: list[DurableMessage] = []
+            async for page in self._store.in_queue(blocked_queue_of(agent_type)):
+                runnable += filter(self._may_run, page)
+            await self._release(runnable)
+        self._hosts, self._rescans_s = hosts, later | dict.fromkeys(changed, now_s + RESCAN_S)
+
+    async def release_overdue(self, agent_types: Collection[str]) -> None:
+        """Release what has waited too long. Raises StoreError."""
+        now_ms = self._store.clock.now_ms()
+        for agent_type in await self._with_work(agent_types, now_ms):
+            async for page in self._store.in_queue(blocked_queue_of(agent_type)):
+                overdue = [message for message in page if message.due_ms <= now_ms]
+                await self._release(overdue)
+                if len(overdue) < len(page):
+                    break
+
+    async def _with_work(self, agent_types: Collection[str], until_ms: int) -> list[str]:
+        if not agent_types:
+            return []
+        sizes = await self._store.store.queue_sizes(list(map(blocked_queue_of, agent_types)), until_ms)
+        return [agent_type for agent_type, size in zip(agent_types, sizes, strict=True) if size.length]
+
+    def _may_run(self, message: DurableMessage) -> bool:
+        directory, agent_type = self._node.directory, agent_type_of(message.agent)
+        version = 0 if message.blocked is None else message.blocked.state_version
+        return bool(directory.pinned_at(message.agent)) or any(
+            hosted.release is None or (hosted.handles(message.type_name) and hosted.release.state_version >= version)
+            for hosted in directory.hosts(agent_type).values()
+        )
+
+    async def _release(self, messages: list[DurableMessage]) -> None:
+        changes = [(message, message.unblocked()) for message in messages]
+        changes.sort(key=lambda change: (change[1].due_ms, change[1].created_us))
+        for start in range(0, len(changes), PAGE):
+            swaps = await asyncio.gather(*(self._store.swap(*change) for change in changes[start : start + PAGE]))
+            for applied, latest in swaps:
+                if applied and latest is not None:
+                    await self._scheduler.announce(self._store, latest)
