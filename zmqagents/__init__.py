@@ -27,6 +27,7 @@ if TYPE_CHECKING:
         JobConflictError,
         JobError,
         JobFailedError,
+        JobFinishedError,
         JobNotFoundError,
         MessageTooLargeError,
         PeerLost,
@@ -41,8 +42,10 @@ if TYPE_CHECKING:
     from zmqagents.runtime.activations.placement import idempotent, placement
     from zmqagents.runtime.calls.streaming import Stream, send_part
     from zmqagents.runtime.context import call_timeout
-    from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
+    from zmqagents.runtime.durable.jobs.handle import Job
     from zmqagents.runtime.durable.jobs.options import Retry
+    from zmqagents.runtime.durable.jobs.status import JobPart, JobStatus, JobStep, JobWait
+    from zmqagents.runtime.durable.jobs.steps import durable_sleep, step, wait_for_signal
     from zmqagents.runtime.durable.reminders.service import Reminder
     from zmqagents.runtime.events.dead_letters import DeadLetter
     from zmqagents.runtime.limits.concurrency import concurrency, interleave
@@ -63,6 +66,8 @@ _MODULES = (
     "runtime.activations.placement",
     "runtime.limits.concurrency",
     "runtime.durable.jobs.options",
+    "runtime.durable.jobs.status",
+    "runtime.durable.jobs.steps",
     "runtime.durable.jobs.handle",
     "runtime.durable.reminders.service",
     "runtime.telemetry.stats",
@@ -91,9 +96,12 @@ __all__ = [
     "JobConflictError",
     "JobError",
     "JobFailedError",
+    "JobFinishedError",
     "JobNotFoundError",
     "JobPart",
     "JobStatus",
+    "JobStep",
+    "JobWait",
     "JsonSerializer",
     "MessageTooLargeError",
     "MsgpackSerializer",
@@ -116,11 +124,14 @@ __all__ = [
     "call_timeout",
     "concurrency",
     "create_distributed_runtime",
+    "durable_sleep",
     "idempotent",
     "interleave",
     "persistent",
     "placement",
     "send_part",
+    "step",
+    "wait_for_signal",
 ]
 
 

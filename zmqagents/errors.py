@@ -13,6 +13,7 @@
         ├── JobError                 base of the errors about a job
         │   ├── JobNotFoundError     (also LookupError) the agent has no job with this id
         │   ├── JobConflictError     (also ValueError) the id names a job with another message; nothing was stored
+        │   ├── JobFinishedError     the job has finished, so it takes no signal; nothing was stored
         │   ├── JobCancelledError    the job was cancelled, and has no result
         │   └── JobFailedError       the job is a dead letter; the text says why
         ├── DeliveryError            a message failed
@@ -106,6 +107,10 @@ class JobNotFoundError(JobError, LookupError):
 
 class JobConflictError(JobError, ValueError):
     """The agent has a job with this id and another message. Nothing was stored."""
+
+
+class JobFinishedError(JobError):
+    """The job has succeeded, failed or been cancelled, so it takes no signal. Nothing was stored."""
 
 
 class JobCancelledError(JobError):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -14,7 +14,7 @@ from typing_extensions import Self, Unpack
 
 from zmqagents._platform.forking import after_fork
 from zmqagents.blocking.conversations import BlockingConversation
-from zmqagents.blocking.handles import BlockingJob, BlockingStream
+from zmqagents.blocking.handles import BlockingJob, BlockingStream, iterate
 from zmqagents.blocking.runtime_thread import CLOSED, RuntimeThread
 from zmqagents.config import Settings, make_config, new_instance_id
 from zmqagents.conversations.client import Conversation
@@ -177,6 +177,7 @@ class BlockingClient:
         in_s: float = 0.0,
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
+        attempt_timeout_s: float | None = None,
     ) -> BlockingJob:
         """Store a call as a job, as ``ZmqAgentRuntime.submit`` does.
 
@@ -188,6 +189,7 @@ class BlockingClient:
             in_s: The delay before the first attempt.
             retry: Which exceptions are retried; by default none.
             retention_s: How long the outcome is retained.
+            attempt_timeout_s: An attempt that runs for so long is cancelled, and counts as having raised TimeoutError.
 
         Returns:
             A handle to the stored job.
@@ -198,7 +200,14 @@ class BlockingClient:
         """
         job = self._run(
             lambda runtime: runtime.submit(
-                message, recipient, job_id=job_id, sender=sender, in_s=in_s, retry=retry, retention_s=retention_s
+                message,
+                recipient,
+                job_id=job_id,
+                sender=sender,
+                in_s=in_s,
+                retry=retry,
+                retention_s=retention_s,
+                attempt_timeout_s=attempt_timeout_s,
             )
         )
         return BlockingJob(self._connect, job)
@@ -206,6 +215,20 @@ class BlockingClient:
     def job(self, agent: AgentId, job_id: str) -> BlockingJob:
         """Return a handle to a job that any process has submitted."""
         return BlockingJob(self._connect, self._connect().runtime.job(agent, job_id))
+
+    def jobs(
+        self, agent: AgentId, *, state: str | Collection[str] | None = None, after: str | None = None
+    ) -> Iterator[BlockingJob]:
+        """Iterate over the agent's stored jobs, newest first, as ``ZmqAgentRuntime.jobs`` does.
+
+        Args:
+            agent: The agent whose jobs are listed.
+            state: Only jobs in this state, or in one of these.
+            after: The ``cursor`` of a job from an earlier listing, to continue with the next older one.
+        """
+        thread = self._connect()
+        for job in iterate(thread, thread.runtime.jobs(agent, state=state, after=after)):
+            yield BlockingJob(self._connect, job)
 
     def conversation(self, name: str, id: str) -> BlockingConversation:  # noqa: A002
         """Return a conversation with a hosted agent, as ``zmqagents.conversations.Conversation`` does.

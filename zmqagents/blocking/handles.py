@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from contextlib import nullcontext
-from typing import Any, TypeVar, cast
+from typing import Any, Literal, TypeVar, cast, overload
 
 from autogen_core import AgentId
 from typing_extensions import Self
 
 from zmqagents.blocking.runtime_thread import RuntimeThread
 from zmqagents.runtime.calls.streaming import Stream
-from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
+from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.durable.jobs.status import JobPart, JobStatus, JobStep
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 T = TypeVar("T")
@@ -62,13 +63,36 @@ class BlockingJob:
         self._connect = connect
         self.agent: AgentId = job.agent
         self.id: str = job.id
+        self.listed_status: JobStatus | None = job.listed_status
+        self.cursor: str | None = job.cursor
 
     def __repr__(self) -> str:
         return f"BlockingJob({str(self.agent)!r}, {self.id!r})"
 
     def status(self) -> JobStatus:
-        """Return the job's state, attempts and last error."""
+        """Return the job's state, times and last error, and what it waits for."""
         return self._run(Job.status)
+
+    def message(self) -> Any:
+        """Return the message that was submitted."""
+        return self._run(Job.message)
+
+    def steps(self) -> list[JobStep]:
+        """Return the stored steps, in the order in which they finished."""
+        return self._run(Job.steps)
+
+    def signal(self, name: str, value: Any = None, *, signal_id: str | None = None) -> None:
+        """Store a signal for the job's ``wait_for_signal``, as ``Job.signal`` does.
+
+        Args:
+            name: Signals of one name are consumed in the order of their arrival.
+            value: What the wait returns.
+            signal_id: Makes a repeat harmless.
+
+        Raises:
+            JobFinishedError: The job has succeeded, failed or been cancelled.
+        """
+        self._run(lambda job: job.signal(name, value, signal_id=signal_id))
 
     def result(self, timeout_s: float | None = None) -> Any:
         """Wait for the job to finish, and return the handler's response.
@@ -100,14 +124,19 @@ class BlockingJob:
         """
         return self._run(Job.retry)
 
-    def parts(self, after: int = 0) -> Generator[JobPart, None, None]:
+    @overload
+    def parts(self, after: int = 0, *, with_status: Literal[False] = False) -> Generator[JobPart, None, None]: ...
+    @overload
+    def parts(self, after: int = 0, *, with_status: bool) -> Generator[JobPart | JobStatus, None, None]: ...
+    def parts(self, after: int = 0, *, with_status: bool = False) -> Generator[JobPart | JobStatus, None, None]:
         """Iterate over the parts that the handler sends, as ``Job.parts`` does.
 
         Args:
             after: The number of the last part already read, to resume after it.
+            with_status: Also yield a ``JobStatus`` whenever the job starts to wait, or is due for a retry.
         """
         thread = self._connect()
-        yield from iterate(thread, thread.runtime.job(self.agent, self.id).parts(after))
+        yield from iterate(thread, thread.runtime.job(self.agent, self.id).parts(after, with_status=with_status))
 
     def _run(self, method: Callable[[Job], Awaitable[T]]) -> T:
         thread = self._connect()

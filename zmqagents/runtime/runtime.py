@@ -10,7 +10,7 @@ import logging
 import os
 import secrets
 import signal
-from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -43,7 +43,7 @@ from zmqagents.runtime.calls.routes import WARN_AFTER_S
 from zmqagents.runtime.calls.streaming import Stream
 from zmqagents.runtime.context import check_timeout, running_handler
 from zmqagents.runtime.durable.jobs.client import JobClient
-from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.durable.jobs.handle import Job, list_jobs
 from zmqagents.runtime.durable.jobs.options import JobOptions, Retry
 from zmqagents.runtime.durable.reminders.service import Reminder
 from zmqagents.runtime.durable.service import DurableService
@@ -243,22 +243,39 @@ class ZmqAgentRuntime(AgentRuntime):
         in_s: float = 0.0,
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
+        attempt_timeout_s: float | None = None,
     ) -> Job:
         """Store a call as a job, which outlives this process and its worker. Returns once it is stored.
 
         The same agent and ``job_id`` name the same job, until ``retention_s`` after its end. It starts in ``in_s``
-        seconds. It is retried if its process is lost, and after an exception as ``retry`` says. Raises StateError
-        without a store, JobConflictError if the id has another message, SerializationError or MessageTooLargeError.
+        seconds. It is retried if its process is lost, and after an exception as ``retry`` says. An attempt that
+        runs for ``attempt_timeout_s`` is cancelled, and counts as having raised TimeoutError. Raises StateError without
+        a store, JobConflictError if the id has another message, SerializationError or MessageTooLargeError.
         """
         job = self.job(recipient, secrets.token_hex(16) if job_id is None else job_id)
         validation.check_message(sender, None, None)
-        options = JobOptions.of(in_s=in_s, retry=retry, retention_s=retention_s)
+        options = JobOptions.of(in_s=in_s, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s)
         await (await self._jobs()).submit(message, recipient, job.id, sender, options)
         return job
 
     def job(self, agent: AgentId, job_id: str) -> Job:
         """A handle to a job that any process has submitted."""
         return Job(self._jobs, agent, job_id)
+
+    def jobs(
+        self, agent: AgentId, *, state: str | Collection[str] | None = None, after: str | None = None
+    ) -> AsyncIterator[Job]:
+        """Iterate over the agent's stored jobs, newest first.
+
+        Args:
+            agent: The agent whose jobs are listed.
+            state: Only jobs in this state, or in one of these.
+            after: The ``cursor`` of a job from an earlier listing, to continue with the next older one.
+
+        Raises:
+            StateError: The agent's hosts have no store, or the store failed.
+        """
+        return list_jobs(self._jobs, agent, state, after)
 
     async def _jobs(self) -> JobClient:
         return (await self._durable()).jobs

@@ -119,6 +119,11 @@ class Operation(IntEnum):
     SUBSCRIBE = 40
     UNSUBSCRIBE = 41
     CHECK_STORE = 46
+    SIGNAL_JOB = 48
+    CHECK_SIGNALS = 49
+    LIST_JOBS = 50
+    JOB_MESSAGE = 51
+    JOB_STEPS = 52
     INSPECT = 56
 
 

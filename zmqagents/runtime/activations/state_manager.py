@@ -33,6 +33,7 @@ from zmqagents.errors import SerializationError, StateError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import IN_MEMORY
 from zmqagents.runtime.activations.persistence import present_state, state_of
+from zmqagents.runtime.serialization.exceptions import THE_STORE, mark_unavailable
 from zmqagents.state.engine import RejectedError
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import Transaction, Write
@@ -94,6 +95,8 @@ class Activation:
     """Whether that is because another process has the agent."""
     in_doubt: bool = False
     """Whether its last commit failed, but may have been applied."""
+    store_failed: bool = False
+    """Whether it ended because the store was unavailable."""
     unstorable: bool = False
     """Whether it ended because its state can't be serialized, or is too large."""
 
@@ -270,7 +273,7 @@ class StateManager:
         except StoreError as error:
             self._warn_of_store(error)
             text = f"{activation.key} can't be checked, and its handler did not run: {error}"
-            raise StateError(text, executed=False) from error
+            raise mark_unavailable(StateError(text, executed=False), THE_STORE) from error
         if is_latest:
             activation.checked_s = now_s
             self.used(activation)
@@ -500,6 +503,7 @@ class StateManager:
         self._warn_of_store(error)
         for activation, request, _, _ in snapshots:
             activation.in_doubt = error.committed is None
+            activation.store_failed = not isinstance(error, RejectedError)
             self._end(activation, str(error), request)
 
     def _succeeded(self, activation: Activation, request: _Request) -> None:
@@ -540,17 +544,19 @@ class StateManager:
 
 
 def _not_loaded(key: AgentKey, error: StoreError) -> StateError:
-    return StateError(f"{key} can't be loaded, and its handler did not run: {error}", executed=False)
+    text = f"{key} can't be loaded, and its handler did not run: {error}"
+    return mark_unavailable(StateError(text, executed=False), THE_STORE)
 
 
 def _not_committed(activation: Activation) -> StateError:
     result = "whether its state was committed is unknown" if activation.in_doubt else "its state was not committed"
-    return StateError(
+    error = StateError(
         f"the handler of {activation.key} ran, but {result}: {activation.ended}. The agent continues from the state"
         " in the store",
         executed=True,
         committed=None if activation.in_doubt else False,
     )
+    return mark_unavailable(error, THE_STORE) if activation.store_failed else error
 
 
 async def _decoded(key: AgentKey, agent: Agent, state: bytes) -> Any:

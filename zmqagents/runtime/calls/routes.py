@@ -18,7 +18,7 @@ from zmqagents.protocol.members.directory import PolicyConflict
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId, agent_type_of
 from zmqagents.runtime.activations.placement import conflict_text
-from zmqagents.runtime.serialization.exceptions import AgentNotFound
+from zmqagents.runtime.serialization.exceptions import AgentNotFound, mark_unavailable
 
 WARN_AFTER_S = 5.0  # by default a search ends by then, with an error
 
@@ -138,9 +138,11 @@ class Route:
             if not hosted:
                 why = f"{nobody}. {self._clues.explain(agent_type)}"
             waited_s = self._route.deadline_s - self._began_s
-            return CallTimeoutError(f"the call did not reach {key} within {waited_s:.3g} s: {why}", executed=False)
+            late = CallTimeoutError(f"the call did not reach {key} within {waited_s:.3g} s: {why}", executed=False)
+            return late if hosted else mark_unavailable(late, agent_type)
         why = f"no process that hosts agent type {agent_type!r} takes calls for {key}" if hosted else nobody
-        return AgentNotFound(
+        error = AgentNotFound(
             f"{why}: waited {self._config.discovery_timeout_s:g} s. {self._clues.explain(agent_type)}"
             " `await runtime.wait_for_agents(...)` waits longer."
         )
+        return mark_unavailable(error, agent_type)

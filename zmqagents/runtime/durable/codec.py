@@ -42,6 +42,10 @@ class Codec:
             )
         return message
 
+    def decode_or_unknown(self, payload: Payload) -> Any:
+        """As ``decode``, for a process that only displays it: an unknown class gives an ``UnknownPayload``."""
+        return self._payloads.decode_response(*payload)
+
     def are_equal(self, one: Payload, other: Payload) -> bool:
         """Whether they hold equal messages. The bytes may still differ, for example in the order of a set."""
         try:

@@ -57,10 +57,14 @@ class PartBuffer:
 
     async def send(self, part: Any) -> None:
         """See ``send_part``."""
-        self._parts.append(self._encode(part))
-        self.size_bytes += _size(self._parts[-1])
+        await self.send_encoded(self._encode(part))
+
+    async def send_encoded(self, part: Payload) -> None:
+        """As ``send``, for a part that a step stores or replays."""
+        self._parts.append(part)
+        self.size_bytes += size_of(part)
         while self.size_bytes > MAX_JOB_BYTES and len(self._parts) > 1:
-            self.size_bytes -= _size(self._parts.popleft())
+            self.size_bytes -= size_of(self._parts.popleft())
             self._first += 1
         self._changed.set()
         await asyncio.sleep(0)  # lets readers and cancellation in
@@ -78,7 +82,7 @@ class PartBuffer:
         skipped = min(max(after + 1 - self._first, 0), len(self._parts))
         parts: list[Payload] = []
         for part in islice(self._parts, skipped, None):
-            max_bytes -= _size(part)
+            max_bytes -= size_of(part)
             if parts and max_bytes < 0:
                 break
             parts.append(part)
@@ -137,5 +141,6 @@ class PartBuffers:
         return PartsBatch(0, [], ended=True) if buffer is None else await buffer.read(request.after, self._batch_bytes)
 
 
-def _size(part: Payload) -> int:
+def size_of(part: Payload) -> int:
+    """What a part counts against the limits."""
     return PART_OVERHEAD_BYTES + len(part[2])

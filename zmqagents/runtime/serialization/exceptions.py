@@ -18,7 +18,7 @@ import traceback
 from collections.abc import Iterable
 from itertools import chain
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
 import autogen_core.exceptions
 from autogen_core.exceptions import MessageDroppedException, UndeliverableException
@@ -76,6 +76,10 @@ _BASES_ONLY = (json.JSONDecodeError, ValidationError)
 _ORIGIN = "__origin_detail__"  # the attribute of a RemoteCallError that describes the original exception
 
 _CANCELLED = "the handler, or something that it awaited, was cancelled, and not by its caller"
+
+ErrorT = TypeVar("ErrorT", bound=BaseException)
+UNAVAILABLE = "zmqagents_unavailable"
+THE_STORE, A_PEER = "@store", "@peer"  # no agent type has such a name
 
 
 class AgentNotFound(UndeliverableException, LookupError):  # noqa: N818 - a kind of AutoGen's UndeliverableException
@@ -265,11 +269,20 @@ def _is_shallow(value: Any, levels: int = _MAX_NESTING) -> bool:
     return levels > 0 and all(_is_shallow(item, levels - 1) for item in items)
 
 
+def mark_unavailable(error: ErrorT, dependency: str) -> ErrorT:
+    """Note what could not be reached, so that a job waits for it. As an attribute, it passes through nested calls.
+
+    ``dependency`` is ``THE_STORE``, ``A_PEER``, or an agent type that has no host.
+    """
+    vars(error)[UNAVAILABLE] = dependency
+    return error
+
+
 def undeliverable(text: str, agent: str, peer: str) -> UndeliverableException:
     """The agent is not there, as ``text`` explains; the call has certainly not run."""
     error = UndeliverableException(f"{agent} could not be reached: {peer} does not host it. {printable(text)}".rstrip())
     vars(error)["executed"] = False
-    return error
+    return mark_unavailable(error, A_PEER)
 
 
 def peer_lost(agent: str, peer: str) -> PeerLost:

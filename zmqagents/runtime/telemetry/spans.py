@@ -96,6 +96,23 @@ class Spans:
         attributes["messaging.destination.name"] = topic.type
         return CurrentSpan(self._start(SpanKind.PRODUCER, topic.type, message, here, attributes), here)
 
+    def submitting(self, recipient: AgentId, message: object, job_id: str) -> AbstractContextManager[None]:
+        """Around the submission of a job."""
+        here = contexts.get_current()
+        if self.skips_unsampled and _is_unsampled(here):
+            return _NOTHING
+        attributes = {"messaging.operation.name": "submit", "messaging.operation.type": "send"}
+        attributes |= {"zmqagents.agent": str(recipient), "zmqagents.job.id": job_id}
+        return CurrentSpan(self._start(SpanKind.PRODUCER, recipient.type, message, here, attributes), here)
+
+    def step(self, name: str) -> AbstractContextManager[None]:
+        """Around a step. Names often contain an item, so the span's own name is fixed."""
+        here = contexts.get_current()
+        if self.skips_unsampled and _is_unsampled(here):
+            return _NOTHING
+        attributes = {"service.instance.id": self._instance_id, "zmqagents.step.name": name}
+        return CurrentSpan(self._tracer.start_span("step", here, SpanKind.INTERNAL, attributes), here)
+
     def handling(
         self, agent: AgentId, message: object, context: MessageContext, origin: Context | None, body: str | None
     ) -> AbstractContextManager[None]:

@@ -123,6 +123,14 @@ class Telemetry:
             self.span("create", topic, message=message) if self._as_autogen else self._spans.publishing(topic, message)
         )
 
+    def submitting(self, recipient: AgentId, message: object, job_id: str) -> AbstractContextManager[Any]:
+        """Around the submission of a job, whose attempts become children of this span."""
+        return self._spans.submitting(recipient, message, job_id) if self.enabled else _NOTHING
+
+    def step(self, name: str) -> AbstractContextManager[Any]:
+        """Around a step that runs."""
+        return self._spans.step(name) if self.enabled else _NOTHING
+
     def answered(self, sender: AgentId | None) -> AbstractContextManager[Any]:
         """When a response arrives, if this ``acknowledges``: AutoGen has a span for that."""
         return self.span("ack", sender)

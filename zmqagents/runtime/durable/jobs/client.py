@@ -11,32 +11,36 @@ from autogen_core.exceptions import MessageDroppedException
 from msgspec.structs import replace
 
 from zmqagents._tasks import create_task
-from zmqagents.errors import CallTimeoutError, StateStoreError, StoreError
+from zmqagents.errors import CallTimeoutError, JobNotFoundError, StateError, StateStoreError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
-from zmqagents.protocol.wire.records import LONG_POLLS
+from zmqagents.protocol.wire.records import LONG_POLLS, RUNS_STEPS
 from zmqagents.runtime.context import current_deadline_s
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
 from zmqagents.runtime.durable.codec import Codec
 from zmqagents.runtime.durable.homes import Homes
 from zmqagents.runtime.durable.jobs.options import JobOptions
+from zmqagents.runtime.durable.jobs.queries import DetailsRequest, SignalRequest
 from zmqagents.runtime.durable.jobs.server import JOB_STATUS, POLL_S, SUBMIT_JOB, JobReport, JobRequest, Submission
-from zmqagents.runtime.durable.message import Body, DurableMessage
+from zmqagents.runtime.durable.message import Body, DurableMessage, JobReference, Kind, key_of
+from zmqagents.runtime.durable.scheduler.attempt import current_steps
 from zmqagents.runtime.limits.turns import Turns
 from zmqagents.runtime.long_polls import LongPolls
 from zmqagents.runtime.operations import UNREACHABLE, Operations, OperationSpec
-from zmqagents.runtime.serialization.exceptions import AgentNotFound
+from zmqagents.runtime.serialization.exceptions import AgentNotFound, mark_unavailable
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
 logger = logging.getLogger("zmqagents")
 
 T = TypeVar("T")
 RequestT = TypeVar("RequestT")
-JobRequestT = TypeVar("JobRequestT", JobRequest, Submission)
+JobRequestT = TypeVar("JobRequestT", JobRequest, Submission, SignalRequest, DetailsRequest)
 
 MAX_LOST_HOMES = 8
 SILENT_HOME_S = 3.0  # then another process cancels a job, or reports on it
 _WITHOUT_HOME = frozenset({Operation.CANCEL_JOB, Operation.JOB_STATUS})
+_UNREADABLE_RECORD = "its record is damaged"  # what release 0.2.0 says to a repeated submission of a job with steps
+_NEED_STEPS = (Operation.SIGNAL_JOB, Operation.LIST_JOBS, Operation.JOB_MESSAGE, Operation.JOB_STEPS)
 
 
 class JobClient:
@@ -71,6 +75,24 @@ class JobClient:
         self, message: Any, recipient: AgentId, job_id: str, sender: AgentId | None, options: JobOptions
     ) -> None:
         """Return once the job is stored."""
+        steps = current_steps()
+        with self._telemetry.submitting(recipient, message, job_id):
+            if steps is None:
+                await self._submit(message, recipient, job_id, sender, options, None)
+                return
+            with steps.activity():
+                await self._submit(message, recipient, job_id, sender, options, steps.journal.job.reference)
+                await steps.record_child(key_of(str(recipient), Kind.JOB, job_id), has_finished=False)
+
+    async def _submit(
+        self,
+        message: Any,
+        recipient: AgentId,
+        job_id: str,
+        sender: AgentId | None,
+        options: JobOptions,
+        parent: JobReference | None,
+    ) -> None:
         agent = str(recipient)
         if self._interventions:
             context = MessageContext(sender, None, True, CancellationToken(), job_id)
@@ -78,15 +100,29 @@ class JobClient:
             if message is DROPPED:
                 raise MessageDroppedException
         payload = self.codec.encode(message, self._node.membership.get(await self._home_of(agent)))
-        self._check_hosts(agent)
+        self._check_hosts(agent, options)
         body = Body(payload, None if sender is None else str(sender), self._telemetry.carrier(), self._node.node_id)
-        await self.ask(SUBMIT_JOB, Submission(agent, job_id, body, options.in_ms, options.retry, options.retention_ms))
+        await self.ask(
+            SUBMIT_JOB,
+            Submission(
+                agent,
+                job_id,
+                body,
+                options.in_ms,
+                options.retry,
+                options.retention_ms,
+                options.attempt_timeout_ms,
+                parent,
+            ),
+        )
 
-    def _check_hosts(self, agent: AgentKey) -> None:
+    def _check_hosts(self, agent: AgentKey, options: JobOptions) -> None:
         directory, agent_type = self._node.directory, agent_type_of(agent)
         for host in directory.hosts(agent_type):
             if host not in directory.quiet and self.homes.lacks_jobs(host):
                 raise self.homes.unsupported(host, agent)
+            if options.attempt_timeout_ms and host not in directory.quiet and self._lacks_steps(host):
+                raise self._too_old(host, agent, "attempt_timeout_s")
         if directory.home(agent) is None and agent_type not in self._unhosted:
             self._unhosted.add(agent_type)
             logger.warning("no process hosts agent type %r: its jobs wait in the store until one does", agent_type)
@@ -96,11 +132,12 @@ class JobClient:
         try:
             return await self.at_home(request.agent, operation, request)
         except StoreError as error:
-            if operation.code is Operation.JOB_STATUS:
+            if operation.code in (Operation.JOB_STATUS, Operation.JOB_MESSAGE, Operation.JOB_STEPS):
                 raise StateStoreError(f"could not read job {request.id!r} of {request.agent!r}: {error}") from error
+            identifier = "signal_id" if operation.code is Operation.SIGNAL_JOB else "job_id"
             raise StateStoreError(
                 f"the store failed during a request for job {request.id!r} of {request.agent!r}, which may have taken"
-                f" effect; it is safe to retry with that job_id: {error}"
+                f" effect; it is safe to retry with that {identifier}: {error}"
             ) from error
 
     async def follow(self, request: JobRequest) -> JobReport:
@@ -164,13 +201,43 @@ class JobClient:
         while True:
             home = await self._home_of(agent)
             try:
-                is_long = isinstance(request, JobRequest) and request.wait
-                return await (self.long_polls if is_long else self.operations).ask(home, operation, request)
+                if self._lacks_steps(home):
+                    return await self._ask_older_home(home, agent, operation, request)
+                return await self._send(home, operation, request)
             except UNREACHABLE:
                 losses += 1
                 if losses == MAX_LOST_HOMES:
                     raise
             await asyncio.sleep(POLL_S)
+
+    async def _ask_older_home(
+        self, home: NodeId, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT
+    ) -> T:
+        """Release 0.2.0 lacks some operations, and can't read a job that has steps. A newer process stands in."""
+        hosts = self._node.directory.hosts(agent_type_of(agent))
+        own = self._node.node_id if self._has_store else None
+        newer = next((host for host in hosts if not self._lacks_steps(host) and not self.homes.lacks_jobs(host)), own)
+        if operation.code not in _NEED_STEPS:
+            try:
+                return await self._send(home, operation, request)
+            except (JobNotFoundError, StateError) as error:
+                if newer is None or (isinstance(error, StateError) and _UNREADABLE_RECORD not in str(error)):
+                    raise
+        if newer is None:
+            raise self._too_old(home, agent, "signals, steps and listings of jobs")
+        return await self._send(newer, operation, request)
+
+    async def _send(self, node_id: NodeId, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
+        is_long = isinstance(request, JobRequest) and request.wait
+        return await (self.long_polls if is_long else self.operations).ask(node_id, operation, request)
+
+    def _lacks_steps(self, node_id: NodeId) -> bool:
+        record = self._node.membership.get(node_id)
+        return record is not None and RUNS_STEPS not in record.features
+
+    def _too_old(self, node_id: NodeId, agent: AgentKey, feature: str) -> StateError:
+        label = self._node.label(node_id)
+        return StateError(f"{label} hosts {agent!r} but lacks {feature}: upgrade it to zmqagents 0.3.0", peer=label)
 
     async def _home_of(self, agent: AgentKey) -> NodeId:
         home = self.homes.known_home(agent)
@@ -179,7 +246,8 @@ class JobClient:
         try:
             home = home or await self.homes.home_of(agent)
         except AgentNotFound as error:
-            raise AgentNotFound(f"{error} With the setting `state`, a caller needs no host for jobs.") from None
+            hinted = AgentNotFound(f"{error} With the setting `state`, a caller needs no host for jobs.")
+            raise mark_unavailable(hinted, agent_type_of(agent)) from None
         if self.homes.lacks_jobs(home):
             raise self.homes.unsupported(home, agent)
         return home

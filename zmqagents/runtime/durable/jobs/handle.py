@@ -3,69 +3,62 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
-from dataclasses import dataclass
-from datetime import datetime, timezone
-from typing import Any, TypeVar
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import nullcontext, suppress
+from typing import Any, Literal, TypeVar, get_args, overload
 
 from autogen_core import AgentId
 
 from zmqagents._text import check_text
-from zmqagents.errors import CallTimeoutError, JobCancelledError, JobFailedError
+from zmqagents.errors import CallTimeoutError, JobCancelledError, JobFailedError, StateStoreError, StoreError
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import current_deadline_s, running_handler
 from zmqagents.runtime.durable.jobs.client import JobClient
+from zmqagents.runtime.durable.jobs.queries import (
+    JOB_MESSAGE,
+    JOB_STEPS,
+    LIST_JOBS,
+    SIGNAL_JOB,
+    DetailsRequest,
+    ListRequest,
+    SignalRequest,
+    rank_of,
+)
 from zmqagents.runtime.durable.jobs.server import CANCEL_JOB, JOB_STATUS, POLL_S, RETRY_JOB, JobReport, JobRequest
-from zmqagents.runtime.durable.message import State
+from zmqagents.runtime.durable.jobs.status import JobPart, JobStatus, JobStep, status_of, time_of
+from zmqagents.runtime.durable.jobs.steps import check_name
+from zmqagents.runtime.durable.message import DurableMessage, JobState, Kind, key_of
 from zmqagents.runtime.durable.parts import JOB_PARTS, NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
-from zmqagents.runtime.durable.scheduler.attempt import current_attempt
+from zmqagents.runtime.durable.scheduler.attempt import current_attempt, current_steps
+from zmqagents.runtime.durable.scheduler.outages import as_final
+from zmqagents.runtime.durable.steps.records import Signal
 from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.limits.turns import job_marker
 from zmqagents.runtime.operations import UNREACHABLE, OperationSpec
+
+__all__ = ["Job", "JobPart", "JobStatus", "list_jobs"]
 
 T = TypeVar("T")
 
 FIRST_POLL_S = 0.005  # of a reader of parts, until the job runs
 LOOKUP_S = 2.0  # to fetch the outcome of a finished job, however short the timeout is
-
-
-@dataclass(frozen=True, slots=True)
-class JobStatus:
-    """A job at one moment. Times are in UTC."""
-
-    state: State
-    """``"queued"``, ``"running"``, ``"succeeded"``, ``"failed"`` or ``"cancelled"``."""
-    attempts: int
-    """Attempts that were started, without those that a graceful stop interrupted."""
-    last_error: str | None
-    """Why the latest unsuccessful attempt ended."""
-    submitted: datetime
-    due: datetime | None
-    """The earliest start of the next attempt, while the job is queued."""
-
-
-@dataclass(frozen=True, slots=True)
-class JobPart:
-    """One part of a job's response."""
-
-    number: int
-    """Counts from 1, and jumps ahead with each new attempt. Pass it as ``after`` to resume."""
-    message: Any
-    """What the handler passed to ``send_part``."""
-    restarted: bool
-    """Whether a new attempt has started over since the previous part: discard the earlier parts."""
-    missed: int
-    """How many parts just before this one had left the buffer."""
+FIRST_LISTED = 100  # each request for a listing reads all headers of the agent, so later ones ask for more
 
 
 class Job:
-    """A handle to a job, from ``runtime.submit`` or ``runtime.job``. Dropping it doesn't affect the job.
+    """A handle to a job, from ``runtime.submit``, ``job`` or ``jobs``. Dropping it doesn't affect the job.
 
     Its methods raise JobNotFoundError if the agent has no job with this id.
     """
 
-    def __init__(self, connect: Callable[[], Awaitable[JobClient]], agent: AgentId, job_id: str) -> None:
+    def __init__(
+        self,
+        connect: Callable[[], Awaitable[JobClient]],
+        agent: AgentId,
+        job_id: str,
+        listed: DurableMessage | None = None,
+    ) -> None:
         validation.check("job_id", job_id, str, "a string, such as 'report-17'")
         if not job_id:
             raise ValueError("job_id is empty: write a string, such as 'report-17'")
@@ -73,23 +66,68 @@ class Job:
         self._key = check_text("the agent id", agent_key(agent))
         self.agent = agent
         self.id = check_text("the job id", job_id)
+        self.listed_status = None if listed is None else status_of(listed)
+        """The status when ``runtime.jobs`` listed the job; None for other handles."""
+        self.cursor = None if listed is None else f"{listed.created_us}-{listed.id}"
+        """Pass it to ``runtime.jobs`` as ``after`` to continue that listing."""
 
     def __repr__(self) -> str:
         return f"Job({self._key!r}, {self.id!r})"
 
     async def status(self) -> JobStatus:
-        """The job's state, attempts and last error."""
-        job = (await self._ask(JOB_STATUS)).job
-        due = datetime.fromtimestamp(job.due_ms / 1_000, timezone.utc) if job.state == "queued" else None
-        submitted = datetime.fromtimestamp(job.created_us / 1_000_000, timezone.utc)
-        return JobStatus(job.state, job.attempts, job.error, submitted, due)
+        """Return the job's state, times and last error, and what it waits for."""
+        return status_of((await self._ask(JOB_STATUS)).job)
+
+    async def message(self) -> Any:
+        """Return the message that was submitted; an ``UnknownPayload`` if this process doesn't know its class."""
+        client = await self._connect()
+        return client.codec.decode_or_unknown(await client.ask(JOB_MESSAGE, DetailsRequest(self._key, self.id)))
+
+    async def steps(self) -> list[JobStep]:
+        """Return the stored steps, in the order in which they finished."""
+        client, has_more = await self._connect(), True
+        steps: list[JobStep] = []
+        while has_more:
+            listing = await client.ask(JOB_STEPS, DetailsRequest(self._key, self.id, skip=len(steps)))
+            for one in listing.items:
+                result = client.codec.decode_or_unknown(one.result)
+                steps.append(JobStep(one.name, time_of(one.started_ms), time_of(one.ended_ms), result))
+            has_more = listing.has_more
+        return steps
+
+    async def signal(self, name: str, value: Any = None, *, signal_id: str | None = None) -> None:
+        """Store a signal for the job's ``wait_for_signal``, which may be reached later.
+
+        Args:
+            name: Signals of one name are consumed in the order of their arrival.
+            value: What the wait returns: any value that a message can be.
+            signal_id: Makes a repeat harmless, also after the job has finished. The first value stands.
+
+        Raises:
+            JobFinishedError: The job has succeeded, failed or been cancelled.
+            JobError: The job has reached its limit of signals.
+            SerializationError: The value can't be stored, or the agent's host can't read it.
+            MessageTooLargeError: The value is over half of ``max_message_bytes``.
+        """
+        check_name(name)
+        signal_id = secrets.token_hex(8) if signal_id is None else signal_id
+        validation.check("signal_id", signal_id, str, "a string, or leave it out")
+        if not check_text("the signal id", signal_id):
+            raise ValueError("signal_id is empty: write a string, or leave it out")
+        client = await self._connect()
+        await client.ask(
+            SIGNAL_JOB, SignalRequest(self._key, self.id, Signal(name, signal_id, client.codec.encode(value)))
+        )
 
     async def cancel(self) -> bool:
         """Cancel the job, and its handler if that runs. Returns False if the job has succeeded or failed already."""
         return await self._ask(CANCEL_JOB)
 
     async def retry(self) -> bool:
-        """Queue a failed or cancelled job again, with all of its retries. Returns False for any other job."""
+        """Queue a failed or cancelled job again, with all of its retries. Returns False for any other job.
+
+        Its signals, the outcomes of its waits, and the steps after the first of those are cleared.
+        """
         return await self._ask(RETRY_JOB)
 
     async def result(self, timeout_s: float | None = None) -> Any:
@@ -112,26 +150,37 @@ class Job:
         except asyncio.TimeoutError:
             text = f"timed out waiting for job {self.id!r} of {self._key!r}; if it is unfinished, it goes on"
             raise CallTimeoutError(text) from None
+        if (steps := current_steps()) is not None:
+            await steps.record_child(report.job.key, has_finished=True)
         if report.job.state == "cancelled":
             raise JobCancelledError(f"{report.job.label} was cancelled")
         if report.result is not None:
             return client.codec.decode(report.result, response=True)
         if report.exception is not None:
-            raise client.codec.decode_error(report.exception)
+            raise as_final(client.codec.decode_error(report.exception))
         raise JobFailedError(f"{report.job.label} is a dead letter: {report.job.error}")
 
-    async def parts(self, after: int = 0) -> AsyncIterator[JobPart]:
+    @overload
+    def parts(self, after: int = 0, *, with_status: Literal[False] = False) -> AsyncIterator[JobPart]: ...
+    @overload
+    def parts(self, after: int = 0, *, with_status: bool) -> AsyncIterator[JobPart | JobStatus]: ...
+    async def parts(self, after: int = 0, *, with_status: bool = False) -> AsyncIterator[JobPart | JobStatus]:
         """The parts that the handler sends, from the one after number ``after`` until the job is finished.
 
         Leaving the loop doesn't cancel the job. If the job doesn't succeed, this ends by raising as ``result`` does.
+        ``with_status`` also yields a ``JobStatus`` whenever the job starts to wait, or is due for a retry.
         """
         validation.check("after", after, int, "the number of the last part that you have, or 0")
         if after < 0:
             raise ValueError(f"after={after}: write the number of the last part that you have, or 0")
         client = await self._connect()
-        runner = b""
+        runner, reported_starts = b"", 0 if with_status else None
         while True:
-            runner, batch = await self._as_child(client, self._next_parts, runner, after)
+            runner, batch = await self._as_child(client, self._next_parts, runner, after, reported_starts)
+            if isinstance(batch, DurableMessage):
+                reported_starts = batch.starts
+                yield status_of(batch)
+                continue
             if not batch.parts:
                 return
             for number, payload in enumerate(batch.parts, batch.first):
@@ -140,8 +189,13 @@ class Job:
                 yield JobPart(number, message, 0 < after < base, number - max(after, base) - 1)
                 after = number
 
-    async def _next_parts(self, client: JobClient, runner: bytes, after: int) -> tuple[bytes, PartsBatch]:
-        """Parts and the process that has them, first asking ``runner``. There are none if the job has succeeded."""
+    async def _next_parts(
+        self, client: JobClient, runner: bytes, after: int, reported_starts: int | None
+    ) -> tuple[bytes, PartsBatch | DurableMessage]:
+        """Parts and the process that has them, first asking ``runner``. There are none if the job has succeeded.
+
+        Or else the job, if it is queued again after more than ``reported_starts`` attempts.
+        """
         request = JobRequest(self._key, self.id, nested=running_handler() is not None)
         wanted, pause_s = PartsRequest(request.key, after), 0.0
         job = None
@@ -154,6 +208,13 @@ class Job:
                 return runner, batch
             if job is not None and not job.is_pending:
                 await self.result()
+            if (
+                job is not None
+                and job.state == "queued"
+                and reported_starts is not None
+                and job.starts > reported_starts
+            ):
+                return runner, job
             await asyncio.sleep(pause_s)
             pause_s = min(max(2 * pause_s, FIRST_POLL_S), POLL_S)
             job, runner = await client.locate(request, job)
@@ -170,11 +231,47 @@ class Job:
             return await wait(client, *arguments)
         if (parent := current_attempt.get()) is not None:
             parent.leave_quarantine()
+        steps = current_steps()
         async with client.turns.awaiting_job(job_marker(self._key, self.id)):
-            return await wait(client, *arguments)
+            with nullcontext() if steps is None else steps.awaiting_child(key_of(self._key, Kind.JOB, self.id)):
+                return await wait(client, *arguments)
 
     async def _ask(self, operation: OperationSpec[JobRequest, T]) -> T:
         return await (await self._connect()).ask(operation, JobRequest(self._key, self.id))
+
+
+async def list_jobs(
+    connect: Callable[[], Awaitable[JobClient]], agent: AgentId, state: str | Collection[str] | None, after: str | None
+) -> AsyncIterator[Job]:
+    """See ``ZmqAgentRuntime.jobs``."""
+    key = check_text("the agent id", agent_key(agent))
+    request = ListRequest(key, FIRST_LISTED, _states_of(state), None if after is None else _rank_of(after))
+    client = await connect()
+    while True:
+        try:
+            listing = await client.at_home(key, LIST_JOBS, request)
+        except StoreError as error:
+            raise StateStoreError(f"could not list the jobs of {key!r}: {error}") from error
+        for job in listing.items:
+            yield Job(connect, agent, job.id, job)
+        if not listing.has_more:
+            return
+        request = ListRequest(key, 10 * len(listing.items), request.states, rank_of(listing.items[-1]))
+
+
+def _states_of(state: Any) -> tuple[JobState, ...] | None:
+    states = tuple(state) if isinstance(state, (tuple, list, set, frozenset)) else (state,)
+    if state is not None and not all(one in get_args(JobState) for one in states):
+        raise ValueError(f"state={state!r:.80}: write one or several of {', '.join(get_args(JobState))}")
+    return None if state is None else states
+
+
+def _rank_of(cursor: str) -> tuple[int, str]:
+    validation.check("after", cursor, str, "the cursor of a listed job")
+    created_us, _, job_id = cursor.partition("-")
+    if not (created_us.isascii() and created_us.isdigit() and len(created_us) < 19 and job_id):
+        raise ValueError(f"after={cursor!r:.80}: write the cursor of a listed job")
+    return int(created_us), check_text("the cursor", job_id)
 
 
 async def _until(deadline_s: float | None, waiting: Awaitable[T]) -> T:

@@ -52,12 +52,20 @@ class JobOptions(NamedTuple):
     in_ms: int
     retry: RetryPolicy
     retention_ms: int
+    attempt_timeout_ms: int = 0
 
     @classmethod
-    def of(cls, *, in_s: float, retry: Retry | None, retention_s: float) -> JobOptions:
+    def of(
+        cls, *, in_s: float, retry: Retry | None, retention_s: float, attempt_timeout_s: float | None = None
+    ) -> JobOptions:
         """Raises TypeError or ValueError for an invalid argument."""
+        if attempt_timeout_s == 0:
+            raise ValueError("attempt_timeout_s=0: write a number of seconds above 0, or leave it out")
         return cls(
             in_ms=max(validation.as_delay_ms(in_s), 0),
             retry=policy_of(retry),
             retention_ms=max(validation.as_milliseconds("retention_s", retention_s), 1),
+            attempt_timeout_ms=0
+            if attempt_timeout_s is None
+            else validation.as_milliseconds("attempt_timeout_s", attempt_timeout_s),
         )

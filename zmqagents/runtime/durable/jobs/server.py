@@ -8,14 +8,16 @@ from types import NoneType
 
 from msgspec import Struct
 
-from zmqagents.errors import CallTimeoutError, JobConflictError, JobNotFoundError, StateError
+from zmqagents.errors import CallTimeoutError, JobConflictError, StateError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.durable.codec import Codec
 from zmqagents.runtime.durable.homes import Homes
+from zmqagents.runtime.durable.jobs.queries import JobQueries
 from zmqagents.runtime.durable.message import (
     Body,
     DurableMessage,
+    JobReference,
     Kind,
     Payload,
     RetryPolicy,
@@ -26,13 +28,14 @@ from zmqagents.runtime.durable.message import (
 )
 from zmqagents.runtime.durable.scheduler.executor import CANCEL_S, INTERRUPT_JOB
 from zmqagents.runtime.durable.scheduler.scheduler import MESSAGE_STORED, Scheduler
+from zmqagents.runtime.durable.steps.records import journals_of, not_found
 from zmqagents.runtime.durable.storage import MessageStore
 from zmqagents.runtime.operations import UNREACHABLE, Operations, OperationSpec
 
 POLL_S = 0.25  # between the retries of a request
 
 
-class Submission(Struct):
+class Submission(Struct, omit_defaults=True):
     """The argument of SUBMIT_JOB."""
 
     agent: AgentKey
@@ -41,6 +44,8 @@ class Submission(Struct):
     in_ms: int
     retry: RetryPolicy
     retention_ms: int
+    attempt_timeout_ms: int = 0
+    parent: JobReference | None = None
 
 
 class JobRequest(Struct, omit_defaults=True):
@@ -94,6 +99,7 @@ class JobServer:
         operations.serve(CANCEL_JOB, self._cancel)
         operations.serve(RETRY_JOB, self._retry)
         operations.serve(MESSAGE_STORED, self._stored_elsewhere)
+        JobQueries(operations, scheduler, codec, lambda: self._records)
 
     @property
     def _records(self) -> MessageStore:
@@ -107,7 +113,7 @@ class JobServer:
 
     async def _submit(self, given: Submission) -> None:
         records, payload = self._records, given.body.message
-        if self._scheduler.is_home(given.agent):
+        if self._scheduler.is_home(given.agent) and not self._homes.is_for_other_release(given.agent, payload[0]):
             self._codec.decode(payload)  # the submitter gets the error, instead of an operator a dead letter
         clock_us = self._records.clock.now_us()
         self._submitted_us = max(clock_us, self._submitted_us + 1)  # keeps the order where the clock is coarse
@@ -121,12 +127,15 @@ class JobServer:
             size_bytes=len(payload[2]),
             retry=given.retry,
             retention_ms=given.retention_ms,
+            attempt_timeout_ms=given.attempt_timeout_ms,
+            parent=given.parent,
             body=encode(given.body),
         )
         is_new, stored = await self._scheduler.insert(records, job)
         if stored is None:
             raise StateError(f"{job.label} was not stored: its record is damaged, or was being deleted")
-        if not is_new and not self._codec.are_equal(decode_body(stored.body or b"").message, payload):
+        is_repeat = is_new or _is_resubmitted(stored.parent, given.parent)
+        if not is_repeat and not self._codec.are_equal(decode_body(stored.body or b"").message, payload):
             raise JobConflictError(f"{job.label} exists with another message: use another job_id")
 
     async def _stored_elsewhere(self, key: str) -> None:
@@ -136,9 +145,7 @@ class JobServer:
     async def _get(self, request: JobRequest) -> DurableMessage:
         job = await self._records.get(request.key)
         if job is None:
-            raise JobNotFoundError(
-                f"{request.agent!r} has no job {request.id!r}: it was never submitted, has expired, or was deleted"
-            )
+            raise not_found(request.key)
         if request.nested and self._scheduler.is_home(job.agent):
             self._scheduler.queue(self._records, agent_type_of(job.agent)).expedite(job)
         return job
@@ -194,4 +201,10 @@ class JobServer:
             running += (message for message in page if message.state == "running" and message.key != spared)
             for message in page:
                 self._scheduler.invalidate(self._records, message)
+        await self._records.delete_all(journals_of(agent))
         await asyncio.gather(*map(self._interrupt, running))
+
+
+def _is_resubmitted(first: JobReference | None, parent: JobReference | None) -> bool:
+    """Whether a later attempt of a job submits its own child again. The first message stands: prompts vary."""
+    return first is not None and parent is not None and first.matches(parent) and first.starts < parent.starts

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -19,28 +19,30 @@ from msgspec.structs import replace
 from zmqagents.errors import RemoteCallError, StateError, StoreError
 from zmqagents.protocol.causality.ancestry import DETACHED
 from zmqagents.protocol.node import Node
-from zmqagents.protocol.wire.records import Phase
+from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.protocol.wire.records import RUNS_STEPS, Phase
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
-from zmqagents.runtime.context import RunningHandler
+from zmqagents.runtime.context import RunningHandler, running_handler
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.quarantine import Quarantine
 from zmqagents.runtime.durable.codec import Codec
 from zmqagents.runtime.durable.message import Body, DurableMessage, Kind, decode_body, encode
-from zmqagents.runtime.durable.parts import PartBuffers
-from zmqagents.runtime.durable.storage import Storage, Swap, replacement
+from zmqagents.runtime.durable.parts import PartBuffer, PartBuffers
+from zmqagents.runtime.durable.scheduler.outages import LOST_PEER, unavailable_in
+from zmqagents.runtime.durable.steps.journal import STORE_RETRY_S, Journal
+from zmqagents.runtime.durable.steps.runner import StepRunner
+from zmqagents.runtime.durable.storage import MessageStore, Storage, Swap, replacement
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.limits.turns import job_marker
 from zmqagents.runtime.member_record import has_withdrawn
 from zmqagents.runtime.operations import UNREACHABLE
-from zmqagents.runtime.serialization.exceptions import ancestry_of
+from zmqagents.runtime.serialization.exceptions import A_PEER, THE_STORE, ancestry_of
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")
-
-STORE_RETRY_S = 0.5
 
 Dispatch: TypeAlias = Callable[[RunningHandler, Delivery], Awaitable[Outcome]]
 """``Dispatcher.dispatch``, or what stands in for it where the agent's host can't make attempts."""
@@ -54,6 +56,8 @@ class Interruption(Enum):
 
     CANCEL = auto()
     STOP = auto()
+    SUSPEND = auto()
+    TIMEOUT = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +103,11 @@ class Attempt:
         self._handler = RunningHandler(services.node.agents.chains, message.agent, None, cause=DETACHED)
         self._token = CancellationToken()
         self._interruption: Interruption | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._parts: PartBuffer | None = None
+        self._has_handler_ended = False
+        self.steps: StepRunner | None = None
+        """Created when a job first needs it."""
         self.interruptible = False
         self.key, self.agent = message.key, message.agent
         self.has_started = False
@@ -107,7 +116,7 @@ class Attempt:
     @property
     def version(self) -> int:
         """Of the record, as this attempt last saw it."""
-        return self._message.version
+        return (self._message if self.steps is None else self.steps.journal.job).version
 
     def is_interrupted(self) -> bool:
         """Whether it has been asked to end."""
@@ -127,6 +136,42 @@ class Attempt:
             self._handler.task.cancel()
             self._token.cancel()
 
+    def suspend(self) -> None:
+        """See ``Suspendable``."""
+        self.interrupt(Interruption.SUSPEND)
+
+    def abandon(self) -> None:
+        """See ``Suspendable``."""
+        if self._interruption is None:
+            self.interrupt(Interruption.STOP)
+
+    def span(self, step: str) -> AbstractContextManager[object]:
+        """See ``Suspendable``."""
+        return nullcontext(step)
+
+    def runs_this_code(self) -> bool:
+        """Whether the caller is a job's handler, or one of its tasks. Those of an interrupted attempt stay its own."""
+        is_over = self._has_handler_ended and self._interruption is None
+        return self._message.kind is Kind.JOB and running_handler() is self._handler and not is_over
+
+    def all_hosts_run_steps(self) -> bool:
+        """Whether no host of the agent's type is of an earlier release."""
+        node = self._services.node
+        records = map(node.membership.get, node.directory.hosts(agent_type_of(self._message.agent)))
+        return all(record is None or RUNS_STEPS in record.features for record in records)
+
+    def step_runner(self) -> StepRunner | None:
+        """That of this attempt, if the caller belongs to it."""
+        if not self.runs_this_code() or self._parts is None or not isinstance(self._storage, MessageStore):
+            return None
+        if self.steps is None:
+            journal = Journal(self._storage, self._message, lambda: self.is_withdrawn)
+            self.steps = StepRunner(self, journal, self._services.codec, self._parts, self._storage.clock)
+            self._handler.parts = self.steps
+            if self._has_handler_ended:
+                self.steps.close()
+        return self.steps
+
     async def run(self, message: DurableMessage) -> DurableMessage | None:
         """Attempt ``message``, which has its body, and return what the store holds then. Raises StoreError."""
         self._message = message
@@ -137,6 +182,8 @@ class Attempt:
         try:
             return await self._run(message.crashed(self._now_ms(), own) if message.state == "running" else message)
         finally:
+            if self.steps is not None:
+                self.steps.journal.abort()
             self.leave_quarantine()
             self._handler.end()
             self._services.parts.close(self.key)
@@ -154,14 +201,29 @@ class Attempt:
         delivery = self._delivery_of(queued, body)
         self.interruptible = True
         outcome = await self._dispatch(self._handler, delivery)
-        self.interruptible = False
+        self.interruptible, self._has_handler_ended = False, True
         if not self.has_started:
             return await self._not_started(queued, body, outcome)
-        if outcome.error is None and queued.kind is Kind.JOB and self._interruption is not None:
+        was_interrupted = self.is_interrupted()
+        if self._timer is not None:
+            self._timer.cancel()
+        if self.steps is not None:
+            self.steps.close()
+            await self.steps.journal.settle()
+            self._message = self.steps.journal.job
+            if self._interruption is Interruption.SUSPEND:
+                return await self._suspend(self.steps, delivery.activation)
+        if outcome.error is None and queued.kind is Kind.JOB and was_interrupted:
             # The handler has suppressed the cancellation, so its work may be partial.
             outcome = Outcome(Status.INTERRUPTED, None, asyncio.CancelledError())
-        after, succeeded = self._next_state(body, outcome)
+        after, succeeded = await self._next_state(body, outcome)
         return await self._commit(after, delivery.activation if succeeded else self._roll_back(delivery.activation))
+
+    async def _suspend(self, steps: StepRunner, activation: Activation | None) -> DurableMessage | None:
+        """Apart from the agent's commit, because a signal can fail this write, which would end the activation."""
+        if (shared := self._roll_back(activation)) is not None:
+            self._services.states.touch(shared)
+        return await steps.journal.suspend(steps.suspended_on)
 
     def _delivery_of(self, queued: DurableMessage, body: Body) -> Delivery:
         """A reminder's handler may replace its own record, so its commit can't depend on that: it is deduplicated."""
@@ -182,8 +244,12 @@ class Attempt:
 
     async def _start(self, queued: DurableMessage) -> None:
         """The message has its turn: pass the quarantine, and record the attempt before the handler runs."""
+        group_size = 0
         if queued.crashes:
-            self.leave_quarantine = (await self._services.quarantine.enter(queued.crashes)).leave
+            admission = await self._services.quarantine.enter(queued.crashes, max_group=queued.max_group)
+            self.leave_quarantine, group_size = admission
+        if group_size != queued.group_size:
+            queued = replace(queued, group_size=group_size)
         self.interruptible = False
         try:
             applied, latest = await self._record_start(queued)
@@ -196,13 +262,18 @@ class Attempt:
             raise asyncio.CancelledError
         self.interruptible = True
         if latest.kind is Kind.JOB:
-            self._handler.parts = self._services.parts.open(self.key, latest.starts)
+            self._handler.parts = self._parts = self._services.parts.open(self.key, latest.starts)
+        if latest.attempt_timeout_ms:
+            timeout_s = latest.attempt_timeout_ms / 1_000
+            self._timer = asyncio.get_running_loop().call_later(timeout_s, self.interrupt, Interruption.TIMEOUT)
 
     async def _record_start(self, queued: DurableMessage) -> Swap:
         """An attempt that has its agent's turn waits out an outage of the store, so that the next can't overtake it."""
         while True:
             try:
-                return await self._storage.swap(self._message, queued.started(self._services.node.node_id))
+                own = self._services.node.record
+                started = queued.started(own.node_id, own.instance_id, self._now_ms())
+                return await self._storage.swap(self._message, started)
             except StoreError:
                 if not self._handler.is_exclusive:
                     raise
@@ -222,7 +293,7 @@ class Attempt:
             return self._message
         return await self._write(self._failed(queued, body, error))
 
-    def _next_state(self, body: Body, outcome: Outcome) -> tuple[DurableMessage | None, bool]:
+    async def _next_state(self, body: Body, outcome: Outcome) -> tuple[DurableMessage | None, bool]:
         """What the message becomes after its handler, and whether that succeeded."""
         message, error = self._message, outcome.error
         if error is None and message.kind is Kind.JOB:
@@ -235,11 +306,44 @@ class Attempt:
             return message.succeeded(self._now_ms()), True
         if self._interruption is Interruption.CANCEL:
             return message.cancelled(self._now_ms()), False
-        if self._is_due_to_stop(error):
-            return message.released(), False
-        if outcome.status is Status.STORE_FAILED and message.kind is Kind.JOB:
-            return message.commit_lost(str(error), self._now_ms()), False
-        return self._failed(message, body, error), False
+        if self._interruption is Interruption.TIMEOUT:
+            text = f"the attempt was cancelled after attempt_timeout_s={message.attempt_timeout_ms / 1_000:g}"
+            self._handler.error = timeout = TimeoutError(text)
+            timeout.__cause__ = error  # its traceback shows where the handler was
+            return self._failed(message, body, timeout), False
+        if self._is_due_to_stop(error) or isinstance(error, RedirectedError):
+            return message.released(self._now_ms()), False
+        return await self._after_error(body, outcome.status, error), False
+
+    async def _after_error(self, body: Body, status: Status, error: BaseException) -> DurableMessage:
+        message = self._message
+        if (message.kind is Kind.JOB or status is not Status.RAISED) and await self._is_outage(error):
+            return self._postponed(message, error)
+        if status is Status.STORE_FAILED and message.kind is Kind.JOB:
+            return message.commit_lost(str(error), self._now_ms())
+        if status is Status.NOT_ACTIVATED:
+            summary = f"its agent can't be activated: {self._summary_of(error)}"
+            after = message.activation_failed(summary, self._now_ms(), _jitter())
+            if after.dead:
+                logger.error("%s is a dead letter: its agent can't be activated", message.label, exc_info=error)
+            else:
+                self._log_retry(after)
+            return after
+        return self._failed(message, body, error)
+
+    async def _is_outage(self, error: BaseException) -> bool:
+        """An agent type that no process has ever hosted is a mistake, not an outage."""
+        dependency = unavailable_in(error)
+        if dependency is None or dependency in (THE_STORE, A_PEER, LOST_PEER):
+            return dependency is not None
+        return self._services.node.directory.process_count(dependency) > 0
+
+    def _postponed(self, message: DurableMessage, error: BaseException) -> DurableMessage:
+        lost_peer = unavailable_in(error) == LOST_PEER
+        after = message.postponed(self._summary_of(error), self._now_ms(), _jitter(), lost_peer=lost_peer)
+        if not message.outages:
+            logger.warning("%s waits for an outage to end: %r", message.label, after.error)
+        return after
 
     def _is_due_to_stop(self, error: BaseException) -> bool:
         if self._interruption is Interruption.STOP or self._services.runtime_tasks.cut_off:
@@ -250,51 +354,65 @@ class Attempt:
         """Drop what the handler has changed, unless other handlers' changes may be mixed in. Returns what is left."""
         if activation is None or not self._handler.is_exclusive:
             return activation
-        self._services.states.discard(activation, "a job has failed, and its changes were rolled back")
+        self._services.states.discard(activation, "a job has ended early, and its changes were rolled back")
         return None
 
     def _failed(self, message: DurableMessage, body: Body, error: BaseException) -> DurableMessage:
-        name, text, _ = exception = self._services.codec.encode_error(error)
-        summary = text if isinstance(error, RemoteCallError) else f"{name}: {text}"  # that text names the class
-        after = message.raised(ancestry_of(error, message.retry.on), summary, self._now_ms(), _jitter())
+        after = message.raised(ancestry_of(error, message.retry.on), self._summary_of(error), self._now_ms(), _jitter())
         if after.is_pending and after.failures:
-            wait_s = max(after.due_ms - self._now_ms(), 0) / 1_000
-            logger.warning("%s failed, and is retried in %.1f s: %r", message.label, wait_s, after.error)
+            self._log_retry(after)
             return after
         when = f"in attempt {message.attempts}" if self.has_started else "before its handler started"
         logger.error("%s failed %s, and is not retried", message.label, when, exc_info=error)
+        exception = self._services.codec.encode_error(error)
         return after if after.is_pending else replace(after, body=encode(replace(body, exception=exception)))
+
+    def _summary_of(self, error: BaseException) -> str:
+        name, text, _ = self._services.codec.encode_error(error)
+        return text if isinstance(error, RemoteCallError) else f"{name}: {text}"  # that text names the class
+
+    def _log_retry(self, after: DurableMessage) -> None:
+        wait_s = max(after.due_ms - self._now_ms(), 0) / 1_000
+        logger.warning("%s failed, and is retried in %.1f s: %r", after.label, wait_s, after.error)
 
     async def _commit(self, after: DurableMessage | None, activation: Activation | None) -> DurableMessage | None:
         """Write the outcome, in one transaction with the agent's state if that is persisted."""
         # An interleaved handler's changes are committed by the turn that is in progress, which may be waiting for it.
         if activation is None or activation.in_turn:
             return await self._write(after)
-        write, after = replacement(self._message, after)
+        if self.steps is not None and after is not None:
+            writes, after = self.steps.journal.writes_for(after)
+        else:
+            write, after = replacement(self._message, after)
+            writes = [write]
         # In a shared agent, another handler may have spoiled the state, so the first failure proves nothing.
         is_responsible = not activation.ended and (self._handler.is_exclusive or self._message.lost_commits > 0)
         try:
-            await self._services.states.commit(activation, at_once=True, writes=[write])
+            await self._services.states.commit(activation, at_once=True, writes=writes)
         except StateError as error:  # if the commit was applied after all, this write is refused
             if is_responsible and activation.unstorable:
                 return await self._write(self._message.dead_lettered(str(error), self._now_ms()))
+            if unavailable_in(error) == THE_STORE:
+                return await self._write(self._postponed(self._message, error))
             return await self._write(self._message.commit_lost(str(error), self._now_ms()))
         self._report(after)
         return after
 
     async def _write(self, after: DurableMessage | None) -> DurableMessage | None:
         """Waits out an outage of the store, which is cheaper than running the handler again."""
-        while True:
+        while not self.is_withdrawn:
             try:
-                applied, latest = await self._storage.swap(self._message, after)
+                if self.steps is not None and after is not None:
+                    applied, latest = await self.steps.journal.write(after)
+                else:
+                    applied, latest = await self._storage.swap(self._message, after)
             except StoreError:
-                if self.is_withdrawn:
-                    raise
                 await asyncio.sleep(STORE_RETRY_S)
                 continue
             if applied:
                 self._report(after)
             return latest
+        raise StoreError(f"this process has lost the store, and leaves {self._message.label} to another host")
 
     def _report(self, after: DurableMessage | None) -> None:
         if after is not None and after.dead:
@@ -304,3 +422,9 @@ class Attempt:
             self._services.dead_letters.add_stored(
                 after.agent, after.kind.value, after.id, after.type_name, after.error, payload
             )
+
+
+def current_steps() -> StepRunner | None:
+    """The steps of the job whose handler makes this call; None elsewhere, also in the handler of a nested call."""
+    attempt = current_attempt.get()
+    return None if attempt is None else attempt.step_runner()

@@ -17,7 +17,7 @@ from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.dispatch.lanes import Lanes
 from zmqagents.runtime.durable.homes import Homes
 from zmqagents.runtime.durable.liveness import RunnerStatus
-from zmqagents.runtime.durable.message import DurableMessage
+from zmqagents.runtime.durable.message import DurableMessage, split_key
 from zmqagents.runtime.durable.parts import JOB_PARTS
 from zmqagents.runtime.durable.scheduler.attempt import Attempt, AttemptServices, Dispatch, Interruption
 from zmqagents.runtime.durable.storage import Storage
@@ -27,6 +27,7 @@ from zmqagents.runtime.tasks import Tasks
 
 RELEASE_S = 2.0  # at a stop, for interrupted handlers to end and for their messages to be queued again
 RELEASE_PAUSES_S = (0.01, 0.02, 0.1, 0.5, 0.02, 2.0, 0.02)
+STALL_CHECK_S = 0.1  # during a drain
 CANCEL_S = 5.0  # for a cancelled handler to end; after that its job is cancelled in the store, and it can't commit
 
 
@@ -49,6 +50,7 @@ RUN_MESSAGE = OperationSpec[RunRequest, RunResponse](
     Operation.RUN_MESSAGE, RunRequest, RunResponse, background=True, detached=True
 )
 INTERRUPT_JOB = OperationSpec[str, None](Operation.INTERRUPT_JOB, str, NoneType, background=True)
+CHECK_SIGNALS = OperationSpec[str, None](Operation.CHECK_SIGNALS, str, NoneType, background=True)
 
 
 class Executor:
@@ -76,6 +78,7 @@ class Executor:
         self._closed = False
         operations.serve(RUN_MESSAGE, self._serve_run)
         operations.serve(INTERRUPT_JOB, self._cancel)
+        operations.serve(CHECK_SIGNALS, self._check_signals)
         operations.serve(JOB_PARTS, services.parts.read)
 
     def __len__(self) -> int:
@@ -112,16 +115,28 @@ class Executor:
                     status = await liveness.status_of(message) if message.state == "running" else None
                     # If this process is the runner, the store applied its start, but the response was lost.
                     if status is RunnerStatus.WITHDRAWN or (status and message.runner == node.node_id):
-                        return (await storage.swap(message, message.released())).latest
+                        applied, message = await storage.swap(message, message.released(storage.clock.now_ms()))
+                        if not applied or message is None:
+                            return message
+                        status = None
                     await is_first.wait()
                     is_running = status is RunnerStatus.ALIVE
                     if is_running or not await reservation.enter_async_context(liveness.reserve(message.agent)):
                         return message.header()  # without its body, it is read again next time
-                return await attempt.run(message)
+                latest = await attempt.run(message)
+                if latest is not None and latest.outages > message.outages and latest.due_ms == message.due_ms:
+                    self._return_queued(message.agent)
+                return latest
         finally:
             del self._attempts[attempt.key]
             if holds_agent:
                 self._client.left(asked.agent)
+
+    def _return_queued(self, agent: AgentKey) -> None:
+        """An outage has ended an attempt, and those that wait for the agent's turn must not overtake its retry."""
+        for attempt, _ in list(self._attempts.values()):
+            if attempt.agent == agent and not attempt.has_started:
+                attempt.interrupt(Interruption.STOP)
 
     async def _serve_run(self, request: RunRequest) -> RunResponse:
         if request.store != self._services.states.store_identity:
@@ -137,6 +152,10 @@ class Executor:
             attempt, task = self._attempts[key]
             attempt.interrupt(Interruption.CANCEL)
             await asyncio.wait([task], timeout=CANCEL_S)
+
+    async def _check_signals(self, key: str) -> None:
+        if key in self._attempts and (steps := self._attempts[key][0].steps) is not None:
+            steps.check_signals()
 
     def cancel_outdated(self, message: DurableMessage) -> None:
         """Cancel the attempt at this version of a message, which an operator has replaced or deleted."""
@@ -182,10 +201,31 @@ class Executor:
 
     def close(self) -> None:
         """Start no more attempts, and leave those that wait for their turn to the next home."""
+        if not self._closed and self._attempts:
+            self._tasks.spawn(self._release_stalled_parents(), self._tasks.context)
         self._closed = True
         for attempt, _ in list(self._attempts.values()):
             if not attempt.has_started:
                 attempt.interrupt(Interruption.STOP)
+
+    async def _release_stalled_parents(self) -> None:
+        """Pass on each job that only awaits children which can't start until this process has stopped."""
+        suspects: set[tuple[str, str]] = set()
+        while self._attempts:
+            await asyncio.sleep(STALL_CHECK_S)
+            stalled = {
+                (key, child)
+                for key, (attempt, _) in self._attempts.items()
+                for child in (attempt.steps.awaited_children() if attempt.steps is not None else ())
+                if child not in self._attempts and self._is_stuck_here(split_key(child)[0], split_key(key)[0])
+            }
+            for key, _ in stalled & suspects:  # a child that has just finished is not seen twice
+                self._attempts[key][0].abandon()
+            suspects = stalled
+
+    def _is_stuck_here(self, agent: AgentKey, parent: AgentKey) -> bool:
+        node = self._homes.node
+        return agent == parent or all(host == node.node_id for host in node.directory.hosts(agent_type_of(agent)))
 
     async def interrupt_all(self) -> None:
         """Cancel the handlers that still run, and queue their messages again."""

@@ -10,12 +10,13 @@ from collections.abc import Coroutine
 from typing import Any, NamedTuple
 
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable.message import DEAD_QUEUE, FINISHED_QUEUE, queue_of
+from zmqagents.runtime.durable.message import DEAD_QUEUE, FINISHED_QUEUE, OWNED_QUEUE, queue_of
 from zmqagents.runtime.durable.scheduler.backlogs import PREFIX, Backlogs, markers_of
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.executor import Executor
 from zmqagents.runtime.durable.scheduler.reader import LOOKAHEAD_MS
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
+from zmqagents.runtime.durable.steps.retention import purge_owned
 from zmqagents.runtime.durable.storage import NOTICE_MS, NOTICE_QUEUE, MessageStore
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.tasks import Tasks
@@ -84,8 +85,8 @@ class Sweeper:
         now_ms, scheduler = records.clock.now_ms(), self._scheduler
         names = [name(queue.agent_type) for queue in queues for name in (queue_of, markers_of)]
         horizon_ms = now_ms + LOOKAHEAD_MS
-        finished, dead, notice, *oldest = await records.oldest(
-            [FINISHED_QUEUE, DEAD_QUEUE, NOTICE_QUEUE, *names], horizon_ms
+        finished, dead, notice, owned, *oldest = await records.oldest(
+            [FINISHED_QUEUE, DEAD_QUEUE, NOTICE_QUEUE, OWNED_QUEUE, *names], horizon_ms
         )
         for queue, pending, marker in zip(queues, oldest[::2], oldest[1::2], strict=True):
             empty_until_ms, is_leader = horizon_ms if pending is None else None, scheduler.is_leader(queue.agent_type)
@@ -100,9 +101,9 @@ class Sweeper:
                 for outdated in page:
                     self._executor.cancel_outdated(outdated)
                     scheduler.invalidate(records, outdated)
-        expired_ms = min(filter(None, [finished, dead, notice and notice + NOTICE_MS]), default=horizon_ms)
+        expired_ms = min(filter(None, [finished, dead, owned, notice and notice + NOTICE_MS]), default=horizon_ms)
         if expired_ms + (0 if any(map(scheduler.is_leader, self._types)) else OVERDUE_MS) <= now_ms:
-            self._start_chore("purge", records.purge(now_ms))
+            self._start_chore("purge", _purge(records, now_ms))
 
     async def _inspect(self, records: MessageStore, queue: DueQueue, backlogs: Backlogs | None) -> None:
         """Take over or dissolve the type's backlogs, and measure its depth."""
@@ -132,3 +133,8 @@ class Sweeper:
             if oldest_due_ms is not None and self._records is not None:
                 backlog.oldest_s = max(backlog.oldest_s, (self._records.clock.now_ms() - oldest_due_ms) / 1_000)
         return list(found.values())
+
+
+async def _purge(records: MessageStore, now_ms: int) -> None:
+    await records.purge(now_ms)
+    await purge_owned(records, now_ms)

@@ -1,0 +1,36 @@
+"""Tells an attempt's own faults from outages, which cost it nothing."""
+
+from __future__ import annotations
+
+from zmqagents.errors import PeerLost, StoreError
+from zmqagents.runtime.serialization.exceptions import THE_STORE, UNAVAILABLE
+
+LOST_PEER = "@lost"
+"""A peer that was lost during a nested call, which may have been the cause."""
+
+
+def unavailable_in(error: BaseException) -> str | None:
+    """What the attempt could not reach: ``LOST_PEER``, or as in ``mark_unavailable``. None for any other error.
+
+    An exception that the handler has wrapped in another one is the handler's own.
+    """
+    if UNAVAILABLE in vars(error):
+        dependency = vars(error)[UNAVAILABLE]
+        return dependency if isinstance(dependency, str) else None
+    if isinstance(error, StoreError):
+        return THE_STORE
+    if isinstance(error, PeerLost):
+        return LOST_PEER
+    members = getattr(error, "exceptions", None)  # of an exception group, as a TaskGroup raises
+    if isinstance(members, tuple) and members and all(isinstance(member, BaseException) for member in members):
+        found = [unavailable_in(member) for member in members]
+        if None not in found:
+            return LOST_PEER if LOST_PEER in found else found[0]
+    return None
+
+
+def as_final(error: BaseException) -> BaseException:
+    """Mark the stored exception of another job as no outage, since every retry of its parent would get it again."""
+    if unavailable_in(error) is not None:
+        vars(error)[UNAVAILABLE] = None
+    return error
