@@ -54,6 +54,8 @@ class Catalog:
         """The number of instances of each type, maintained because counting 100,000 is slow."""
         self.arrived: dict[AgentKey, bytes] = {}
         """The encoded states of agents that have migrated here, until they are activated."""
+        self._in_memory: dict[AgentKey, Agent] = {}
+        """The instances that are not persisted."""
         self._pending: dict[AgentKey, _PendingActivation] = {}
         self._unloaded: set[AgentKey] = set()
         """Instances whose state has to be loaded from the store before their next message."""
@@ -92,6 +94,10 @@ class Catalog:
         activation = self.states.get(key)
         is_stale = key in self._unloaded if activation is None else not self.states.is_fresh(activation)
         return None if is_stale else self.instances.get(key)
+
+    def ready_in_memory(self, key: AgentKey) -> Agent | None:
+        """As ``ready``, for the common case of an agent that is not persisted."""
+        return None if key in self._pending else self._in_memory.get(key)
 
     def _is_persisted(self, agent: Agent, key: AgentKey) -> bool:
         is_keyed = agent_type_of(key) not in self.factories.keyless
@@ -216,6 +222,8 @@ class Catalog:
         if key not in self.instances:
             self.by_type[agent_type_of(key)] += 1
         self.instances[key] = agent
+        if not self._is_persisted(agent, key):
+            self._in_memory[key] = agent
         if expire_s_of(type(agent)) is not None:
             self._track_usage(agent_type_of(key), type(agent))
             self.usage.mark(key)
@@ -238,6 +246,7 @@ class Catalog:
 
     def _pop(self, key: AgentKey) -> Agent | None:
         agent = self.instances.pop(key, None)
+        self._in_memory.pop(key, None)
         self.usage.remove(key)
         if agent is not None:
             agent_type = agent_type_of(key)

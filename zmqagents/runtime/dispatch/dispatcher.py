@@ -108,7 +108,11 @@ class Dispatcher:
             if logged:
                 self._log_delivery(identity, delivery)
             failure = _NOT_ACTIVATED
-            if self._states.has_store or key in self.lanes.busy or (agent := self._catalog.ready(key)) is None:
+            if (
+                (agent := self._catalog.ready_in_memory(key)) is None
+                or key in self.lanes.busy
+                or key in self._inbox.queues
+            ):
                 outcome = await self._activate_and_invoke(identity, handler, delivery)
             else:
                 outcome = await self._invoke(agent, identity, delivery.message, handler, delivery)

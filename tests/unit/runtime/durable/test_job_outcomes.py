@@ -80,8 +80,11 @@ async def test_exception_of_a_script_matches_its_import(
     host, caller, monkeypatch, *, raised_in, known_in, spec, matches
 ):
     raised, known = (type("Busy", (Exception,), {"__module__": module}) for module in (raised_in, known_in))
-    script = SimpleNamespace(__file__="shop/worker.py", __spec__=spec, **({} if matches else {"Busy": raised}))
-    monkeypatch.setitem(sys.modules, "__main__", script)  # a class that its module no longer has counts as moved
+    monkeypatch.setitem(sys.modules, "__main__", SimpleNamespace(__file__="shop/worker.py", __spec__=spec))
+    if not matches:  # both classes exist, so neither has moved
+        sys.modules["__main__"].Busy = raised
+        monkeypatch.setitem(sys.modules, "worker", sys.modules["__main__"])
+        monkeypatch.setitem(sys.modules, known_in, SimpleNamespace(Busy=known))
     agent = await failing_agent(host, raised())
     caller.register_exception(known)
     job = await caller.submit(Work("a"), agent, retry=Retry(2, known, 0.001))
