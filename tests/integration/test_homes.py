@@ -14,6 +14,7 @@ from tests.integration.agents import agent
 from tests.integration.clusters import Cluster, eventually, node_of, within
 from tests.integration.messages import Text
 from zmqagents import ZmqAgentRuntime
+from zmqagents.protocol.agents.census import CensusTaker
 
 pytestmark = pytest.mark.integration
 
@@ -108,3 +109,18 @@ async def test_pinned_agent_stays_on_its_process_whoever_else_hosts_the_type(clu
     for runtime in runtimes:
         assert await within(runtime.send_message(Text("?"), agent("pinned", "one"))) == Text("pinned")
     assert node_of(runtimes[0]).directory.home("pinned/one") == node_of(runtimes[1]).node_id
+
+
+async def test_agents_stay_put_after_a_join_when_the_census_uses_reports(cluster, monkeypatch):
+    monkeypatch.setattr(CensusTaker, "_needs_many_dials", lambda _, nodes: bool(nodes))
+    runtimes, heard = await hosts(cluster, 3)
+
+    async def processes_seen_by(caller):
+        return await within(asyncio.gather(*(caller.send_message(Text(""), agent("home", key)) for key in KEYS)))
+
+    before = await processes_seen_by(runtimes[0])
+    assert all(node_of(runtime).record.censuses for runtime in runtimes)
+    new = cluster.make()
+    await Home.register(new, "home", partial(Home, "new", heard))
+    await within(new.start())
+    assert await processes_seen_by(new) == before
