@@ -28,6 +28,7 @@ from zmqagents.protocol import effects as e
 from zmqagents.protocol.link.events import Receipt
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import LEAVING
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.factories import Factories
 from zmqagents.runtime.activations.migration import Handoff
@@ -144,7 +145,12 @@ class PersistentProcess(Process):
                 Turns(self.node, {}),
                 releases=ReleaseMonitor(driver),
                 deduplicator=Deduplicator(states, payloads, ExceptionRegistry()),
-                inbox=Inbox(self._agents, Receipts(states, 86_400)),
+                inbox=Inbox(
+                    self._agents,
+                    Receipts(states, 86_400),
+                    unhandled=lambda _: None,
+                    is_stopping=lambda: self.node.record.phase is LEAVING,
+                ),
                 interventions=Interventions(None, telemetry, log, intervene_incoming=False),
                 payloads=payloads,
                 counts=Counts(),
