@@ -23,7 +23,7 @@ from zmqagents.protocol.members.overlay import FULL_MESH_MAX
 from zmqagents.protocol.wire.bounds import MAX_UINT
 from zmqagents.protocol.wire.frames import DeathEntry, VersionEntry
 from zmqagents.protocol.wire.ids import NodeId
-from zmqagents.protocol.wire.record_pages import Page, Pages
+from zmqagents.protocol.wire.record_pages import MapPage, Pages
 from zmqagents.protocol.wire.records import (
     LEFT,
     Record,
@@ -236,7 +236,7 @@ class Membership:
         entry = self._entries.get(node_id)
         return entry.encoded if entry is not None and entry.version == version else None
 
-    def _known_pages(self, encoded: bytes) -> tuple[Page[SubscriptionEntry], ...]:
+    def _known_pages(self, encoded: bytes) -> tuple[MapPage[SubscriptionEntry], ...]:
         """The subscription pages of the record that this one replaces, to be reused."""
         author = author_of(encoded)
         entry = self._entries.get(author) if author is not None else None
@@ -337,7 +337,7 @@ class Membership:
             self._tombstones.popitem(last=False)
 
 
-def read_entry(encoded: bytes, known: tuple[Page[SubscriptionEntry], ...] = ()) -> _Entry:
+def read_entry(encoded: bytes, known: tuple[MapPage[SubscriptionEntry], ...] = ()) -> _Entry:
     """Decode a record into a table entry; see ``decode_record``. Raises RemoteProtocolError."""
     record = decode_record(encoded, known)
     return _Entry(encoded, record, _mark(record))

@@ -12,7 +12,7 @@ MAX_PAGES = 256  # SPEC.md section 10; with 10,000 entries, 40 per page
 V = TypeVar("V")
 
 
-class Page(Generic[V]):
+class MapPage(Generic[V]):
     """Some entries of a map, and their encoding, which is cached on first use. The entries never change."""
 
     __slots__ = ("encoded", "entries")
@@ -27,7 +27,7 @@ class Pages(Mapping[str, V]):
 
     __slots__ = ("pages",)
 
-    def __init__(self, pages: tuple[Page[V], ...]) -> None:
+    def __init__(self, pages: tuple[MapPage[V], ...]) -> None:
         self.pages = pages
 
     def __getitem__(self, key: str) -> V:
@@ -50,7 +50,7 @@ def paged(entries: Mapping[str, V]) -> Mapping[str, V]:
     pages: list[dict[str, V]] = [{} for _ in range(MAX_PAGES)]
     for key, value in entries.items():
         pages[_page_index(key)][key] = value
-    return Pages(tuple(map(Page, pages)))
+    return Pages(tuple(map(MapPage, pages)))
 
 
 def changed(entries: Mapping[str, V], key: str, value: V | None) -> Mapping[str, V]:
@@ -58,7 +58,7 @@ def changed(entries: Mapping[str, V], key: str, value: V | None) -> Mapping[str,
     if not isinstance(entries, Pages):
         return paged(_with(entries, key, value))
     pages = list(entries.pages)
-    pages[_page_index(key)] = Page(_with(pages[_page_index(key)].entries, key, value))
+    pages[_page_index(key)] = MapPage(_with(pages[_page_index(key)].entries, key, value))
     result = Pages(tuple(pages))
     return dict(result) if value is None and len(result) <= MAX_UNPAGED else result
 

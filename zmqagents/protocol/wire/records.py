@@ -21,7 +21,7 @@ from zmqagents.protocol.wire.bounds import MAX_UINT
 from zmqagents.protocol.wire.codec import MAX_RECORD_BYTES, read
 from zmqagents.protocol.wire.frames import Digest, Node, Uint
 from zmqagents.protocol.wire.ids import MAX_AGENT_ID_CHARS, NODE_ID_BYTES, AgentKey, NodeId
-from zmqagents.protocol.wire.record_pages import MAX_PAGES, Page, Pages, paged
+from zmqagents.protocol.wire.record_pages import MAX_PAGES, MapPage, Pages, paged
 
 # SPEC.md sections 6.1 and 10. Everything else is bounded by the size of the record.
 MAX_LABEL_BYTES = 255
@@ -232,7 +232,7 @@ def _trimmed(value: Struct, min_fields: int) -> list[Any]:
     return fields
 
 
-def decode_record(data: bytes, known: Sequence[Page[SubscriptionEntry]] = ()) -> Record:
+def decode_record(data: bytes, known: Sequence[MapPage[SubscriptionEntry]] = ()) -> Record:
     """Decode a record. Raises RemoteProtocolError.
 
     ``known`` are the pages of an earlier record; those whose bytes are unchanged are reused instead of decoded.
@@ -245,11 +245,11 @@ def decode_record(data: bytes, known: Sequence[Page[SubscriptionEntry]] = ()) ->
     return record
 
 
-def _page(encoded: bytes, before: Page[SubscriptionEntry] | None) -> Page[SubscriptionEntry]:
+def _page(encoded: bytes, before: MapPage[SubscriptionEntry] | None) -> MapPage[SubscriptionEntry]:
     if before is not None and before.encoded == encoded:
         return before
     entries = read(_entries, encoded, MAX_RECORD_BYTES)
-    return Page(entries, encoded)
+    return MapPage(entries, encoded)
 
 
 def author_of(data: bytes) -> NodeId | None:
