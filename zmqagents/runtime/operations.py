@@ -14,6 +14,7 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
 import msgspec
@@ -52,13 +53,17 @@ class OperationSpec(Generic[ArgumentT, ResultT]):
     detached: bool = False
     """Whether the sender, too, counts as idle while it waits."""
 
+    @cached_property
+    def _result_decoder(self) -> msgspec.json.Decoder[Any]:
+        return msgspec.json.Decoder(self.result)
+
     def encode(self, argument: ArgumentT) -> bytes:
         """The argument as JSON."""
         return _encode(argument)
 
     def decode(self, result: f.MessagePayload) -> ResultT:
         """The result in a response's payload. Raises ValueError if it is malformed."""
-        return cast("ResultT", _decode(bytes(result), self.result))
+        return cast("ResultT", _decode(bytes(result), self._result_decoder))
 
 
 @dataclass(slots=True)
@@ -115,11 +120,12 @@ class Operations:
         self, spec: OperationSpec[ArgumentT, ResultT], handler: Callable[[ArgumentT], Awaitable[ResultT]]
     ) -> None:
         """Let ``handler`` perform the operation on this node."""
+        decoder = msgspec.json.Decoder(spec.argument)
 
         async def perform(_agent: AgentKey, payload: bytes) -> bytes:
             if self.is_closed and spec.background:
                 raise UndeliverableException(f"{self._node.record.instance_id} has stopped")
-            return _encode(await handler(_decode(payload, spec.argument)))
+            return _encode(await handler(_decode(payload, decoder)))
 
         self._handlers[spec.code] = handler
         self.services[spec.code] = Service(perform, spec.background)
@@ -180,10 +186,10 @@ def _encode(value: object) -> bytes:
         return json.dumps(msgspec.to_builtins(value)).encode()
 
 
-def _decode(payload: bytes, kind: Any) -> Any:
+def _decode(payload: bytes, decoder: msgspec.json.Decoder[Any]) -> Any:
     try:
-        return msgspec.json.decode(payload or b"null", type=kind)
+        return decoder.decode(payload or b"null")
     except msgspec.ValidationError as error:
         raise ValueError(str(error)) from error
     except msgspec.DecodeError:  # see _encode
-        return msgspec.convert(json.loads(payload), kind)
+        return msgspec.convert(json.loads(payload), decoder.type)

@@ -19,6 +19,7 @@ import math
 from collections.abc import Sequence
 from datetime import datetime, timezone
 from enum import Enum
+from functools import lru_cache
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -434,6 +435,7 @@ def prefix_of(agent: AgentKey) -> str:
     return PREFIX + agent.replace("\x1e", "\x1e0").replace("\x1f", "\x1e1") + "\x1f"
 
 
+@lru_cache(maxsize=1_024)  # a job's key is needed a dozen times within moments
 def key_of(agent: AgentKey, kind: Kind, message_id: str) -> str:
     """The key of a message's record."""
     return f"{prefix_of(agent)}{kind.value}\x1f{message_id}"

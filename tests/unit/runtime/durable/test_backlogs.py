@@ -11,8 +11,9 @@ from autogen_core import AgentId
 from tests.integration.clusters import eventually, node_of
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
-from zmqagents import JobCancelledError, concurrency
+from zmqagents import JobCancelledError, JobNotFoundError, concurrency
 from zmqagents.runtime.durable import storage
+from zmqagents.runtime.durable.message import Kind, key_of
 from zmqagents.runtime.durable.scheduler import backlogs, due_queue, reader, scheduler, sweeper
 
 NAMES = [f"{number:03}" for number in range(120)]
@@ -214,3 +215,20 @@ async def test_job_that_can_start_at_once_is_written_twice(host, monkeypatch):
     monkeypatch.setattr(MemoryRecordStore, "transact", record)
     await (await host.submit(Work("a"), SERIAL)).result()
     assert queues == ["pending/serial", "finished"]
+
+
+@pytest.mark.parametrize("due_ms", [0, 1])
+async def test_job_that_is_written_without_a_notice_is_found(host, data, due_ms):
+    job = await host.submit(Work("a"), WORKER, in_s=3_600)
+    records = storage.MessageStore(MemoryRecordStore(data))
+    stored = await records.get(key_of(str(WORKER), Kind.JOB, job.id))
+    await records.swap(stored, stored.requeued(due_ms))
+    assert await job.result() == "A"
+
+
+async def test_result_of_a_forgotten_job_is_not_served_from_memory(host):
+    job = await host.submit(Work("a"), WORKER)
+    await eventually(lambda: not host._lifecycle.running.durable.executor and started)
+    await host.forget(WORKER)
+    with pytest.raises(JobNotFoundError):
+        await job.result()

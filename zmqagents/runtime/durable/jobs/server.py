@@ -161,6 +161,8 @@ class JobServer:
 
     async def _wait(self, request: JobRequest) -> DurableMessage:
         scheduler, key = self._scheduler, request.key
+        if (recent := scheduler.watchers.recent(key)) is not None:
+            return recent
         with scheduler.watchers.watch(request.agent, key, dispatch=request.seen is not None) as ended:
             queue = scheduler.queue(self._records, agent_type_of(request.agent))
             if request.seen is not None or not queue.is_delivering(key):

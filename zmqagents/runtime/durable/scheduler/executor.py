@@ -73,7 +73,7 @@ class Executor:
         self._client = client
         self._storages = {storage.name: storage for storage in storages}
         self._tasks = tasks
-        self._attempts: dict[str, tuple[Attempt, asyncio.Task[DurableMessage | None]]] = {}
+        self._attempts: dict[str, tuple[Attempt, asyncio.Future[DurableMessage | None]]] = {}
         self._order = Lanes()
         self._closed = False
         operations.serve(RUN_MESSAGE, self._serve_run)
@@ -100,8 +100,21 @@ class Executor:
                 self._homes.node.agents.send_home(message.agent)
                 return message
             attempt = Attempt(self._services, storage, message, dispatch)
+            if not message.version:  # the caller's task was created for this new job, and has done nothing else
+                return await self._run_here(attempt, storage, message)
             self._attempts[key] = attempt, self._tasks.spawn(self._run(attempt, storage, message), self._tasks.context)
         return await asyncio.shield(self._attempts[key][1])
+
+    async def _run_here(self, attempt: Attempt, storage: Storage, job: DurableMessage) -> DurableMessage | None:
+        """If it fails, those who wait for it get the job as it was, and ask again."""
+        ended: asyncio.Future[DurableMessage | None] = asyncio.get_running_loop().create_future()
+        self._attempts[attempt.key] = attempt, ended
+        latest: DurableMessage | None = job.header()
+        try:
+            latest = await self._run(attempt, storage, job)
+            return latest
+        finally:
+            ended.set_result(latest)
 
     async def _run(self, attempt: Attempt, storage: Storage, asked: DurableMessage) -> DurableMessage | None:
         node, liveness = self._homes.node, self._homes.liveness

@@ -42,7 +42,6 @@ logger = logging.getLogger("zmqagents")
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.05, 2.0  # while a message makes no progress
 NOTICE_S = 1.0  # the longest that a submitter waits for a busy home to be notified
 WARN_EVERY_S = 60.0
-START_STEPS = 2  # of the event loop, in which a new job that need not wait gets to its first write
 
 T = TypeVar("T")
 
@@ -180,8 +179,6 @@ class Scheduler:
         if self._is_here(job.agent) and queue.can_start(job):
             insertion = Insertion(records, job)
             queue.start_new(job, insertion)
-            for _ in range(START_STEPS):
-                await asyncio.sleep(0)
             swap = await insertion.stored()
             if swap.applied and self.is_home(job.agent) and queue.is_delivering(job.key):
                 return swap
@@ -204,6 +201,7 @@ class Scheduler:
     def written(self, storage: Storage, message: DurableMessage) -> None:
         """A message has been stored or changed by something other than an attempt."""
         key = message.key
+        self.watchers.forget(key)
         self.queue(storage, agent_type_of(message.agent)).changed(key, message)
         if message.state == "cancelled":
             self._withdraw(message)
