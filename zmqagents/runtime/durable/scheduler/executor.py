@@ -9,18 +9,18 @@ from types import NoneType
 
 from msgspec import Struct
 
-from zmqagents.errors import StateError
+from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.dispatch.lanes import Lanes
 from zmqagents.runtime.durable.homes import Homes
-from zmqagents.runtime.durable.liveness import RunnerStatus
+from zmqagents.runtime.durable.liveness import POLL_S, RunnerStatus
 from zmqagents.runtime.durable.message import DurableMessage, split_key
 from zmqagents.runtime.durable.parts import JOB_PARTS
 from zmqagents.runtime.durable.scheduler.attempt import Attempt, AttemptServices, Dispatch, Interruption
-from zmqagents.runtime.durable.storage import Storage
+from zmqagents.runtime.durable.storage import Storage, Swap
 from zmqagents.runtime.member_record import has_withdrawn
 from zmqagents.runtime.operations import Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
@@ -93,11 +93,11 @@ class Executor:
     ) -> DurableMessage | None:
         """Make an attempt, or wait for the one under way. Returns what the store holds then; raises StoreError."""
         key = message.key
+        if has_withdrawn(self._homes.node.record, message.agent):
+            self._homes.node.agents.send_home(message.agent)
+            return message
         if key not in self._attempts:
             if self._closed:
-                return message
-            if has_withdrawn(self._homes.node.record, message.agent):
-                self._homes.node.agents.send_home(message.agent)
                 return message
             attempt = Attempt(self._services, storage, message, dispatch)
             if not message.version:  # the caller's task was created for this new job, and has done nothing else
@@ -117,7 +117,7 @@ class Executor:
             ended.set_result(latest)
 
     async def _run(self, attempt: Attempt, storage: Storage, asked: DurableMessage) -> DurableMessage | None:
-        node, liveness = self._homes.node, self._homes.liveness
+        node = self._homes.node
         holds_agent = node.agents.enter_active(asked.agent)  # it must not move, also if the request is abandoned
         try:
             async with AsyncExitStack() as reservation:
@@ -125,25 +125,49 @@ class Executor:
                     message = await storage.get(attempt.key) if asked.body is None else asked
                     if message is None or message.version != asked.version:
                         return message
-                    status = await liveness.status_of(message) if message.state == "running" else None
-                    # If this process is the runner, the store applied its start, but the response was lost.
-                    if status is RunnerStatus.WITHDRAWN or (status and message.runner == node.node_id):
-                        applied, message = await storage.swap(message, message.released(storage.clock.now_ms()))
-                        if not applied or message is None:
-                            return message
-                        status = None
                     await is_first.wait()
-                    is_running = status is RunnerStatus.ALIVE
-                    if is_running or not await reservation.enter_async_context(liveness.reserve(message.agent)):
-                        return message.header()  # without its body, it is read again next time
+                    may_start, message = await self._admit(attempt, storage, message, reservation)
+                    if not may_start or message is None:
+                        return message and message.header()  # without its body, it is read again next time
                 latest = await attempt.run(message)
                 if latest is not None and latest.outages > message.outages and latest.due_ms == message.due_ms:
                     self._return_queued(message.agent)
                 return latest
+        except StoreError:
+            if attempt.is_withdrawn:  # after an error, the scheduler would let the agent's next message overtake
+                return asked.header()
+            raise
         finally:
             del self._attempts[attempt.key]
             if holds_agent:
                 self._client.left(asked.agent)
+
+    async def _admit(
+        self, attempt: Attempt, storage: Storage, message: DurableMessage, reservation: AsyncExitStack
+    ) -> Swap:
+        """Whether the attempt may start, and the latest record. Waits while another side of a split has the agent."""
+        liveness = self._homes.liveness
+        while True:
+            status = await liveness.status_of(message) if message.state == "running" else None
+            # If this process is the runner, the store applied its start, but the response was lost.
+            if status is RunnerStatus.WITHDRAWN or (status and message.runner == self._homes.node.node_id):
+                applied, latest = await storage.swap(message, message.released(storage.clock.now_ms()))
+                if not applied or latest is None:
+                    return Swap(applied=False, latest=latest)
+                message = latest
+                continue
+            if status is not RunnerStatus.ALIVE:
+                if await reservation.enter_async_context(liveness.reserve(message.agent)):
+                    return Swap(applied=True, latest=message)
+                await reservation.aclose()
+            elif liveness.is_reachable(message):
+                return Swap(applied=False, latest=message)
+            await asyncio.sleep(POLL_S)
+            latest = await storage.get(message.key)
+            is_waiting = latest is not None and latest.is_pending and latest.due_ms <= message.due_ms
+            if latest is None or not is_waiting or attempt.is_interrupted():
+                return Swap(applied=False, latest=latest)
+            message = latest
 
     def _return_queued(self, agent: AgentKey) -> None:
         """An outage has ended an attempt, and those that wait for the agent's turn must not overtake its retry."""
