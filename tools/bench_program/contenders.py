@@ -136,6 +136,7 @@ _ALL = (
     Contender("sqlite-saves", "SQLite, sequential", _KEPT, {"store": True, "at_once": 1}),
     Contender("zmqagents-idle-agents", "zmqagents", _KEPT, {"store": True, "idle_s": 1.0}),
     Contender("zmqagents-job", "zmqagents, a job", _JOBS, {"engine": "sqlite", "type": "kept"}, _WITH_HOST),
+    Contender("zmqagents-backlog", "zmqagents on SQLite", "zmqagents_backlog", {"engine": "sqlite"}, _WITH_HOST),
     Contender("zmqagents-due", "zmqagents, 1,000 agents", _JOBS, {"engine": "sqlite", "agents": 1_000}, _WITH_HOST),
     Contender(
         "zmqagents-due-each", "zmqagents, an agent each, idle_s=1", _JOBS, {"engine": "sqlite", "idle_s": 1}, _WITH_HOST

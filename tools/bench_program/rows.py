@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from . import chat_measures, job_measures, measures, stores
+from . import backlog_measures, chat_measures, job_measures, measures, stores
 from .contenders import JOB_QUEUES, MODEL_LIMIT, STORES
 from .measures import AT_ONCE, ECHO_IN_FLIGHT, IN_FLIGHT, TEXT_SIZE, TURNS_AT_ONCE, Measure, MeasureAlone, Prepare
 from .results import Better, Goal
@@ -417,6 +417,42 @@ _ALL = (
         how_alone=job_measures.due_at_once,
         goals=(Goal("zmqagents-due", "", must=250, aim=50), Goal("zmqagents-due-each", "", must=250, aim=50)),
         most_rounds=1,
+    ),
+    *(
+        Row(
+            name,
+            title,
+            "x",
+            LESS,
+            ("zmqagents-backlog",),
+            how_alone=how,
+            goals=(Goal("zmqagents-backlog", "", must=must, aim=aim),),
+            most_rounds=1,
+        )
+        for name, title, how, must, aim in (
+            (
+                "backlog",
+                "job latency beside another agent's backlog of 10 x {agents}",
+                backlog_measures.beside_backlog,
+                2,
+                1.1,
+            ),
+            ("job-reads", "store reads per delayed job, 8 hosts against 1", backlog_measures.reads_per_job, 1.5, 1),
+            (
+                "job-restarts",
+                "{agents} / 50 jobs running again after a kill, against 20",
+                backlog_measures.restart_after_kill,
+                10,
+                3,
+            ),
+            (
+                "idle-readers",
+                "idle CPU with {agents} / 10 waiting readers, against 100",
+                backlog_measures.idle_readers,
+                3,
+                1,
+            ),
+        )
     ),
     Row(
         "idle-agents",

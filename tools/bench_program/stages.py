@@ -102,6 +102,13 @@ class Stage:
         self.servers += added
         await self.caller.ask("expect", address=self.address, servers=EVENT_SERVERS)
 
+    async def add_server(self) -> Worker:
+        """Start another server."""
+        server = await (await self._launch("server", len(self.servers))).ready()
+        await server.ask("start", address=self.address)
+        self.servers.append(server)
+        return server
+
     async def close(self) -> None:
         """End the processes: callers first, so that nobody loses a connection that it still uses."""
         for worker in reversed(self._all):
