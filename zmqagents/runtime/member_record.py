@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
-from zmqagents.protocol.wire.records import REACHES_STORE, START_PERMITS, STORES_EVENTS, WITHDRAWN, HostedType, Record
+from zmqagents.protocol.wire.records import REACHES_STORE, STORES_EVENTS, WITHDRAWN, HostedType, Record
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.placement import hosted_type
 from zmqagents.runtime.events.subscriptions import Subscriptions
@@ -72,7 +72,7 @@ class MemberRecord:
                 features.add(REACHES_STORE + states.store_identity)
             if states.has_records and not access.is_withdrawn:
                 features.add(STORES_EVENTS + states.store_identity)
-        return frozenset({*features, START_PERMITS})
+        return frozenset(features)
 
     def invalidate(self) -> None:
         """A registration has changed: publish that with the next flush."""

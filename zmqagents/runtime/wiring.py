@@ -194,7 +194,15 @@ class Services:
         codec = Codec(registry.payloads, registry.exceptions, config.max_message_bytes)
         parts = PartBuffers(codec.encode, codec.max_bytes)
         services = AttemptServices(
-            self.node, self.dispatcher, states, codec, parts, self._quarantine, self.dead_letters, self.tasks
+            self.node,
+            self.dispatcher,
+            states,
+            codec,
+            parts,
+            self._quarantine,
+            self.dead_letters,
+            self.tasks,
+            self._announcements,
         )
         storages = [storage for storage in (records, rows) if storage is not None]
         executor = Executor(
@@ -235,7 +243,7 @@ class Services:
             events=events,
             upkeep=upkeep,
             formats=migration,
-            job_server=JobServer(homes, operations, scheduler, codec, records),
+            job_server=JobServer(homes, operations, scheduler, codec, records, announcements=self._announcements),
             jobs=JobClient(
                 homes,
                 operations,

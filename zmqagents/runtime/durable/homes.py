@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from zmqagents.errors import RuntimeNotStartedError, StateError
 from zmqagents.protocol.node import Node
-from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.protocol.wire.records import RUNS_JOBS
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.durable.liveness import Liveness
@@ -45,12 +45,6 @@ class Homes:
     def is_member(self, node_id: NodeId) -> bool:
         """Whether it is this process, or one that has neither left nor been declared dead."""
         return node_id == self.node.node_id or self.node.membership.get(node_id) is not None
-
-    def is_for_other_release(self, agent: AgentKey, type_name: str) -> bool:
-        """Whether another host of the agent's type handles the message class, and this process doesn't."""
-        directory, agent_type = self.node.directory, agent_type_of(agent)
-        is_handled_here = directory.handles(agent_type, type_name, self.node.node_id)
-        return not is_handled_here and directory.handles(agent_type, type_name)
 
     def lacks_jobs(self, node_id: NodeId) -> bool:
         """Whether it is a member that doesn't know these operations."""

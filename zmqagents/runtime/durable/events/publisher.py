@@ -284,9 +284,10 @@ class DurableEvents:
 
     async def _store_dead_letter(self, event: Event, key: AgentKey, reason: str) -> None:
         await self._records.sync_clock()
-        token = revived(event.token or new_token())
+        history, earlier = History.of(event.token), event.token or new_token()
+        token = history.token(earlier) if history.was_blocked else revived(earlier)  # a retry must not ignore it
         message = self._records.message_of(replace(event, token=token), key, event.message_id)
-        crashes, failures = event.crashes or 0, History.of(event.token).failures  # before the last attempt
+        crashes, failures = event.crashes or 0, history.failures  # before the last attempt
         message = replace(message, attempts=crashes + failures + 1, crashes=crashes + (reason == POISON))
         await self._store(event, message.dead_lettered(reason, self._records.now_us() // 1_000))
 

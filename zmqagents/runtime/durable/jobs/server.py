@@ -8,9 +8,10 @@ from types import NoneType
 
 from msgspec import Struct
 
-from zmqagents.errors import CallTimeoutError, JobConflictError, StateError
+from zmqagents.errors import CallTimeoutError, JobConflictError, SerializationError, StateError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.runtime.durable.announcements import Announcements
 from zmqagents.runtime.durable.codec import Codec
 from zmqagents.runtime.durable.homes import Homes
 from zmqagents.runtime.durable.jobs.queries import JobQueries
@@ -86,8 +87,16 @@ class JobServer:
     """Serves the operations on jobs. ``records`` is None without a store that has them."""
 
     def __init__(
-        self, homes: Homes, operations: Operations, scheduler: Scheduler, codec: Codec, records: MessageStore | None
+        self,
+        homes: Homes,
+        operations: Operations,
+        scheduler: Scheduler,
+        codec: Codec,
+        records: MessageStore | None,
+        *,
+        announcements: Announcements,
     ) -> None:
+        self._announcements = announcements
         self._homes = homes
         self._operations = operations
         self._scheduler = scheduler
@@ -113,8 +122,8 @@ class JobServer:
 
     async def _submit(self, given: Submission) -> None:
         records, payload = self._records, given.body.message
-        if self._scheduler.is_home(given.agent) and not self._homes.is_for_other_release(given.agent, payload[0]):
-            self._codec.decode(payload)  # the submitter gets the error, instead of an operator a dead letter
+        if self._scheduler.is_home(given.agent):
+            await self._check_readable(given.agent, payload)
         clock_us = self._records.clock.now_us()
         self._submitted_us = max(clock_us, self._submitted_us + 1)  # keeps the order where the clock is coarse
         job = DurableMessage(
@@ -137,6 +146,17 @@ class JobServer:
         is_repeat = is_new or _is_resubmitted(stored.parent, given.parent)
         if not is_repeat and not self._codec.are_equal(decode_body(stored.body or b"").message, payload):
             raise JobConflictError(f"{job.label} exists with another message: use another job_id")
+
+    async def _check_readable(self, agent: AgentKey, payload: Payload) -> None:
+        """The submitter gets the error, instead of an operator a dead letter, unless another release can read it."""
+        try:
+            self._codec.decode(payload)
+        except SerializationError:
+            announcements = self._announcements
+            if not (
+                announcements.is_unhandled(agent, payload[0]) and await announcements.is_expected(agent, payload[0])
+            ):
+                raise
 
     async def _stored_elsewhere(self, key: str) -> None:
         if (message := await self._records.get(key)) is not None:

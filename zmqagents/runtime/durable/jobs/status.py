@@ -83,7 +83,7 @@ def status_of(job: DurableMessage) -> JobStatus:
         job.attempts,
         job.error,
         submitted,
-        due=time_of(job.due_ms) if job.state == "queued" and job.due_ms != NEVER_MS else None,
+        due=time_of(job.due_ms) if job.state == "queued" and job.due_ms != NEVER_MS and not job.is_blocked else None,
         started=time_of(job.started_ms) if job.started_ms else None,
         finished=None if job.is_pending else updated,
         updated=updated,

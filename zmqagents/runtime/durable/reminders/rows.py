@@ -51,7 +51,7 @@ class ReminderRow(msgspec.Struct, array_like=True):
     def of(cls, one: DurableMessage) -> ReminderRow:
         """The row of a reminder that has its body."""
         payload = decode_body(one.body or b"").message
-        return cls(one.agent, one.id, one.due_ms, one.every_ms, *payload, one.planned_ms, one.failures)
+        return cls(one.agent, one.id, one.unblocked().due_ms, one.every_ms, *payload, one.planned_ms, one.failures)
 
     @property
     def message(self) -> Payload:

@@ -16,7 +16,7 @@ import msgspec
 from autogen_core import CancellationToken, MessageContext
 from msgspec.structs import replace
 
-from zmqagents.errors import RemoteCallError, StateError, StoreError
+from zmqagents.errors import RemoteCallError, StateError, StateVersionError, StoreError
 from zmqagents.protocol.causality.ancestry import DETACHED
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import agent_type_of
@@ -26,6 +26,7 @@ from zmqagents.runtime.context import RunningHandler, running_handler
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.quarantine import Quarantine
+from zmqagents.runtime.durable.announcements import Announcements
 from zmqagents.runtime.durable.codec import Codec
 from zmqagents.runtime.durable.message import Body, DurableMessage, Kind, decode_body, encode
 from zmqagents.runtime.durable.parts import PartBuffer, PartBuffers
@@ -72,6 +73,7 @@ class AttemptServices:
     quarantine: Quarantine
     dead_letters: DeadLetters
     runtime_tasks: Tasks
+    announcements: Announcements
 
 
 class _StoredDelivery(Delivery, eq=False, kw_only=True):
@@ -106,6 +108,8 @@ class Attempt:
         self._timer: asyncio.TimerHandle | None = None
         self._parts: PartBuffer | None = None
         self._has_handler_ended = False
+        self._blocked = message.blocked
+        """Its earlier wait for a host, which the start of this attempt erases from the record."""
         self.steps: StepRunner | None = None
         """Created when a job first needs it."""
         self.interruptible = False
@@ -192,12 +196,14 @@ class Attempt:
     async def _run(self, queued: DurableMessage) -> DurableMessage | None:
         if queued.dead:
             return await self._write(queued)
-        if self.is_interrupted():
-            return self._message
         try:
             body = decode_body(queued.body or b"")
         except msgspec.DecodeError as error:
             return await self._write(queued.dead_lettered(f"its payload can't be read: {error}", self._now_ms()))
+        if self._services.announcements.is_unhandled(queued.agent, queued.type_name) and await self._must_block(queued):
+            return await self._write(self._block(queued, None))
+        if self.is_interrupted():
+            return self._message
         delivery = self._delivery_of(queued, body)
         self.interruptible = True
         outcome = await self._dispatch(self._handler, delivery)
@@ -218,6 +224,17 @@ class Attempt:
             outcome = Outcome(Status.INTERRUPTED, None, asyncio.CancelledError())
         after, succeeded = await self._next_state(body, outcome)
         return await self._commit(after, delivery.activation if succeeded else self._roll_back(delivery.activation))
+
+    async def _must_block(self, queued: DurableMessage) -> bool:
+        """Whether to wait for a host with a handler for it. A reminder in a row of release 0.1.0 can't."""
+        if self._storage.name != MessageStore.name:
+            return False
+        return self._blocked is not None or await self._services.announcements.is_expected(self.agent, queued.type_name)
+
+    def _block(self, message: DurableMessage, error: StateVersionError | None) -> DurableMessage:
+        announcements, now_ms = self._services.announcements, self._now_ms()
+        until_ms = now_ms + announcements.retention_ms if self._blocked is None else self._blocked.until_ms
+        return message.blocked_by(error, now_ms, until_ms)
 
     async def _suspend(self, steps: StepRunner, activation: Activation | None) -> DurableMessage | None:
         """Apart from the agent's commit, because a signal can fail this write, which would end the activation."""
@@ -317,6 +334,9 @@ class Attempt:
 
     async def _after_error(self, body: Body, status: Status, error: BaseException) -> DurableMessage:
         message = self._message
+        is_record = self._storage.name == MessageStore.name
+        if isinstance(error, StateVersionError) and status is not Status.RAISED and is_record:
+            return self._block(message, error)
         if (message.kind is Kind.JOB or status is not Status.RAISED) and await self._is_outage(error):
             return self._postponed(message, error)
         if status is Status.STORE_FAILED and message.kind is Kind.JOB:
