@@ -48,7 +48,7 @@ from zmqagents.transport.zeromq import ZeroMqTransport
 
 logger = logging.getLogger("zmqagents")
 
-LAST_ANSWERS_S = 1.0  # a call that was forwarded at the very end: its caller is to learn that it did not run
+LAST_RESPONSES_S = 1.0  # a call that was forwarded at the very end: its caller is to learn that it did not run
 
 ABSENT_AGAIN_S = 60.0  # between two warnings that nobody hosts an agent type
 MAX_ABSENT = 1_024  # types to remember for that
@@ -74,7 +74,7 @@ class Cluster:
         """False while the names of forwarders are still being resolved."""
         self._sources: dict[bytes, str] = {}
         self._absent: dict[str, float] = {}
-        """When a type was last said to be hosted by nobody."""
+        """When the last warning about each type without a host was logged."""
         self._node_id = make_node_id(secrets.token_bytes(16))
         self._started_ms = int(time.time() * 1_000)
         self._presence = Presence(config, self._transport)
@@ -224,10 +224,10 @@ class Cluster:
         """What may explain why an agent or a process is not found, or else what to check."""
         node = self.driver.node
         clues = self.driver.drop_log.refusals(self.driver.now_s)
-        told = " ".join(clues)
+        mentioned = " ".join(clues)
         silent = {"no forwarder responds at": node.missing_forwarders()}
         silent["no response from the seed"] = node.unanswered_seeds()
-        clues += [f"{what} {endpoint}" for what, at in silent.items() for endpoint in at if endpoint not in told]
+        clues += [f"{what} {endpoint}" for what, at in silent.items() for endpoint in at if endpoint not in mentioned]
         clues += [*self._forwarders.clues(), *self._seeds.clues(), *self._presence.mdns.clues()]
         if not clues:
             return "Is the process that registers it running, in the same cluster?"
@@ -238,8 +238,8 @@ class Cluster:
     def warn_of_absent(self, agent_type: str) -> None:
         """Log that something still waits for a process that hosts the type, if none does: each minute at most."""
         now_s = self.driver.now_s
-        is_told = now_s < self._absent.get(agent_type, -math.inf) + ABSENT_AGAIN_S
-        if is_told or self.driver.node.directory.process_count(agent_type):
+        has_warned = now_s < self._absent.get(agent_type, -math.inf) + ABSENT_AGAIN_S
+        if has_warned or self.driver.node.directory.process_count(agent_type):
             return
         if len(self._absent) >= MAX_ABSENT:
             self._absent.clear()
@@ -273,7 +273,7 @@ class Cluster:
                 logger.warning("%s did not confirm within %g s what was sent: it may be lost", silent, timeout_s)
             given_up = node.agents.give_up()
             self.driver.perform()
-            await self.driver.leave(timeout_s=min(timeout_s, LAST_ANSWERS_S) if given_up else 0.0)
+            await self.driver.leave(timeout_s=min(timeout_s, LAST_RESPONSES_S) if given_up else 0.0)
         finally:
             await self.driver.close()
 

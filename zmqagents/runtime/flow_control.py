@@ -1,9 +1,8 @@
-"""Back-pressure: calls and events wait here until their receiver has room, in order.
+"""Backpressure: calls and events wait here, in order, until their receiver has capacity.
 
-Whenever something has arrived or left, everything is sent that there is room for. So each message is looked at once,
-however many wait. Rejected: waking all waiting tasks to look for themselves, which makes the cost of many calls grow
-with the square of their number; a lock passed from one sender to the next, which costs each message a turn of the event
-loop and an envelope of its own.
+Whenever the driver reports a change, every message that fits the window is sent. Each message is thus examined once,
+however many wait. Rejected: waking all waiting tasks to check for themselves, which is quadratic in their number; a
+lock passed from one sender to the next, which costs each message an event loop iteration and an envelope of its own.
 """
 
 from __future__ import annotations
@@ -47,20 +46,20 @@ class _Queue:
 
     node_id: NodeId
     kind: Kind
-    taken_s: float
+    accepted_s: float
     """When the node last accepted one."""
     waiting: deque[_Waiting] = field(default_factory=deque)
 
 
 class SendQueues:
-    """The queues of messages that wait for room: one for each node and kind."""
+    """The queues of messages that wait for capacity: one for each node and kind."""
 
     def __init__(self, driver: Driver, timeout_s: float) -> None:
         self._driver = driver
         self._timeout_s = timeout_s
         self._queues: dict[tuple[NodeId, Kind], _Queue] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._at_work = False
+        self._is_serving = False
 
     @property
     def is_empty(self) -> bool:
@@ -68,16 +67,16 @@ class SendQueues:
         return not self._queues
 
     def waiting(self, type_of: Callable[[Any], str]) -> Iterator[tuple[NodeId, Counter[str]]]:
-        """How many messages wait for each node, by the agent type that ``type_of`` says of a message."""
+        """How many messages wait for each node, by the agent type that ``type_of`` returns for a message."""
         for queue in self._queues.values():
             yield queue.node_id, Counter(type_of(one.message) for one in queue.waiting if not one.sender.done())
 
     def must_wait(self, node_id: NodeId, kind: Kind) -> bool:
-        """Whether a message has to wait: the node has no room, or others wait already."""
+        """Whether a message has to wait: the node has no capacity, or others are already waiting."""
         return not kind.has_capacity(node_id) or (bool(self._queues) and (node_id, kind) in self._queues)
 
     def wait(self, node_id: NodeId, kind: Kind, message: Any, sender: Sender) -> None:
-        """Send the message once the node has room, unless ``sender`` is done by then.
+        """Send the message once the node has capacity, unless ``sender`` is done by then.
 
         ``sender`` fails with BackpressureError if the node accepts nothing for ``timeout_s``, with
         RuntimeNotStartedError if the runtime stops, or with the error that sending raises.
@@ -91,27 +90,27 @@ class SendQueues:
             if kind.first:
                 self._queues = dict(sorted(self._queues.items(), key=lambda item: not item[1].kind.first))
         queue.waiting.append(_Waiting(sender, now_s, message))
-        self._driver.on_change = self._go_on
+        self._driver.on_change = self._serve_all
         if self._timer is None:
             self._timer = loop.call_at(now_s + self._timeout_s, self._expire)
 
-    def _go_on(self) -> None:
-        if self._at_work:  # sending may change the queues
+    def _serve_all(self) -> None:
+        if self._is_serving:  # sending may change the queues
             return
-        self._at_work = True
+        self._is_serving = True
         try:
             for queue in list(self._queues.values()):
                 self._serve(queue)
         finally:
-            self._at_work = False
+            self._is_serving = False
         if not self._queues:
             self._driver.on_change = None
 
     def _serve(self, queue: _Queue) -> None:
-        """Send what there is room for, and skip what its sender has given up."""
+        """Send what fits the window, and skip messages that their senders have abandoned."""
         node_id, kind, waiting = queue.node_id, queue.kind, queue.waiting
         closed = self._driver.closed
-        taken = False
+        accepted = False
         while waiting:
             sender, _, message = waiting[0]
             if not sender.done():
@@ -121,31 +120,31 @@ class SendQueues:
                 elif not kind.has_capacity(node_id):
                     break
                 else:
-                    taken = True
+                    accepted = True
                     try:
                         kind.send(node_id, message, sender)
                     except BaseException as error:  # noqa: BLE001 - the sender's own error, such as SerializationError
                         raise_if_interrupted(error)
                         sender.set_exception(error)
             waiting.popleft()
-        if taken:
-            queue.taken_s = asyncio.get_running_loop().time()
+        if accepted:
+            queue.accepted_s = asyncio.get_running_loop().time()
         if not waiting:
             del self._queues[node_id, kind]
 
     def _expire(self) -> None:
-        """Fail the messages that have waited too long. The timer goes on while others wait."""
+        """Fail the messages that have waited too long. The timer is set again while others wait."""
         self._timer = None
         loop = asyncio.get_running_loop()
         now_s = loop.time()
         for queue in self._queues.values():
             for sender, since_s, _ in queue.waiting:
-                if max(since_s, queue.taken_s) + self._timeout_s > now_s:
+                if max(since_s, queue.accepted_s) + self._timeout_s > now_s:
                     break
                 if not sender.done():
                     sender.set_exception(self._driver.backpressure_error(queue.node_id, self._timeout_s))
-        self._go_on()
-        since = [max(queue.taken_s, queue.waiting[0].since_s) for queue in self._queues.values()]
+        self._serve_all()
+        since = [max(queue.accepted_s, queue.waiting[0].since_s) for queue in self._queues.values()]
         if since:
             self._timer = loop.call_at(max(min(since) + self._timeout_s, now_s + _EXPIRE_S), self._expire)
 
@@ -161,7 +160,7 @@ def limit_bytes(own_limit_bytes: int, reader: Record | None) -> int:
 
 
 def check_size(payload: MessagePayload, own_limit_bytes: int, reader: Record | None) -> None:
-    """Raises MessageTooLargeError, with both figures, if the payload is too large for ``reader``."""
+    """Raises MessageTooLargeError, with the size and the limit, if the payload is too large for ``reader``."""
     size = len(payload)
     if size > own_limit_bytes or (reader is not None and 0 < reader.max_payload_bytes < size):
         raise MessageTooLargeError(size, limit_bytes(own_limit_bytes, reader))

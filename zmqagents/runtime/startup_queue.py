@@ -26,17 +26,17 @@ class _Waiting(NamedTuple):
 
 
 class StartupQueue:
-    """A queue of messages, and the task that takes them out after ``open``.
+    """A queue of messages, and the task that admits them after ``open``.
 
-    ``changed`` is called whenever a message has left.
+    ``changed`` is called whenever a message has left the queue.
     """
 
     def __init__(self, changed: Callable[[], None]) -> None:
         self._changed = changed
         self._waiting: deque[_Waiting] = deque()
-        self._usher: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None
         self._arrived = asyncio.Event()
-        self._room = asyncio.Event()
+        self._has_capacity = asyncio.Event()
         self._admitting = False
         self._reason: BaseException = RuntimeError("the runtime was stopped before the message was sent")
         """Why it was closed last."""
@@ -52,10 +52,10 @@ class StartupQueue:
     async def enter(self, admit: Callable[[Context], Awaitable[None]], refuse: Callable[[BaseException], None]) -> None:
         """Queue a message. Then either ``admit`` is called, with the sender's context, or ``refuse``."""
         while len(self._waiting) >= MAX_WAITING:
-            room = self._room
-            room.clear()
-            await room.wait()
-            if room is not self._room:  # closed meanwhile
+            has_capacity = self._has_capacity
+            has_capacity.clear()
+            await has_capacity.wait()
+            if has_capacity is not self._has_capacity:  # closed meanwhile
                 refuse(self._reason)
                 return
         self._waiting.append(_Waiting(admit, refuse, copy_context()))
@@ -63,25 +63,25 @@ class StartupQueue:
 
     def open(self) -> None:
         """Start to admit messages."""
-        if self._usher is None:
-            self._usher = create_task(self._let_out())
+        if self._task is None:
+            self._task = create_task(self._admit_all())
 
-    async def _let_out(self) -> None:
+    async def _admit_all(self) -> None:
         while True:
             while self._waiting:
                 entry = self._waiting.popleft()
-                self._room.set()
+                self._has_capacity.set()
                 self._admitting = True
                 try:
                     await entry.admit(entry.context)
                 except asyncio.CancelledError as error:
                     task = asyncio.current_task()
-                    if self._usher is not task:
+                    if self._task is not task:
                         entry.refuse(RuntimeError("the runtime was stopped before the message was sent"))
                         raise
                     entry.refuse(cancelled_itself(error))
                     if is_cancelled(task):  # perhaps by the intervention handler: later messages need a task
-                        self._usher = create_task(self._let_out())
+                        self._task = create_task(self._admit_all())
                         raise
                 except GeneratorExit:
                     raise
@@ -96,18 +96,18 @@ class StartupQueue:
     async def close(self, reason: BaseException) -> None:
         """Stop admitting, and refuse all that wait."""
         self._reason = reason
-        usher, self._usher = self._usher, None
-        if usher is not None:
-            usher.cancel()
-            await asyncio.gather(usher, return_exceptions=True)
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
         while self._waiting:
             self._waiting.popleft().refuse(reason)
-        self._room.set()
+        self._has_capacity.set()
         self.forget()
 
     def forget(self) -> None:
-        """Drop all messages without telling their senders, whose event loop has ended."""
+        """Drop all messages without notifying their senders, whose event loop has ended."""
         self._waiting.clear()
-        self._usher = None
+        self._task = None
         self._admitting = False
-        self._arrived, self._room = asyncio.Event(), asyncio.Event()
+        self._arrived, self._has_capacity = asyncio.Event(), asyncio.Event()

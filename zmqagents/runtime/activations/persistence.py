@@ -104,7 +104,7 @@ def _is_own(cls: type[Any], name: str) -> bool:
 
 @cache
 def snapshot_interval_s(cls: type[Any]) -> float | None:
-    """How many seconds after a change its agents' states are written; 0 before the answer leaves, None never."""
+    """How many seconds after a change its agents' states are written; 0 is before the response, None never."""
     every_s: float | None = getattr(cls, _EVERY_S, 0.0)
     return every_s if every_s is not None and saves_state(cls) else None
 

@@ -38,11 +38,17 @@ _IDEMPOTENT = "__zmqagents_idempotent__"
 
 
 def placement(policy: str | None = None, *, weight: int | None = None) -> Callable[[AgentClassT], AgentClassT]:
-    """Class decorator: how agents of a class are distributed among the processes that host them; see ``Placement``.
+    """Class decorator: how the agents of a class are distributed among their hosts.
 
-    What is left out is inherited from the base class. The defaults are ``"by_key"`` and the setting ``weight``.
-    Raises ConfigError, saying what to write, for an unknown policy or an invalid weight; TypeError if it does not
-    decorate a class.
+    What is left out is inherited from the base class.
+
+    Args:
+        policy: One of the policies of ``Placement``. The default is ``"by_key"``.
+        weight: This process's share of the agents, relative to other hosts. The default is the setting ``weight``.
+
+    Raises:
+        ConfigError: The policy is unknown, or the weight is invalid.
+        TypeError: It does not decorate a class.
     """
     if policy is not None and not isinstance(policy, str):
         raise TypeError('@placement takes the name of a policy: write @placement("rebalance") above the class')
@@ -60,7 +66,10 @@ def placement(policy: str | None = None, *, weight: int | None = None) -> Callab
 def idempotent(handler: HandlerT) -> HandlerT:
     """Handler decorator: a call may run twice, so it is retried if its process is lost.
 
-    Use it above or below ``@message_handler``, ``@rpc`` or ``@event``. Raises TypeError for anything but a method.
+    Use it above or below ``@message_handler``, ``@rpc`` or ``@event``.
+
+    Raises:
+        TypeError: It does not decorate a method.
     """
     if not inspect.isfunction(handler):
         raise TypeError(
@@ -152,7 +161,7 @@ def _require_state(agent_type: str, cls: type[Agent] | None) -> None:
     if missing:
         raise ConfigError(
             f"{agent_type!r} can't be placed by 'rebalance': {describe(cls)} has no {' and no '.join(missing)}, so its"
-            " agents would lose their state when they move. Write them, or use 'by_key'"
+            " agents would lose their state when they migrate. Write them, or use 'by_key'"
         )
 
 

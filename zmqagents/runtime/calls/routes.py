@@ -36,7 +36,7 @@ class Clues(Protocol):
 class Route:
     """The search for the agent of one call. Times are those of the event loop's clock."""
 
-    __slots__ = ("_began_s", "_clues", "_config", "_driver", "_route", "_seeking", "_token", "ended")
+    __slots__ = ("_started_s", "_clues", "_config", "_driver", "_route", "_seeking", "_token", "ended")
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class Route:
         self._config = config
         self._driver = driver
         self._clues = clues
-        self._began_s = began_s
+        self._started_s = began_s
         self._token = token
         self._seeking = seeking
         self._route = CallRoute(
@@ -106,11 +106,11 @@ class Route:
 
     async def _wait(self, until_s: float) -> None:
         agent_type = agent_type_of(self._route.key)
-        told_s = self._began_s + WARN_AFTER_S
+        warn_at_s = self._started_s + WARN_AFTER_S
         self._seeking[agent_type] += 1
         try:
-            await self._driver.wait_for_change(told_s if self._driver.now_s < told_s < until_s else until_s)
-            if told_s <= self._driver.now_s < until_s:
+            await self._driver.wait_for_change(warn_at_s if self._driver.now_s < warn_at_s < until_s else until_s)
+            if warn_at_s <= self._driver.now_s < until_s:
                 self._clues.warn_of_absent(agent_type)
         finally:
             self._seeking[agent_type] -= 1
@@ -132,15 +132,15 @@ class Route:
         if isinstance(policy, PolicyConflict):
             return PolicyConflictError(conflict_text(policy, node.label), peer=node.label(policy.one))
         hosted = node.directory.process_count(agent_type) > 0
-        nobody = f"no process of cluster {node.record.cluster!r} hosts agent type {agent_type!r}"
+        no_host = f"no process of cluster {node.record.cluster!r} hosts agent type {agent_type!r}"
         if end is End.LATE:
             why = "it was migrating, or a busy process may have it"
             if not hosted:
-                why = f"{nobody}. {self._clues.explain(agent_type)}"
-            waited_s = self._route.deadline_s - self._began_s
+                why = f"{no_host}. {self._clues.explain(agent_type)}"
+            waited_s = self._route.deadline_s - self._started_s
             late = CallTimeoutError(f"the call did not reach {key} within {waited_s:.3g} s: {why}", executed=False)
             return late if hosted else mark_unavailable(late, agent_type)
-        why = f"no process that hosts agent type {agent_type!r} takes calls for {key}" if hosted else nobody
+        why = f"no process that hosts agent type {agent_type!r} takes calls for {key}" if hosted else no_host
         error = AgentNotFound(
             f"{why}: waited {self._config.discovery_timeout_s:g} s. {self._clues.explain(agent_type)}"
             " `await runtime.wait_for_agents(...)` waits longer."

@@ -54,7 +54,7 @@ class PartQueue:
     def __init__(self) -> None:
         self.waiting: deque[Any] = deque()
         self.has_started = False
-        """Whether any part has come: then the call can't be repeated."""
+        """Whether any part has arrived: then the call can't be retried."""
         self.changed = asyncio.Event()
         """Set when a part or the response has arrived."""
         self.taken: Callable[[Any], None] = lambda _: None
@@ -65,7 +65,7 @@ class PartQueue:
         """Called when the reader has left."""
 
     def add(self, part: Any) -> None:
-        """A part has come."""
+        """Queue a part that has arrived."""
         self.has_started = True
         self.waiting.append(part)
         self.changed.set()
@@ -188,7 +188,7 @@ class LocalPartSender:
         queue.left = self.leave
 
     def leave(self) -> None:
-        """Nobody reads any more: what the handler still sends is dropped."""
+        """The reader has left: further parts are dropped."""
         self._left = True
         self._has_capacity.set()
 
@@ -244,11 +244,11 @@ class RemotePartSender:
         self._call_id = call_id
         self._turn = asyncio.Lock()
         self.changed = asyncio.Event()
-        """Set when there is new credit, or nobody wants the parts any more."""
+        """Set when there is new credit, or the reader has left."""
         self._has_left = False
 
     def leave(self) -> None:
-        """Nobody reads any more: what the handler still sends is dropped."""
+        """The reader has left: further parts are dropped."""
         self._has_left = True
         self.changed.set()
 
