@@ -36,7 +36,7 @@ class Clues(Protocol):
 class Route:
     """The search for the agent of one call. Times are those of the event loop's clock."""
 
-    __slots__ = ("_started_s", "_clues", "_config", "_driver", "_route", "_seeking", "_token", "ended")
+    __slots__ = ("_clues", "_config", "_driver", "_route", "_seeking", "_started_s", "_token", "ended")
 
     def __init__(
         self,
