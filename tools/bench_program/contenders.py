@@ -64,6 +64,7 @@ _GRPC = ("grpc", "autogen_ext")
 _TABLES = "agent_tables"
 _KEPT = "kept_agents"
 _JOBS = "zmqagents_jobs"
+_STEPS = "zmqagents_steps"
 _CHAT = "zmqagents_chat"
 _OWN = "zmqagents_runtime"
 
@@ -71,11 +72,18 @@ _ALONE = ("caller",)
 _WITH_HOST = ("host", "server", "caller")
 
 
-def _on_server(name: str, title: str, module: str, engine: str, *imports: str) -> Contender:
+def _on_server(name: str, title: str, module: str, engine: str, *imports: str, **options: object) -> Contender:
     program, package = ("redis-server", "redis-server") if engine == "redis" else ("pg_ctlcluster", "postgresql")
     imports += ("psycopg", "pytest", "redis")
     return Contender(
-        name, title, module, {"engine": engine}, _WITH_HOST, imports=imports, program=program, package=package
+        name,
+        title,
+        module,
+        {"engine": engine, **options},
+        _WITH_HOST,
+        imports=imports,
+        program=program,
+        package=package,
     )
 
 
@@ -89,6 +97,7 @@ _STORES: dict[str, dict[str, Any]] = {
     "postgresql": {"imports": ("redis", "psycopg", "pytest"), "program": "pg_ctlcluster", "package": "postgresql"},
 }
 STORES = tuple(f"store-{engine}" for engine in _STORES)
+STEPS = 10
 JOB_QUEUES = ("zmqagents-postgresql", "zmqagents-redis")
 
 _ALL = (
@@ -144,6 +153,16 @@ _ALL = (
     _on_server("zmqagents-postgresql", "zmqagents on PostgreSQL", _JOBS, "postgresql"),
     _on_server("zmqagents-redis", "zmqagents on Redis", _JOBS, "redis"),
     _on_server("dbos", "DBOS on PostgreSQL", "dbos_queue", "postgresql", "dbos"),
+    _on_server("zmqagents-steps", "zmqagents on PostgreSQL", _STEPS, "postgresql", type="planner", steps=STEPS),
+    _on_server("dbos-steps", "DBOS on PostgreSQL", "dbos_queue", "postgresql", "dbos", steps=STEPS),
+    *(
+        Contender(name, title, _STEPS, {"engine": "sqlite", "type": "planner", "steps": steps}, _WITH_HOST)
+        for name, title, steps in (
+            ("zmqagents-waits", "zmqagents, with a wait", 1),
+            ("zmqagents-100-steps", "zmqagents, 100 steps", 100),
+            ("zmqagents-1000-steps", "zmqagents, 1,000 steps", 1_000),
+        )
+    ),
     _on_server("celery", "Celery on Redis", "celery_queue", "redis", "celery"),
     *(Contender(f"store-{engine}", engine, _KEPT, {"engine": engine}, **needs) for engine, needs in _STORES.items()),
     Contender("plain-agents", "the same agents in a dict", _TABLES, {"plain": True}, _ALONE),

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from . import backlog_measures, chat_measures, job_measures, measures, stores
-from .contenders import JOB_QUEUES, MODEL_LIMIT, STORES
+from . import backlog_measures, chat_measures, job_measures, measures, step_measures, stores
+from .contenders import JOB_QUEUES, MODEL_LIMIT, STEPS, STORES
 from .measures import AT_ONCE, ECHO_IN_FLIGHT, IN_FLIGHT, TEXT_SIZE, TURNS_AT_ONCE, Measure, MeasureAlone, Prepare
 from .results import Better, Goal
 
@@ -407,6 +407,53 @@ _ALL = (
         ("zmqagents-job", "zmqagents-kept"),
         measures.one_by_one,
         goals=(Goal("zmqagents-job", "zmqagents-kept", must=5, aim=3),),
+    ),
+    Row(
+        "steps",
+        f"steps of jobs that have {STEPS} each, {IN_FLIGHT} jobs in flight, one worker process",
+        "steps/s",
+        MORE,
+        ("zmqagents-steps", "dbos-steps"),
+        step_measures.steps,
+        goals=(Goal("zmqagents-steps", "dbos-steps", must=3, aim=10),),
+    ),
+    Row(
+        "many-steps",
+        "a job of 1,000 steps, beside one of 100, on SQLite, p50",
+        "µs",
+        LESS,
+        ("zmqagents-1000-steps", "zmqagents-100-steps"),
+        measures.one_by_one,
+        goals=(Goal("zmqagents-1000-steps", "zmqagents-100-steps", must=12, aim=10),),
+    ),
+    Row(
+        "signal",
+        "from a signal to the result of a suspended job, beside a lone job, on SQLite, p50",
+        "µs",
+        LESS,
+        ("zmqagents-waits", "zmqagents-job"),
+        step_measures.signal_or_job,
+        goals=(Goal("zmqagents-waits", "zmqagents-job", must=2, aim=1),),
+    ),
+    Row(
+        "waiting-memory",
+        "{agents} waiting jobs: extra memory of their worker",
+        "MB",
+        LESS,
+        ("zmqagents-waits",),
+        how_alone=step_measures.waiting_memory,
+        goals=(Goal("zmqagents-waits", "", must=30, aim=5),),
+        most_rounds=1,
+    ),
+    Row(
+        "waiting-cpu",
+        "{agents} waiting jobs: idle CPU of their worker, against none",
+        "times",
+        LESS,
+        ("zmqagents-waits",),
+        how_alone=step_measures.waiting_cpu,
+        goals=(Goal("zmqagents-waits", "", must=1.5, aim=1),),
+        most_rounds=1,
     ),
     Row(
         "due",

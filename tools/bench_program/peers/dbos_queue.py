@@ -1,4 +1,4 @@
-"""DBOS: workflows without steps, through a queue in PostgreSQL. It polls every 10 ms instead of its default of 1 s."""
+"""DBOS: workflows with option ``steps`` steps, through a queue in PostgreSQL. It polls every 10 ms instead of 1 s."""
 
 from __future__ import annotations
 
@@ -27,7 +27,14 @@ class DbosServer(Server):
     async def start(self, address: Address) -> Address:
         """See Side."""
         DBOS(config={"name": "bench", "system_database_url": _url(address), "log_level": "ERROR"})
-        DBOS.workflow(name="echo")(_echo)
+        echo, steps = DBOS.step(name="step")(_echo), self.options.get("steps", 0)
+
+        async def workflow(text: str) -> str:
+            for _ in range(steps):
+                text = await echo(text)
+            return text
+
+        DBOS.workflow(name="echo")(workflow)
         await asyncio.to_thread(DBOS.launch)
         await DBOS.register_queue_async("jobs", polling_interval_sec=POLL_S)
         return address
