@@ -203,6 +203,18 @@ def test_notebook_continues_in_a_new_process_after_the_old_one_was_killed(stage:
     assert worker.stop() == ["worker: started"]
 
 
+def test_expense_is_reviewed_and_paid_once_although_its_worker_was_killed(stage: Stage) -> None:
+    worker, employee = stage.start("expense_approval.worker"), stage.start("expense_approval.employee")
+    employee.wait_for("employee: waiting for a decision")
+    worker.kill()
+    assert worker.lines == ["worker: started", "worker: asking the model: Is 42 EUR for a taxi allowed?"]
+
+    worker = stage.start("expense_approval.worker")
+    manager = stage.start("expense_approval.manager")
+    assert shown("Wait for an approval") == {*manager.finish(), *employee.finish()}
+    assert [line.rpartition("/")[0] for line in worker.stop()[1:]] == ["worker: paying 42 EUR for ann"]
+
+
 def test_guide_gives_the_command_of_each_program_and_no_other() -> None:
     programs = {
         f"examples.{path.parent.name}.{path.stem}".removesuffix(".__main__")

@@ -1,0 +1,45 @@
+"""Hosts an expense assistant that waits up to two days for a manager. It can be killed or deployed meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+
+from autogen_core import MessageContext, RoutedAgent, rpc
+
+from examples.expense_approval.messages import Decision, Expense
+from zmqagents import create_distributed_runtime, step, wait_for_signal
+
+
+async def ask_model(prompt: str) -> str:
+    print(f"worker: asking the model: {prompt}")
+    return "within policy"
+
+
+async def pay(expense: Expense, idempotency_key: str) -> None:
+    print(f"worker: paying {expense.euros} EUR for {idempotency_key}")
+
+
+class Assistant(RoutedAgent):
+    @rpc
+    async def on_expense(self, message: Expense, ctx: MessageContext) -> str:
+        verdict = await step("review", ask_model, f"Is {message.euros} EUR for {message.purpose} allowed?")
+        try:
+            decision: Decision = await wait_for_signal("decision", timeout_s=2 * 86_400)
+        except TimeoutError:
+            return "nobody decided within two days"
+        if not decision.approved:
+            return f"rejected by {decision.by}"
+        await step("pay", pay, message, idempotency_key=f"{self.id.key}/{ctx.message_id}")
+        return f"{verdict}, approved by {decision.by}, and paid"
+
+
+async def main() -> None:
+    runtime = create_distributed_runtime()
+    await Assistant.register(runtime, "expenses", lambda: Assistant("Handles expense claims"))
+    await runtime.start()
+    print("worker: started")
+    await runtime.wait_until_stopped()
+
+
+if __name__ == "__main__":
+    asyncio.run(main())
