@@ -14,6 +14,7 @@ from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.message import DEAD_QUEUE, PREFIX, DurableMessage, Kind, prefix_of, queue_of, split_key
 from zmqagents.runtime.durable.reminders.rows import ReminderRow
 from zmqagents.runtime.durable.scheduler import backlogs
+from zmqagents.runtime.durable.steps.records import journals_of
 from zmqagents.runtime.durable.storage import NOTICE_QUEUE, MessageStore, message_of, new_version
 from zmqagents.runtime.inspection.stored import unfinished
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
@@ -123,22 +124,23 @@ async def has_messages(store: RecordStore, agent: str) -> bool:
 
 
 async def forget(store: RecordStore, agent: str) -> None:
-    """Delete all messages of an agent."""
+    """Delete all messages of an agent, with the steps and signals of its jobs."""
     records = MessageStore(store)
     async for page in records.with_prefix(prefix_of(agent)):
         for message in page:
             if message.state == "running":
                 await records.swap_with_notice(message, None)
         await records.delete(message.key for message in page)
+    await records.delete_all(journals_of(agent))
 
 
 async def export_records(store: RecordStore, prefix: str) -> AsyncIterator[Any]:
     """Records as JSON values, byte for byte. Pending reminders are left out: they have an export format already."""
-    keys = _key_prefix(prefix) if prefix else ""
-    async for one in _records(store, keys, _is_exported):
-        is_in_backlog = one.queue.startswith(backlogs.PREFIX)  # hosts rebuild backlogs, and release 0.2.0 reads none
-        queue = queue_of(agent_type_of(one.queue.removeprefix(backlogs.PREFIX))) if is_in_backlog else one.queue
-        yield msgspec.to_builtins(_Exported(one.key, queue, one.due_ms, one.header, one.body or b""))
+    for keys in (journals_of(prefix)[:-1], _key_prefix(prefix)) if prefix else ("",):
+        async for one in _records(store, keys, _is_exported):
+            is_in_backlog = one.queue.startswith(backlogs.PREFIX)  # hosts rebuild backlogs, and 0.2.0 reads none
+            queue = queue_of(agent_type_of(one.queue.removeprefix(backlogs.PREFIX))) if is_in_backlog else one.queue
+            yield msgspec.to_builtins(_Exported(one.key, queue, one.due_ms, one.header, one.body or b""))
 
 
 def _is_exported(record: StoredRecord) -> bool:

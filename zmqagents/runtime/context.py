@@ -101,6 +101,8 @@ class RunningHandler(Struct, eq=False):
     """Identifies its event or job across attempts; see ``events/tokens.py``."""
     published: tuple[str, Counter[str]] | None = None
     """What the tokens of its events derive from, and how many equal ones it has published."""
+    published_tokens: list[str] | None = None
+    """Set for a job, whose events' receipts must last as long as it does."""
 
     def begin(self, counts: Counts, agent_type: str, message: Any, context: MessageContext) -> None:
         """It is about to be called, and counts from now on."""

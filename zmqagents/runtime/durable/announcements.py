@@ -26,6 +26,7 @@ from zmqagents.state.records import StoredRecord, Transaction, Write
 logger = logging.getLogger("zmqagents")
 
 PREFIX, QUEUE = "announced/", "announced"
+THE_TYPE = ""  # in place of a class: the type itself had a host
 RENEWALS = 24  # of a record within the retention time
 CACHE_MS = 60_000
 MAX_CACHED = 10_000
@@ -73,6 +74,10 @@ class Announcements:
             text = "no host of %r has announced a handler for %.100r, so its durable messages don't wait for one"
             logger.warning(text, *name)
         return is_announced
+
+    async def is_known_type(self, agent_type: str) -> bool:
+        """Whether a process hosts the type, or has done so within the retention time. Raises StoreError."""
+        return self._node.directory.process_count(agent_type) > 0 or await self._is_announced((agent_type, THE_TYPE))
 
     def member_changed(self, record: Record) -> None:
         """A member's record has arrived, or is gone."""
@@ -133,8 +138,9 @@ def _classes_of(hosts: Iterable[Record]) -> Iterator[_Class]:
     """A type whose name has a UUID never comes back."""
     for host in hosts:
         for agent_type, hosted in host.types.items():
-            if hosted.release is not None and without_uuids(agent_type) == agent_type:
-                yield from ((agent_type, name) for name in hosted.release.messages if name != ANY_MESSAGE)
+            if without_uuids(agent_type) == agent_type:
+                names = () if hosted.release is None else hosted.release.messages
+                yield from ((agent_type, name) for name in (THE_TYPE, *names) if name != ANY_MESSAGE)
 
 
 def _key_of(name: _Class) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from autogen_core import UnknownPayload
@@ -12,6 +13,7 @@ from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.durable.message import Payload
 from zmqagents.runtime.flow_control import limit_bytes
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
+from zmqagents.runtime.serialization.lookup import loaded_class
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 
@@ -41,6 +43,13 @@ class Codec:
                 " its class there, or register it with runtime.add_message_serializer(...)"
             )
         return message
+
+    def decode_own(self, payload: Payload, module: str) -> Any:
+        """As ``decode``, for what a host has stored. No handler need name its class, if its module is loaded."""
+        if (cls := loaded_class(payload[0], [module])) is not None:
+            with suppress(SerializationError):  # another class has its name by now
+                self._payloads.add_class(cls)
+        return self.decode(payload, response=True)
 
     def decode_or_unknown(self, payload: Payload) -> Any:
         """As ``decode``, for a process that only displays it: an unknown class gives an ``UnknownPayload``."""

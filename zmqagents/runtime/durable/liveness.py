@@ -33,6 +33,7 @@ from zmqagents.endpoints import parse_address, parse_numeric
 from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, short
+from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.durable.message import DurableMessage, encode
 from zmqagents.runtime.member_record import has_withdrawn
 from zmqagents.runtime.tasks import Tasks
@@ -51,6 +52,7 @@ SCAN_PER_MEMBER_S = 0.2  # each process reads all heartbeats, so a large cluster
 POLL_S = 0.5  # while waiting for another side
 REPORT_AFTER_S = 5.0  # gossip about a new member arrives sooner
 RETENTION_MS = 600_000  # of an expired heartbeat
+STOPPING_RETENTION_MS = 86_400_000  # of one that announces a stop: the only worker may be down for long
 CALL_WAIT_S = 30.0  # for an agent that another side has reserved
 LEGACY_WAIT_S = 30.0  # for a runner without heartbeats, times the starts of the message
 _PAGE = 1_000
@@ -60,7 +62,7 @@ class RunnerStatus(Enum):
     """What has become of the process that a message names as its runner."""
 
     ALIVE = auto()
-    WITHDRAWN = auto()  # it has lost the store and abandoned the attempt, which is no fault of the message
+    WITHDRAWN = auto()  # it has lost the store, or was killed during its drain: no fault of the message
     LOST = auto()
 
 
@@ -75,6 +77,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     written_ms: int
     agents: frozenset[AgentKey] = frozenset()
     """Those with durable work in progress; listed only during a split."""
+    stopping: bool = False
 
 
 @dataclass(slots=True)
@@ -123,6 +126,8 @@ class Liveness:
         """When this process last wrote before an outage, and until when the others may need to notice its end."""
         self._known: set[NodeId] = set()
         """The processes that have a heartbeat, expired or not."""
+        self._stopping: set[NodeId] = set()
+        """Those among them that have announced their stop."""
         self._non_members: dict[NodeId, _NonMember] = {}
         self._busy: Counter[AgentKey] = Counter()
         self._reserved: set[AgentKey] = set()
@@ -150,7 +155,9 @@ class Liveness:
         if other is not None:
             other.running.add(message.agent)
         is_alive = other.is_alive if other is not None else runner not in self._known and self._may_be_legacy(message)
-        return RunnerStatus.ALIVE if is_alive else RunnerStatus.LOST
+        if is_alive:
+            return RunnerStatus.ALIVE
+        return RunnerStatus.WITHDRAWN if runner in self._stopping else RunnerStatus.LOST
 
     def _may_be_legacy(self, message: DurableMessage) -> bool:
         """Release 0.2.0 writes no heartbeats. If it has taken this process for dead, it is beyond a split."""
@@ -202,7 +209,7 @@ class Liveness:
     # -- this process's heartbeat ------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Write the first heartbeat, before this process joins and can run anything."""
+        """Write a heartbeat now. The first one precedes the join, after which this process can run work."""
         with suppress(StoreError):  # a full store must not prevent a start
             await self._write(max_age_s=0)
 
@@ -222,6 +229,11 @@ class Liveness:
             stall_s = self._now_s() - started_s
             self._lease_s = max(self._lease_s, min(2 * stall_s, MAX_LEASE_S)) if self._is_split else LEASE_S
 
+    def announce_stop(self) -> None:
+        """The drain starts. Supervisors often end it with SIGKILL, which must not count against the running work."""
+        if self._store is not None and self._busy:
+            self._tasks.spawn(self.open(), self._tasks.context)
+
     def close(self) -> None:
         """Delete the heartbeat; closing the store waits for that. If it fails, the heartbeat expires."""
         if self._store is not None:
@@ -237,7 +249,14 @@ class Liveness:
             agents = frozenset(self._busy if self._is_split else ())
             self._reserved &= agents
             heartbeat = Heartbeat(
-                own.node_id, own.instance_id, own.cluster, self._machine, own.endpoints, now_ms, agents
+                own.node_id,
+                own.instance_id,
+                own.cluster,
+                self._machine,
+                own.endpoints,
+                now_ms,
+                agents,
+                own.phase is Phase.LEAVING,
             )
             expires_ms = now_ms + int(self._lease_s * 1_000)
             record = StoredRecord(PREFIX + own.node_id.hex(), expires_ms, QUEUE, expires_ms, encode(heartbeat))
@@ -266,7 +285,12 @@ class Liveness:
             self._scanned_s = started_s
             self._report()
             self._legacy_waits_s = {key: s for key, s in self._legacy_waits_s.items() if s > started_s - MAX_LEASE_S}
-            obsolete = [record for record in records if record.due_ms < now_ms - RETENTION_MS]
+            stopping = {PREFIX + node_id.hex() for node_id in self._stopping}
+            obsolete = [
+                record
+                for record in records
+                if record.due_ms < now_ms - (STOPPING_RETENTION_MS if record.key in stopping else RETENTION_MS)
+            ]
             await store.transact([Transaction([Write(one.key, one.version, None)]) for one in obsolete])
 
     @staticmethod
@@ -278,6 +302,7 @@ class Liveness:
         return records
 
     async def _update(self, store: GroupCommit, records: list[StoredRecord], expired_ms: int) -> None:
+        stopping = set()
         known, non_members, first_probes = set(), {}, []
         for record in records:
             try:
@@ -286,6 +311,8 @@ class Liveness:
                 continue
             node_id = heartbeat.node_id
             known.add(node_id)
+            if heartbeat.stopping:
+                stopping.add(node_id)
             if record.due_ms < expired_ms or node_id in self._node.membership:
                 continue
             other = non_members[node_id] = self._non_members.get(node_id) or _NonMember(heartbeat, self._now_s())
@@ -297,7 +324,7 @@ class Liveness:
                     first_probes.append(probe)
         if first_probes:
             await asyncio.wait(first_probes)
-        self._known, self._non_members = known, non_members
+        self._known, self._stopping, self._non_members = known, stopping, non_members
 
     async def _probe(self, other: _NonMember, store: GroupCommit) -> None:
         """Try the first of its endpoints that means the same here."""

@@ -178,6 +178,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     outages: int = 0
     failed_activations: int = 0
     """Both count since its last progress, and set the backoff."""
+    raised_outages: int = 0
+    """Those that reached the handler as exceptions."""
     error: str | None = None
     attempt_timeout_ms: int = 0
     parent: JobReference | None = None
@@ -259,7 +261,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     @property
     def attempt_id(self) -> str:
         """Deduplicates a reminder, whose retry must not get the stored exception. Release 0.1.0 uses the same form."""
-        return f"{self.message_id} try {self.failures + 1}" if self.failures else self.message_id
+        raised = self.failures + self.raised_outages
+        return f"{self.message_id} try {raised + 1}" if raised else self.message_id
 
     def header(self) -> DurableMessage:
         """Without the body."""
@@ -392,7 +395,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     def requeued(self, due_ms: int) -> DurableMessage:
         """Queued again, with all of its retries. A job loses its signals, and its journal from the first wait on."""
         entries = self.entries if self.first_outcome is None else self.first_outcome
-        fresh = replace(self.progressed(), failures=0, lost_commits=0, losses=0, entries=entries, first_outcome=None)
+        fresh = replace(self.progressed(), failures=0, lost_commits=0, losses=0, raised_outages=0)
+        fresh = replace(fresh, entries=entries, first_outcome=None)
         fresh = replace(fresh, state="queued", dead=False, blocked=None)
         return replace(fresh, due_ms=due_ms, planned_ms=due_ms, changed_ms=due_ms)
 

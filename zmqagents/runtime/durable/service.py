@@ -150,6 +150,7 @@ class DurableService:
         """The runtime begins to stop: start nothing more."""
         self.scheduler.close()
         self.executor.close()
+        self._homes.liveness.announce_stop()
 
     async def stop(self) -> None:
         """End all tasks, and serve no more requests."""

@@ -176,6 +176,8 @@ class Publisher:
         else:
             token = tokens.derived_token(handler, event, self._catalog.class_of(handler.key), self._payloads)
             event = event if named else replace(event, message_id=tokens.message_id_of(token))
+        if handler is not None and handler.published_tokens is not None:
+            handler.published_tokens.append(token)
         event = replace(event, token=token + tokens.DURABLE if durable else token)
         accepted = None
         if durable or handler is None:

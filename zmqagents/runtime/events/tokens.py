@@ -9,6 +9,7 @@ import re
 import secrets
 from collections import Counter
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -20,12 +21,25 @@ from zmqagents.runtime.dispatch.inbox import DURABLE, base_of, digest_of, identi
 from zmqagents.runtime.identities import is_generated_id
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
-__all__ = ["DURABLE", "OUTBOX", "History", "derived_token", "message_id_of", "named_token", "new_token", "revived"]
+__all__ = [
+    "DURABLE",
+    "OUTBOX",
+    "History",
+    "current_step",
+    "derived_token",
+    "message_id_of",
+    "named_token",
+    "new_token",
+    "revived",
+]
 
 OUTBOX = "#o"
 """Ends the token of an event that is stored with its publisher's state."""
 
 _HISTORY = re.compile(r"[^#]*#([0-9a-f]{1,13})\.(b|[0-9])\.")
+
+current_step: ContextVar[str] = ContextVar("zmqagents_step_path", default="")
+"""Equal events are counted within their step, since a replay skips those of the steps that it doesn't run."""
 
 _idempotent_messages = cache(idempotent_messages)
 
@@ -67,6 +81,8 @@ def derived_token(handler: RunningHandler, event: Event, cls: type[Any] | None, 
     if handler.published is None:
         handler.published = _seed(handler, cls or object, payloads), Counter()
     (seed, counts), content = handler.published, _content(event)
+    if handler.published_tokens is not None:
+        content += current_step.get()
     counts[content] += 1
     return digest_of(seed, handler.key, content, counts[content])
 

@@ -7,6 +7,7 @@ as much again. If a trace isn't sampled and the sampler is known to follow the p
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
 from typing import Any
@@ -15,7 +16,7 @@ from autogen_core import AgentId, MessageContext, TopicId
 from opentelemetry import context as contexts
 from opentelemetry import trace
 from opentelemetry.context import Context
-from opentelemetry.trace import Span, SpanKind, Status, StatusCode
+from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.telemetry.trace_parent import UnsampledParent
@@ -114,7 +115,13 @@ class Spans:
         return CurrentSpan(self._tracer.start_span("step", here, SpanKind.INTERNAL, attributes), here)
 
     def handling(
-        self, agent: AgentId, message: object, context: MessageContext, origin: Context | None, body: str | None
+        self,
+        agent: AgentId,
+        message: object,
+        context: MessageContext,
+        origin: Context | None,
+        body: str | None,
+        links: Sequence[Link] = (),
     ) -> AbstractContextManager[None]:
         """Around a handler; ``origin`` is the sender's context if it came from another process."""
         started_in = contexts.get_current() if origin is None else origin
@@ -126,7 +133,9 @@ class Spans:
         if body is not None:
             attributes["zmqagents.message.body"] = body
         if context.is_rpc:
-            return CurrentSpan(self._start(SpanKind.SERVER, agent.type, message, started_in, attributes), started_in)
+            return CurrentSpan(
+                self._start(SpanKind.SERVER, agent.type, message, started_in, attributes, links), started_in
+            )
         attributes["messaging.operation.name"] = attributes["messaging.operation.type"] = "process"
         attributes["messaging.consumer.group.name"] = agent.type
         if context.topic_id is not None:
@@ -134,7 +143,13 @@ class Spans:
         return CurrentSpan(self._start(SpanKind.CONSUMER, agent.type, message, started_in, attributes), started_in)
 
     def _start(
-        self, kind: SpanKind, destination: str, message: object, context: Context, attributes: dict[str, str]
+        self,
+        kind: SpanKind,
+        destination: str,
+        message: object,
+        context: Context,
+        attributes: dict[str, str],
+        links: Sequence[Link] = (),
     ) -> Span:
         name = f"{without_uuids(destination)}/{type(message).__name__}"
         attributes["service.instance.id"] = self._instance_id
@@ -142,7 +157,7 @@ class Spans:
             attributes["rpc.system.name"], attributes["rpc.method"] = SYSTEM, name
         else:
             attributes["messaging.system"] = SYSTEM
-        return self._tracer.start_span(name, context, kind, attributes)
+        return self._tracer.start_span(name, context, kind, attributes, links or None)
 
 
 def _drops_unsampled(sampler: Any) -> bool:

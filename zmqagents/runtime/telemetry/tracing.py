@@ -36,6 +36,7 @@ Destination: TypeAlias = AgentId | TopicId | str | None
 MAX_CARRIER_ITEMS = 16  # SPEC.md section 3.2
 MAX_CARRIER_CHARS = 8_192  # the limit of W3C Baggage; more would bloat every frame
 
+_LINK = "zmqagents-link"
 _PRODUCERS = ("create", "send", "publish")
 _MESSAGING_OPERATION = {"send": "publish", "publish": "publish", "create": "create", "process": "process"}
 _NOTHING: AbstractContextManager[Any] = nullcontext()
@@ -157,9 +158,14 @@ class Telemetry:
         text_of: Callable[[Any], str],
     ) -> AbstractContextManager[Any]:
         """Around a message handler; ``text_of`` returns a message's body."""
+        linked = carrier.get(_LINK) if carrier else None
         if self._as_autogen:
+            carrier = carrier if linked is None else {"traceparent": linked}
             return self._handling_as_autogen(agent, identity, context, carrier, text_of(message))
         body = text_of(message) if self._with_messages else None
+        if linked is not None:
+            link = Link(trace.get_current_span(origin_of({"traceparent": linked})).get_span_context())
+            return self._spans.handling(identity, message, context, Context(), body, [link])
         return self._spans.handling(identity, message, context, origin_of(carrier) if carrier else None, body)
 
     @contextmanager
@@ -181,6 +187,11 @@ class Telemetry:
             self.span("process", identity, carrier=carrier, nested=True, attributes=attributes),
         ):
             yield
+
+    def link(self) -> dict[str, str] | None:
+        """As ``carrier``, for a message that repeats: each handler starts a trace that links to this span."""
+        traceparent = (self.carrier() or {}).get("traceparent")
+        return None if traceparent is None else {_LINK: traceparent}
 
     def carrier_here(self) -> dict[str, str] | None:
         """The trace context for a handler of this process, which mostly has it already."""

@@ -16,6 +16,8 @@ from zmqagents import SerializationError, StateError
 from zmqagents.runtime.durable.message import PREFIX
 from zmqagents.runtime.durable.storage import MessageStore, message_of
 
+SUBSCRIBER_RECORDS = ["announced/book/", "announced/book/Note", "subscriptions/book"]
+
 
 def booked(data, agent=BOOK):
     row = data.rows.get(str(agent))
@@ -103,7 +105,7 @@ async def test_durable_event_with_an_id_has_one_effect_until_its_agent_is_forgot
     await eventually(lambda: is_settled(data, publisher))
     assert booked(data) == [1, 2]
     await within(host.forget(BOOK))
-    assert sorted(data.records) == ["announced/book/Note", "subscriptions/book"]
+    assert sorted(data.records) == SUBSCRIBER_RECORDS
 
 
 @pytest.mark.parametrize("how", ["outbox", "durable", "durable without a store"])
@@ -145,7 +147,7 @@ async def test_event_that_has_waited_too_long_is_a_dead_letter(start_host, data)
 async def test_receipts_expire(start_host, data):
     host = await start_host(Book, event_retention_s=0.05)
     await within(host.publish_message(Note(1), NOTES, durable=True))
-    await eventually(lambda: booked(data) and sorted(data.records) == ["announced/book/Note", "subscriptions/book"])
+    await eventually(lambda: booked(data) and sorted(data.records) == SUBSCRIBER_RECORDS)
 
 
 async def test_plain_event_for_an_absent_subscriber_is_warned_of_once(wired, caplog):

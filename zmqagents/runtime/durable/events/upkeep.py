@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from zmqagents.errors import StoreError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import agent_type_of
-from zmqagents.runtime.dispatch.inbox import RECEIPT_QUEUE
 from zmqagents.runtime.durable.announcements import Announcements
 from zmqagents.runtime.durable.blocked import BlockedWork
 from zmqagents.runtime.durable.events.records import (
@@ -28,6 +27,7 @@ from zmqagents.runtime.durable.events.relay import EventRelay
 from zmqagents.runtime.durable.events.subscribers import Subscribers, hosted_types
 from zmqagents.runtime.durable.message import DurableMessage, Kind, queue_of
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
+from zmqagents.runtime.durable.steps.retention import purge_receipts
 from zmqagents.runtime.durable.storage import MessageStore
 from zmqagents.runtime.operations import Operations
 from zmqagents.state.records import Transaction, Write
@@ -167,7 +167,7 @@ class EventUpkeep:
         return home == self._node.node_id or home not in self._records.members()
 
     async def _expire(self) -> None:
-        await self._store.purge_queue(RECEIPT_QUEUE, self._store.clock.now_ms())
+        await purge_receipts(self._store, self._store.clock.now_ms())
         await self._announcements.purge()
         for name, record in (await self._subscribers.load(self._store.store)).items():
             is_absent = not self._node.directory.process_count(name)

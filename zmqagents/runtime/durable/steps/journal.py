@@ -17,6 +17,7 @@ from zmqagents.errors import StoreError
 from zmqagents.runtime.durable.message import DurableMessage, Wait
 from zmqagents.runtime.durable.steps.records import (
     MAILBOX,
+    PIN_PREFIX,
     Entry,
     EntryKind,
     Mailbox,
@@ -38,7 +39,15 @@ STORE_RETRY_S = 0.5
 class Journal:
     """Waits out an outage of the store, which is cheaper than running a step again, unless ``is_abandoned``."""
 
-    def __init__(self, records: MessageStore, job: DurableMessage, is_abandoned: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        records: MessageStore,
+        job: DurableMessage,
+        is_abandoned: Callable[[], bool],
+        tokens: list[str] | None = None,
+    ) -> None:
+        """The handler adds the ``tokens`` of its events, and each write pins the new ones."""
+        self._tokens = [] if tokens is None else tokens
         self._records = records
         self._is_abandoned = is_abandoned
         self._prefix = journal_of(job.key)
@@ -123,7 +132,7 @@ class Journal:
         async with self._lock:
             if self.is_lost or not (self._unwritten or self.waits != self.job.waits):
                 return
-            count, after = len(self._unwritten), replace(self.job, waits=self.waits)
+            count, pinned, after = len(self._unwritten), len(self._tokens), replace(self.job, waits=self.waits)
             if any(entry.outcome and not entry.is_wait for entry, _ in self._unwritten):
                 after = after.progressed()
             try:
@@ -132,15 +141,17 @@ class Journal:
                 applied, latest = False, None
             if applied and latest is not None:
                 self.job = latest
-                del self._unwritten[:count]
+                del self._unwritten[:count], self._tokens[:pinned]
             else:
                 self.is_lost = True
 
     def writes_for(self, after: DurableMessage, *more: Write) -> tuple[list[Write], DurableMessage | None]:
         """What replaces the job's record and adds the unwritten entries, and the job as it then is."""
-        writes = {write.key: write for write in more}
+        now_ms, tokens = self._records.clock.now_ms(), self._tokens if after.is_pending else ()
+        pins = [owned_write(PIN_PREFIX + token, after, now_ms, None) for token in tokens]
+        writes = {write.key: write for write in (*more, *pins)}
         if self._unwritten and not after.entries:
-            mailbox = owned_write(self._prefix + MAILBOX, after, self._records.clock.now_ms(), None)
+            mailbox = owned_write(self._prefix + MAILBOX, after, now_ms, None)
             writes.setdefault(mailbox.key, mailbox)
         entries, first_outcome, has_steps = after.entries, after.first_outcome, after.has_steps
         for entry, body in self._unwritten:

@@ -35,6 +35,8 @@ from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transacti
 
 JOURNAL_PREFIX, ENTRY_QUEUE = "journal/", "journal"
 MAILBOX = "mailbox"
+PIN_PREFIX = "pin/"
+"""Followed by the token of an event that a job has published, whose receipts don't expire while this record exists."""
 MAX_SIGNALS = 1_000  # of one job
 MAX_SIGNAL_BYTES = 16 << 20  # of all of them together: each signal rewrites the mailbox
 
@@ -73,6 +75,8 @@ class StepOutput(Struct, omit_defaults=True, gc=False):
     """The body of a step's entry."""
 
     result: Payload
+    module: str
+    """That of the result's class."""
     parts: list[Payload] = []
 
 

@@ -6,11 +6,15 @@ its owner could have expired at the earliest, and is then deleted or postponed.
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+
 import msgspec
 
+from zmqagents.runtime.dispatch.inbox import RECEIPT_QUEUE
 from zmqagents.runtime.durable.message import OWNED_QUEUE, DurableMessage, JobReference
-from zmqagents.runtime.durable.steps.records import JOURNAL_PREFIX, MAILBOX, Ownership
+from zmqagents.runtime.durable.steps.records import JOURNAL_PREFIX, MAILBOX, PIN_PREFIX, Ownership
 from zmqagents.runtime.durable.storage import PAGE, START, MessageStore, message_of
+from zmqagents.runtime.events.tokens import DURABLE
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
 
 MAX_PAUSE_MS = 3_600_000  # that the age of a job with a short retention adds between two checks
@@ -20,9 +24,8 @@ _decode_ownership = msgspec.msgpack.Decoder(Ownership).decode
 
 async def purge_owned(records: MessageStore, now_ms: int) -> None:
     """Delete or postpone the owned records that are due. Raises StoreError."""
-    store, after = records.store, START
-    while due := [record for record in await store.queued_records(OWNED_QUEUE, after, PAGE) if record.due_ms <= now_ms]:
-        after = due[-1].due_ms, due[-1].key
+    store = records.store
+    async for due in _due_pages(records, OWNED_QUEUE, now_ms):
         owned = [(record, owner) for record in due if (owner := _owner_of(record)) is not None]
         jobs = await store.get_records([owner.key for _, owner in owned])
         writes = []
@@ -36,6 +39,25 @@ async def purge_owned(records: MessageStore, now_ms: int) -> None:
             elif stored is None:
                 await _delete_journal(records, record.key.removesuffix(MAILBOX), owner.key)
         await store.transact([Transaction([write]) for write in writes])
+
+
+async def purge_receipts(records: MessageStore, now_ms: int) -> None:
+    """Delete the receipts that have expired, unless a job may publish their events again. Raises StoreError."""
+    async for due in _due_pages(records, RECEIPT_QUEUE, now_ms):
+        tokens = [receipt.key.rpartition("/")[2].removesuffix(DURABLE) for receipt in due]
+        pins = await records.store.get_records([PIN_PREFIX + token for token in tokens])
+        writes = [
+            Write(receipt.key, receipt.version, pin and receipt._replace(due_ms=max(pin.due_ms, now_ms + 1)))
+            for receipt, pin in zip(due, pins, strict=True)
+        ]
+        await records.store.transact([Transaction([write]) for write in writes])
+
+
+async def _due_pages(records: MessageStore, queue: str, now_ms: int) -> AsyncIterator[list[StoredRecord]]:
+    after = START
+    while due := [one for one in await records.store.queued_records(queue, after, PAGE) if one.due_ms <= now_ms]:
+        after = due[-1].due_ms, due[-1].key
+        yield due
 
 
 def _owner_of(record: StoredRecord) -> JobReference | None:

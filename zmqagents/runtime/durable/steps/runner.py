@@ -27,6 +27,7 @@ from zmqagents.runtime.durable.parts import MAX_JOB_BYTES, PartBuffer, size_of
 from zmqagents.runtime.durable.steps.journal import Journal
 from zmqagents.runtime.durable.steps.records import Entry, EntryKind, Path, StepOutput, decode_output
 from zmqagents.runtime.durable.storage import Clock
+from zmqagents.runtime.events.tokens import current_step
 
 MAX_STEPS = 50_000  # steps, waits and children of one job; further children work, but are not recorded
 MAX_JOURNAL_BYTES = 256 << 20  # each attempt reads all results
@@ -121,7 +122,7 @@ class StepRunner:
             if self._is_closed and not self._attempt.is_interrupted():  # in a task that has outlived the handler
                 return result
             self._check_running()  # the function may have suppressed a cancellation, so its work may be partial
-            body = encode(StepOutput(self._encode(entry, result), list(scope.parts)))
+            body = encode(StepOutput(self._encode(entry, result), type(result).__module__, list(scope.parts)))
             self._check_capacity(name, len(body))
             self.journal.append(replace(entry, ended_ms=self._now_ms()), body)
             await self._flush()
@@ -140,10 +141,11 @@ class StepRunner:
 
     async def _replay(self, entry: Entry, output: StepOutput) -> Any:
         try:
-            result = self.codec.decode(output.result, response=True)
+            result = self.codec.decode_own(output.result, output.module)
         except SerializationError as error:
             raise SerializationError(
-                f"the stored result of step {entry.name!r} can't be read. To run the step again, rename it: {error}"
+                f"the stored result of step {entry.name!r} can't be read: {error}. Import {output.module} before the"
+                " step, or rename the step to run it again"
             ) from error
         for part in output.parts:
             await self._send_encoded(part)
@@ -285,7 +287,7 @@ class StepRunner:
     @contextmanager
     def _entered(self, outer: _Scope, path: Path) -> Iterator[_Scope]:
         scope = _Scope(self, outer, path)
-        token = _scope.set(scope)
+        token, path_token = _scope.set(scope), current_step.set(repr(path))
         self._add_active(1)
         try:
             with self._awaiting(outer):
@@ -294,6 +296,7 @@ class StepRunner:
             scope.has_ended = True
             self._add_active(0 if scope.awaited else -1)
             _scope.reset(token)
+            current_step.reset(path_token)
 
     # -- idleness ----------------------------------------------------------------------------------------------
 

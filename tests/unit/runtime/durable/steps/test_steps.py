@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import dataclass
 
 import pytest
 from autogen_core import AgentId
@@ -28,6 +29,11 @@ from zmqagents.runtime.durable.scheduler import sweeper
 from zmqagents.runtime.durable.steps import retention, runner
 
 QUICKLY = Retry(attempts=3, on=OSError, backoff_s=0.001)
+
+
+@dataclass
+class Quote:
+    cents: int
 
 
 def fail_once():
@@ -58,6 +64,20 @@ async def test_retry_gets_the_stored_results_whatever_the_arguments(caller):
         ("ask#2", "prompt 1 2"),
         ("sync", 11),
     ]
+
+
+async def test_new_host_replays_a_result_whose_class_no_handler_names(host, start_host):
+    async def quoting(_):
+        quote = await step("quote", Quote, calls["quoting"])
+        await wait_for_signal("go")
+        return quote
+
+    job = await host.submit(script(quoting), ACTOR)
+    await reach(job, "waiting")
+    await host.stop()
+    job = (await start_host(Actor)).job(ACTOR, job.id)
+    await job.signal("go")
+    assert await job.result() == "Quote(cents=1)"
 
 
 async def test_steps_are_matched_by_name_when_the_code_is_reordered(host):
