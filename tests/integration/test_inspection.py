@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from contextlib import asynccontextmanager
 
 import pytest
-from autogen_core import AgentId
+from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
+from typer.testing import CliRunner
 
 from tests.integration.analysts import Analyst, Ask
 from tests.integration.clusters import endpoint_of, within
 from tests.integration.commands import run
+from zmqagents import Retry, step, wait_for_signal
 from zmqagents.admin.inspection import ClusterInspector, InspectingRuntime
+from zmqagents.cli.main import app
 from zmqagents.cli.store import StoreTarget
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime.inspection import stored
@@ -146,3 +150,54 @@ async def test_store_is_read_directly_if_no_host_runs(cluster, host, url):
     assert view.stored.counts == {"job": {"queued": 1}}
     async with inspector_of(cluster, f"{url}.missing") as inspector:
         assert "does not exist" in (await inspector.view(str(ANN))).store_error
+
+
+class Expenses(RoutedAgent):
+    failures = 1
+
+    @rpc
+    async def on_ask(self, message: Ask, ctx: MessageContext) -> str:
+        await step("quote", str.upper, message.text)
+        if self.failures:
+            self.failures -= 1
+            raise ConnectionError("503")
+        await (await self.runtime.submit(Ask("vendor"), ANN, job_id="child")).result()
+        return repr(await wait_for_signal("approval", timeout_s=3_600))
+
+
+async def test_waiting_job_has_a_timeline_and_is_woken_by_the_signal_command(cluster, host, url):
+    async def jobs(*arguments, status=0):
+        done = await asyncio.to_thread(CliRunner().invoke, app, ["jobs", *arguments, "--state", url])
+        assert done.exit_code == status, done.output
+        return done.output
+
+    await Expenses.register(host, "expenses", lambda: Expenses("asks for approval"))
+    job = await host.submit(Ask("tea"), AgentId("expenses", "ann"), job_id="e-1", retry=Retry(2, backoff_s=0.01))
+    async with inspector_of(cluster, url) as inspector:
+        view = await view_when(inspector, lambda view: view.job.state == "waiting", "expenses/ann", "e-1")
+    assert view.job.waits_for == "signal 'approval'"
+    assert "TEA" not in repr(view)
+    assert "e-1" in await jobs("list", "--status", "waiting")
+    assert "e-1" not in await jobs("list", "--status", "queued")
+
+    await jobs("signal", "expenses/ann", "e-1", "approval", "yes", status=2)
+    await jobs("signal", "expenses/ann", "e-1", "", status=2)
+    assert "has no job 'e-2'" in await jobs("signal", "expenses/ann", "e-2", "approval", status=1)
+    assert "still waits for signal 'approval'" in await jobs("signal", "expenses/ann", "e-1", "aproval")
+    await jobs("signal", "expenses/ann", "e-1", "approval", '{"ok": true}')
+    assert await within(job.result()) == "{'ok': True}"
+    assert "has finished" in await jobs("signal", "expenses/ann", "e-1", "approval", status=1)
+
+    timeline = json.loads(await jobs("show", "expenses/ann", "e-1", "--json"))["timeline"]
+    assert [(one["kind"], one["name"], one["status"], one["payload"] or one["detail"]) for one in timeline] == [
+        ("submitted", "Ask", "", ""),
+        ("attempt", "on worker-1", "failed", "ConnectionError: 503"),
+        ("step", "quote", "done", "TEA"),
+        ("attempt", "on worker-1", "suspended", ""),
+        ("child", "analyst/ann child", "finished", ""),
+        ("wait", "approval", "done", ""),
+        ("signal", "aproval", "received", ""),
+        ("signal", "approval", "received", {"ok": True}),
+        ("attempt", "on worker-1", "succeeded", ""),
+    ]
+    assert "  step quote" in await jobs("show", "expenses/ann", "e-1")

@@ -63,7 +63,7 @@ class MessageFilter:
             message.agent.startswith(self.prefix)
             and self.agent in (None, message.agent)
             and self.kind in (None, message.kind)
-            and self.state in (None, message.state)
+            and self.state in (None, message.status)
             and self.message_type in (None, message.type_name)
             and (self.error is None or self.error.casefold() in (message.error or "").casefold())
             and (self.submitted_before is None or submitted_ms < self.submitted_before.resolve_ms(now_ms))

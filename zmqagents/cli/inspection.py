@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import datetime, timezone
 
 import typer
 from msgspec import to_builtins
@@ -68,7 +69,8 @@ def _print_handler(handler: HandlerReport) -> None:
 
 
 def _print_stored(report: StoredReport, store: str) -> None:
-    _heading("State", f"none in {store}" if report.state_bytes is None else f"{report.state_bytes:,} bytes in {store}")
+    size = "none" if report.state_bytes is None else f"{report.state_bytes:,} bytes"
+    _heading("State", f"{size} in {store}" + (f", version {report.state_version}" if report.state_version > 1 else ""))
     for kind, title in (("job", "Jobs"), ("reminder", "Reminders"), ("event", "Stored events")):
         counts = report.counts.get(kind, {})
         if counts or kind != "event":
@@ -85,13 +87,14 @@ def _row(one: MessageSummary) -> tuple[str, ...]:
 
 
 def _notes(one: MessageSummary) -> Iterable[str]:
+    until = f" until {format_time(one.due)}" if one.due and one.state != "running" else ""
     if one.waits_for:
-        yield f"waits for {one.waits_for}"
-    elif one.state == "queued" and one.due and one.due != one.submitted:
+        yield f"waits for {one.waits_for}{until}"
+    elif one.state == "queued" and one.due and datetime.fromisoformat(one.due) > datetime.now(timezone.utc):
         yield f"due {format_time(one.due)}"
     if one.every_s:
         yield f"every {format_duration(one.every_s)}"
-    if one.last_error and one.state != "succeeded":
+    if one.last_error and one.state not in ("succeeded", "waiting"):
         yield abridged(one.last_error, MAX_ERROR_CHARS)
 
 

@@ -20,9 +20,11 @@ from zmqagents.cli.output import format_duration, format_time, print_json, print
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.runtime.durable.message import DurableMessage, Kind, key_of
+from zmqagents.runtime.durable.steps.records import Signal, store_signal
 from zmqagents.runtime.durable.storage import MessageStore
 from zmqagents.runtime.inspection.reports import TimelineEntry
-from zmqagents.runtime.inspection.stored import details_of, iso_time, readable, summary_of
+from zmqagents.runtime.inspection.stored import details_of, readable, summary_of
+from zmqagents.runtime.inspection.timeline import iso_time
 from zmqagents.state.group_commit import GroupCommit
 
 MAX_DETAIL_CHARS = 60
@@ -77,7 +79,7 @@ class Actions:
         now_ms = store.now_ms()
         if self._subject is Subject.DEAD_LETTERS:
             candidates = durable.dead_letters(store)
-        elif self._subject is Subject.EVENTS or selection.state in ("queued", "running"):
+        elif self._subject is Subject.EVENTS or selection.state in ("queued", "running", "waiting"):
             candidates = durable.pending_messages(store, selection.prefix)
         else:
             candidates = durable.messages_of(store, selection.prefix)
@@ -87,7 +89,7 @@ class Actions:
 
     def _row(self, one: DurableMessage) -> tuple[str, ...]:
         submitted = format_time(iso_time(one.created_us // 1_000))
-        status = one.kind.value if self._subject is Subject.DEAD_LETTERS else one.state
+        status = one.kind.value if self._subject is Subject.DEAD_LETTERS else one.status
         error = textwrap.shorten(one.error or "-", MAX_DETAIL_CHARS, placeholder=" ...")
         return submitted, one.agent, one.id, one.type_name, status, str(one.attempts), error
 
@@ -117,18 +119,35 @@ class Actions:
         """Print one message with its payloads, and a job's timeline."""
         async with self._target.opened() as (store, name):
             message = await self._find(MessageStore(store), name, agent, message_id)
-            details = details_of(message, readable)
+            await store.open()  # reads its clock
+            details = await details_of(store, message, readable, brief=readable, max_entries=None)
         document = msgspec.to_builtins(details)
         if self._as_json:
             print_json(document)
             return
         for field, value in document.items():
-            if value is not None and field != "timeline" and (field, value) != ("dead", False):
-                text = value if isinstance(value, str) else json.dumps(value, indent=2, ensure_ascii=False)
+            if value is not None and field not in ("timeline", "omitted") and (field, value) != ("dead", False):
+                shown = " ".join(value) if field == "parent" else value
+                text = shown if isinstance(shown, str) else json.dumps(shown, indent=2, ensure_ascii=False)
                 typer.echo(f"{field:<14}" + printable(text.rstrip(), lines=True).replace("\n", "\n" + " " * 14))
         if message.kind is Kind.JOB:
             typer.echo()
             print_table(("TIME", "EVENT", "DURATION", "STATUS", "DETAIL"), [*map(_timeline_row, details.timeline)])
+
+    async def signal(self, agent: str, job_id: str, signal: Signal) -> None:
+        """Store a signal for a job."""
+        async with self._target.opened() as (store, name):
+            await store.open()  # reads its clock
+            records = MessageStore(store)
+            job = await store_signal(records, (await self._find(records, name, agent, job_id)).key, signal)
+            if job.status == "queued" and job.has_steps:
+                await records.swap_with_notice(job, job)  # fails only if a host has got ahead of us
+        if self._as_json:
+            print_json({"signalled": {"agent": job.agent, "id": job.id, "name": signal.name, "signal_id": signal.id}})
+            return
+        typer.echo(f"sent the signal {signal.name!r} to {job.label}")
+        if job.status == "waiting" and not job.waits_for_signal(signal.name):
+            print_note(f"the signal is stored, but the job still waits for {summary_of(job).waits_for}")
 
     async def cancel(self, agent: str, message_id: str) -> None:
         """Cancel a job."""
@@ -156,7 +175,7 @@ class Actions:
             while True:
                 message = await self._find(records, name, agent, message_id)
                 if message.state not in states:
-                    raise CommandError(f"{message.label} can't be {done}: its state is {message.state}")
+                    raise CommandError(f"{message.label} can't be {done}: its state is {message.status}")
                 if await records.swap_with_notice(message, transition(message, store.now_ms())):
                     break
         if self._as_json:
@@ -176,5 +195,7 @@ class Actions:
 def _timeline_row(entry: TimelineEntry) -> tuple[str, ...]:
     duration = "" if entry.duration_s is None else format_duration(entry.duration_s)
     payload = "" if entry.payload is None else json.dumps(entry.payload, ensure_ascii=False)
-    detail = abridged(" ".join(filter(None, (entry.detail, payload))), MAX_DETAIL_CHARS)
-    return format_time(entry.started), f"{entry.kind} {entry.name}".strip(), duration, entry.status, detail
+    deadline = entry.deadline and f"until {format_time(entry.deadline)}"
+    detail = abridged(" ".join(filter(None, (entry.detail, deadline, payload))), MAX_DETAIL_CHARS)
+    indent = "" if entry.kind in ("submitted", "attempt", "signal") else "  "
+    return format_time(entry.started), f"{indent}{entry.kind} {entry.name}", duration, entry.status, detail

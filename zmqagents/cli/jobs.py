@@ -26,7 +26,7 @@ def _group(text: str) -> typer.Typer:
     return typer.Typer(no_args_is_help=True, rich_markup_mode=None, help=text)
 
 
-jobs = _group("List, show, cancel and retry the jobs in a store.")
+jobs = _group("List, show, signal, cancel and retry the jobs in a store.")
 dead_letters = _group("List, show, retry and delete the messages that could not be handled.")
 events = _group("List and show the stored events that have not been handled yet.")
 
@@ -42,6 +42,7 @@ class JobState(str, Enum):
 
     QUEUED = "queued"
     RUNNING = "running"
+    WAITING = "waiting"
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     CANCELLED = "cancelled"
@@ -167,6 +168,36 @@ def list_events(
     run(_actions(events, url, cluster, as_json=as_json).list(selection, limit), as_json=as_json, verbose=verbose)
 
 
+@jobs.command(
+    epilog=_examples(
+        "jobs signal expenses/ann r-17 approval true",
+        """jobs signal expenses/ann r-17 review '{"ok": true}' --message-type Review --signal-id mail-88""",
+    )
+)
+def signal(
+    *,
+    agent: AgentArgument,
+    message_id: MessageId,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="As in the job's wait_for_signal.")],
+    value: Annotated[
+        str, typer.Argument(metavar="VALUE", help="As JSON, such as true or '\"text\"'; - reads the standard input.")
+    ] = "null",
+    message_type: Annotated[
+        str | None, typer.Option(metavar="NAME", help="The class of the value. The job fails if its host lacks it.")
+    ] = None,
+    signal_id: Annotated[str | None, typer.Option(metavar="ID", help="Makes a repeat harmless.")] = None,
+    url: StoreUrl = None,
+    cluster: Cluster = None,
+    as_json: AsJson = False,
+    verbose: Verbose = False,
+) -> None:
+    """Send a signal to a job that waits for it, now or later."""
+    from zmqagents.cli.messages import read_signal
+
+    work = _actions(jobs, url, cluster, as_json=as_json).signal
+    run(work(agent, message_id, read_signal(name, value, message_type, signal_id)), as_json=as_json, verbose=verbose)
+
+
 def _add_command(app: typer.Typer, name: str, text: str) -> None:
     """Add a command on one message; it calls the method of ``Actions`` that has its name."""
     example = f"{_SUBJECTS[app]} {name} researcher/alice r-17"
@@ -194,9 +225,9 @@ def _add_bulk_command(name: str, text: str) -> None:
     def command(
         *,
         agent: Annotated[
-            str | None, typer.Argument(metavar="[TYPE[/KEY]]", help="One agent. Without ID, TYPE means all its agents.")
+            str | None, typer.Argument(metavar="TYPE[/KEY]", help="One agent. Without ID, TYPE means all its agents.")
         ] = None,
-        message_id: Annotated[str | None, typer.Argument(metavar="[ID]", help="One, as `list` shows it.")] = None,
+        message_id: Annotated[str | None, typer.Argument(metavar="ID", help="One, as `list` shows it.")] = None,
         everything: Annotated[bool, typer.Option("--all", help="All dead letters, or all of TYPE[/KEY].")] = False,
         kind: KindOption = None,
         filters: Filters,
@@ -220,8 +251,8 @@ def _add_bulk_command(name: str, text: str) -> None:
         run(work, as_json=as_json, verbose=verbose)
 
 
-_add_command(jobs, "show", "Print a job with its message, and its result or error.")
-_add_command(jobs, "cancel", "Cancel a queued or running job. Its handler is stopped within seconds.")
+_add_command(jobs, "show", "Print a job with its message, its result or error, and its timeline.")
+_add_command(jobs, "cancel", "Cancel an unfinished job. Its handler is stopped within seconds.")
 _add_command(jobs, "retry", "Queue a failed or cancelled job again.")
 _add_command(dead_letters, "show", "Print a dead letter with its payload.")
 _add_bulk_command("retry", "Queue dead letters again: one, those that match filters, or all.")

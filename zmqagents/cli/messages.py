@@ -1,19 +1,26 @@
-"""What ``call`` and ``publish`` share: reading their arguments, and hints about who can read a message."""
+"""Reads messages and ids from arguments, and explains which hosts can't read a message."""
 
 from __future__ import annotations
 
+import json
+import secrets
 import sys
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, TypeVar
 
 import typer
 
 from zmqagents._input import BOM, read_text
+from zmqagents._text import check_text
 from zmqagents.admin.raw import JSON, json_message
 from zmqagents.config import DEFAULT_MESSAGE_BYTES
 from zmqagents.errors import SerializationError
+from zmqagents.runtime.durable.jobs.steps import check_name
+from zmqagents.runtime.durable.steps.records import Signal
 from zmqagents.runtime.peer_info import PeerInfo
 from zmqagents.runtime.serialization.content_types import TAGGED_JSON, read_as
+from zmqagents.runtime.serialization.values import NULL_NAME, VALUE_NAMES
 
 T = TypeVar("T")
 
@@ -21,23 +28,33 @@ _LOST_QUOTES = ". The shell may have removed the double quotes: pass - and pipe 
 _MAX_NAMES = 20  # message types in a hint
 
 
-def read_message(text: str, type_name: str) -> Any:
+def read_message(text: str, type_name: str, argument: str = "MESSAGE") -> Any:
     """The message from the arguments; "-" reads the standard input. Raises typer.BadParameter."""
     try:
         content = read_text(sys.stdin.buffer, DEFAULT_MESSAGE_BYTES) if text == "-" else text.lstrip(BOM)
         if content is None:
             limit = f"{DEFAULT_MESSAGE_BYTES:,} bytes (max_message_bytes)"
-            raise typer.BadParameter(f"standard input is over the limit of {limit}", param_hint="MESSAGE")
+            raise typer.BadParameter(f"standard input is over the limit of {limit}", param_hint=argument)
         return json_message(type_name, content)
     except SerializationError as error:
         raise typer.BadParameter(str(error), param_hint="--message-type") from None
     except (ValueError, RecursionError) as error:
         hint = _LOST_QUOTES if "{" in text and '"' not in text else ""
-        raise typer.BadParameter(f"not JSON: {error}{hint}", param_hint="MESSAGE") from None
+        raise typer.BadParameter(f"not JSON: {error}{hint}", param_hint=argument) from None
+
+
+def read_signal(name: str, text: str, type_name: str | None, signal_id: str | None) -> Signal:
+    """The signal from the arguments. Without ``type_name``, its value is plain JSON. Raises typer.BadParameter."""
+    content = read_message(text, type_name or NULL_NAME, "VALUE").payload
+    value = type_name or VALUE_NAMES[type(json.loads(content))], JSON, content
+    if signal_id == "":
+        raise typer.BadParameter("it is empty", param_hint="--signal-id")
+    checked_id = read_id(partial(check_text, "the signal id"), signal_id or secrets.token_hex(8), "--signal-id")
+    return Signal(read_id(check_name, name, "NAME"), checked_id, value)
 
 
 def read_id(parse: Callable[[str], T], text: str, hint: str) -> T:
-    """The agent id or topic from an argument. Raises typer.BadParameter."""
+    """An argument, parsed. Raises typer.BadParameter."""
     try:
         return parse(text)
     except ValueError as error:

@@ -4,8 +4,9 @@ import { html } from "./vendor/lit-html.js";
 import { ago, count, duration, plural } from "./format.js";
 
 const REFRESH_MS = 2_000;
+const SLOW_FACTOR = 10; // a view that takes long to load, such as a job with many large steps, is refreshed less often
 const KINDS = { job: "Jobs", reminder: "Reminders", event: "Stored events" };
-const STATE_CLASSES = { failed: "hot", "dead letter": "hot", crashed: "hot", "timed out": "warm", waiting: "warm", running: "good", cancelled: "calm" };
+const STATE_CLASSES = { failed: "hot", "dead letter": "hot", "timed out": "warm", waiting: "warm", running: "good", cancelled: "calm", suspended: "calm", interrupted: "calm", abandoned: "calm" };
 
 export const linkTo = (agent, job) => `#${new URLSearchParams(job === undefined ? { agent } : { agent, job })}`;
 export const agentLink = (agent) => html`<a href=${linkTo(agent)} title=${agent}>${agent}</a>`;
@@ -20,6 +21,7 @@ export function linkOfSearch(text) {
 const stateOf = (message) => (message.dead ? "dead letter" : message.state);
 const badge = (state) => html`<span class=${STATE_CLASSES[state] ?? ""}>${state}</span>`;
 const moment = (time) => html`<time datetime=${time} title=${new Date(time).toLocaleString()}>${ago(time)}</time>`;
+const clock = (time) => new Date(time).toLocaleString("sv").replace(new Date().toLocaleDateString("sv"), ""); // ISO order; no date for today
 const empty = (text) => html`<p class="empty">${text}</p>`;
 const omitted = (number) => (number > 0 ? empty(`and ${count(number)} more`) : "");
 const table = (name, headings, rows) => html`<div class="scroll"><table class=${name}><thead><tr>${headings.map((one) => html`<th>${one}</th>`)}</tr></thead><tbody>${rows}</tbody></table></div>`;
@@ -28,9 +30,9 @@ const payload = (text) => (text === null ? empty(html`Hidden. <code>zmqagents da
 function notesOf(message) {
   const isDelayed = message.state === "queued" && Date.parse(message.due) > Date.now();
   return [
-    message.waits_for ? `waits for ${message.waits_for}` : isDelayed && `due ${ago(message.due)}`,
+    message.waits_for ? `waits for ${message.waits_for}${message.due && message.state !== "running" ? `, ends ${ago(message.due)}` : ""}` : isDelayed && `due ${ago(message.due)}`,
     message.every_s && `every ${duration(message.every_s)}`,
-    message.state !== "succeeded" && message.last_error,
+    !["succeeded", "waiting"].includes(message.state) && message.last_error,
   ].filter(Boolean).join("; ");
 }
 
@@ -68,17 +70,17 @@ function agentView(view) {
     <section class="narrow"><h2>Queue <small>${plural(queued, "message")}</small></h2>
       ${queue.length ? table("queue", ["Message", "waiting for"], queue.map((one) => html`<tr><td>${one.message_type}</td><td>${duration(one.waited_s)}</td></tr>`)) : empty("Nothing.")}
       ${omitted(queued - queue.length)}
-      <h2 class="below">State <small>${stored?.state_bytes ? `${plural(stored.state_bytes, "byte")} in ${view.store}` : ""}</small></h2>${state}</section>
+      <h2 class="below">State <small>${stored?.state_bytes ? `${plural(stored.state_bytes, "byte")} in ${view.store}${stored.state_version > 1 ? `, version ${stored.state_version}` : ""}` : ""}</small></h2>${state}</section>
     ${stored ? Object.keys(KINDS).map((kind) => messages(view, kind)) : ""}`;
 }
 
 function timeline(entries) {
   const from = Math.min(...entries.map((one) => Date.parse(one.started)));
   const span = Math.max(...entries.map((one) => Date.parse(one.started) + 1_000 * (one.duration_s ?? 0))) - from || 1;
-  const row = (one) => html`<tr class=${one.kind}><td><time datetime=${one.started} title=${new Date(one.started).toLocaleString()}>${new Date(one.started).toLocaleTimeString("en-GB")}</time></td>
+  const row = (one) => html`<tr class=${one.kind}><td><time datetime=${one.started} title=${new Date(one.started).toLocaleString()}>${clock(one.started)}</time></td>
     <td class="id" title=${one.name}><small>${one.kind}</small> ${one.child ? html`<a href=${linkTo(...one.child)}>${one.name}</a>` : one.name}</td><td>${badge(one.status)}</td><td>${one.duration_s === null ? "" : duration(one.duration_s)}</td>
     <td class="gantt"><div class="track"><i class=${STATE_CLASSES[one.status] ?? ""} style="left:min(${(100 * (Date.parse(one.started) - from)) / span}%, 100% - 3px);width:${(100_000 * (one.duration_s ?? 0)) / span}%"></i></div></td>
-    <td class="note" title=${[one.detail, one.payload].filter(Boolean).join("\n")}>${one.detail} ${one.payload === null ? "" : html`<code>${one.payload}</code>`}</td></tr>`;
+    <td class="note" title=${[one.detail, one.payload].filter(Boolean).join("\n")}>${one.detail}${one.deadline ? `ends ${ago(one.deadline)}` : ""} ${one.payload === null ? "" : html`<code>${one.payload}</code>`}</td></tr>`;
   return table("history", ["Time", "event", "status", "duration", "", ""], entries.map(row));
 }
 
@@ -87,14 +89,14 @@ function jobView(view, id) {
   if (!job) return view.store_error ? "" : html`<section class="full">${empty(`${view.agent} has no job ${id}. Finished jobs are deleted after their retention time.`)}</section>`;
   const running = view.hosts.flatMap((host) => host.live?.handlers ?? []).filter((one) => one.message_id === job.id);
   const facts = [
-    ["State", badge(stateOf(job))], ["Message", job.message_type], ["Sender", job.sender && agentLink(job.sender)], ["Submitted", moment(job.submitted)],
-    ["Waits for", job.waits_for], ["Due", job.state === "queued" && moment(job.due)], ["Repeats", job.every_s && `every ${duration(job.every_s)}`],
+    ["State", badge(stateOf(job))], ["Message", job.message_type], ["Sender", job.sender && agentLink(job.sender)], ["Parent job", job.parent && html`<a href=${linkTo(...job.parent)}>${job.parent.join(" ")}</a>`], ["Submitted", moment(job.submitted)],
+    ["Waits for", job.waits_for], [job.waits_for ? "Wait ends" : "Due", job.due && job.state !== "running" && moment(job.due)], ["Repeats", job.every_s && `every ${duration(job.every_s)}`],
     ["Attempts", `${job.attempts}${job.crashes ? `, ${job.crashes} of them crashed` : ""}`], ["Last error", job.last_error], ["Deleted", job.expires && moment(job.expires)],
   ];
   return html`<section class="narrow"><h2>Status</h2><dl>${facts.filter(([, value]) => value).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl></section>
     <section class="wide"><h2>Message</h2>${payload(job.message ?? job.damaged)}${job.result === null ? "" : html`<h2 class="below">Result</h2>${payload(job.result)}`}</section>
     ${running.length ? html`<section class="full"><h2>Running <small>and where it awaits</small></h2>${running.map((one) => handler(one, view))}</section>` : ""}
-    <section class="full"><h2>Timeline <small>attempts, steps, waits and children</small></h2>${timeline(job.timeline)}</section>
+    <section class="full"><h2>Timeline <small>attempts, steps, waits and children</small></h2>${job.omitted ? empty(`${count(job.omitted)} earlier entries are left out; zmqagents jobs show prints all.`) : ""}${timeline(job.timeline)}</section>
     ${job.traceback ? html`<section class="full"><h2>Traceback</h2><pre>${job.traceback}</pre></section>` : ""}`;
 }
 
@@ -118,13 +120,14 @@ export class Details {
   // One request at a time, until another view is opened.
   async follow(query) {
     for (let isFirst = true; query === this.query; isFirst = false) {
+      const startedMs = performance.now();
       if (isFirst || !(document.hidden || this.isPaused())) {
         const update = await this.load(query);
         if (query !== this.query) return;
         Object.assign(this, update);
         this.redraw();
       }
-      await new Promise((resolve) => setTimeout(resolve, REFRESH_MS));
+      await new Promise((resolve) => setTimeout(resolve, Math.max(REFRESH_MS, SLOW_FACTOR * (performance.now() - startedMs))));
     }
   }
 

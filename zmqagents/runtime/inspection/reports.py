@@ -90,6 +90,7 @@ class StoredReport(Struct):
     """What a store holds of one agent, or of one type."""
 
     state_bytes: int | None = None
+    state_version: int = 1
     state: Any = None
     counts: dict[str, dict[str, int]] = {}
     """Of messages, by kind and state."""
@@ -110,6 +111,7 @@ class TimelineEntry(Struct, kw_only=True):
     """So far, if it has not ended."""
     status: str = ""
     detail: str = ""
+    deadline: str | None = None
     child: tuple[str, str] | None = None
     """The agent and the id of a child job."""
     payload: Any = None
@@ -119,12 +121,16 @@ class JobDetails(MessageSummary, kw_only=True):
     """A message with its history and payloads."""
 
     sender: str | None = None
+    parent: tuple[str, str] | None = None
+    """The agent and the id of the job that submitted it."""
     message: Any = None
     result: Any = None
     traceback: str | None = None
     damaged: Any = None
     """The whole body, if it can't be decoded."""
     timeline: list[TimelineEntry] = []
+    omitted: int = 0
+    """How many older entries of the timeline are left out."""
 
 
 class Inspection(Struct, omit_defaults=True):

@@ -1,7 +1,8 @@
 """Finds the line at which a task awaits.
 
 ``Task.get_stack`` returns only the outermost coroutine, so this follows ``cr_await`` inwards, and into a task that is
-awaited directly or through ``wait_for``, ``wait`` or ``gather``. Of several such tasks it follows one.
+awaited directly or through ``wait_for``, ``wait`` or ``gather``, or in which the runtime runs a turn. Of several such
+tasks it follows one.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ import gc
 import inspect
 import linecache
 from collections.abc import Iterable, Iterator
-from itertools import islice
 from types import FrameType
 from typing import Any
 
@@ -19,7 +19,6 @@ from zmqagents._text import abridged, printable
 from zmqagents.runtime.inspection.reports import StackFrame
 from zmqagents.runtime.telemetry.watchdog import is_library_file, is_runtime_file
 
-MAX_DEPTH = 200  # tasks may await each other in a circle
 MAX_FRAMES = 30
 MAX_CODE_CHARS = 200
 
@@ -28,18 +27,21 @@ _AWAITS = {"cr_frame": "cr_await", "ag_frame": "ag_await", "gi_frame": "gi_yield
 
 def await_stack(task: asyncio.Task[Any]) -> list[StackFrame]:
     """The task's coroutines from its handler inwards. If no handler is among them, where the runtime itself waits."""
-    frames = [frame for frame in islice(_frames(task), MAX_DEPTH) if not _is_asyncio(frame)]
+    frames = [frame for frame in _frames(task) if not _is_asyncio(frame)]
     first = next((index for index, one in enumerate(frames) if not is_runtime_file(one.f_code.co_filename)), -1)
-    return [_describe(frame) for frame in frames[first:][:MAX_FRAMES]]
+    return [_describe(frame) for frame in frames[first:][-MAX_FRAMES:]]
 
 
 def _frames(awaitable: Any) -> Iterator[FrameType]:
-    frame = None
+    frame, followed = None, set()
     while awaitable is not None:
         if isinstance(awaitable, asyncio.Task):
+            if awaitable in followed:  # tasks may await each other in a circle
+                return
+            followed.add(awaitable)
             awaitable = awaitable.get_coro()
         elif isinstance(awaitable, asyncio.Future):
-            waited = frame.f_locals.values() if frame is not None and _is_asyncio(frame) else ()
+            waited = frame.f_locals.values() if frame is not None and _may_await_task(frame) else ()
             awaitable, frame = _pending_task([getattr(awaitable, "_children", None), *waited]), None
         elif name := next((name for name in _AWAITS if getattr(awaitable, name, None) is not None), None):
             frame = getattr(awaitable, name)
@@ -59,6 +61,11 @@ def _pending_task(values: Iterable[object]) -> asyncio.Task[Any] | None:
             if isinstance(one, asyncio.Task) and not one.done():
                 return one
     return None
+
+
+def _may_await_task(frame: FrameType) -> bool:
+    """Whether a task among its variables is the one that it waits for. An application's frame may hold any task."""
+    return _is_asyncio(frame) or str(frame.f_globals.get("__name__")).startswith("zmqagents.conversations.")
 
 
 def _is_asyncio(frame: FrameType) -> bool:

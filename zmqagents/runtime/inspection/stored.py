@@ -10,7 +10,7 @@ import json
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, suppress
-from datetime import datetime, timedelta, timezone
+from functools import partial
 from typing import Any, TypeAlias
 
 import msgspec
@@ -18,15 +18,19 @@ from msgspec.structs import asdict
 
 from zmqagents._text import abridged, printable
 from zmqagents.runtime.durable.message import (
+    NEVER_MS,
     DurableMessage,
     Kind,
     Payload,
+    blocked_queue_of,
     decode_body,
     key_of,
     queue_of,
+    split_key,
 )
 from zmqagents.runtime.durable.reminders import rows as reminder_rows
 from zmqagents.runtime.durable.scheduler.backlogs import markers_of
+from zmqagents.runtime.durable.steps.records import History, read_history
 from zmqagents.runtime.durable.storage import PAGE, START, MessageStore
 from zmqagents.runtime.inspection.reports import (
     Inspection,
@@ -34,32 +38,31 @@ from zmqagents.runtime.inspection.reports import (
     JobDetails,
     MessageSummary,
     StoredReport,
-    TimelineEntry,
 )
+from zmqagents.runtime.inspection.timeline import describe_wait, iso_time, timeline_of
 from zmqagents.runtime.serialization.content_types import JSON, OCTETS
+from zmqagents.runtime.serialization.state import version_of
 from zmqagents.runtime.serialization.tagged.document import simplified
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore
 
 MAX_SCANNED = 2_000  # headers of each kind; some milliseconds of the host's event loop
 MAX_LISTED = 20
+MAX_TIMELINE, MAX_TIMELINE_CHARS = 200, 500  # entries in a response, and the preview of each
 MAX_PARSED_BYTES = 4 << 20  # for a preview; parsing more would block the host's event loop
-
-_EPOCH = datetime.fromtimestamp(0, timezone.utc)
 
 PayloadFormat: TypeAlias = Callable[[Payload], Any]
 
 
 async def read(store: GroupCommit, request: InspectRequest) -> Inspection:
     """The stored part that the request names."""
-
-    def preview(payload: Payload) -> str | None:
-        return _preview(payload, request.payload_chars) if request.payload_chars else None
-
+    preview = partial(_preview, request.payload_chars)
     if request.job is not None:
         for kind in Kind if store.has_records else ():
             if (message := await MessageStore(store).get(key_of(request.agent, kind, request.job))) is not None:
-                return Inspection(store=store.name, job=details_of(message, preview))
+                brief = partial(_preview, min(request.payload_chars, MAX_TIMELINE_CHARS))
+                job = await details_of(store, message, preview, brief=brief, max_entries=MAX_TIMELINE)
+                return Inspection(store=store.name, job=job)
         return Inspection(store=store.name)
     if "/" in request.agent:
         return Inspection(store=store.name, stored=await _read_agent(store, request.agent, preview))
@@ -80,6 +83,7 @@ async def unfinished(store: RecordStore, agent_type: str) -> AsyncIterator[list[
 
 async def _queues_of(store: RecordStore, agent_type: str) -> AsyncIterator[str]:
     yield queue_of(agent_type)
+    yield blocked_queue_of(agent_type)
     after = START
     while markers := await store.queued_records(markers_of(agent_type), after, PAGE):
         for marker in markers:
@@ -91,7 +95,8 @@ async def _read_agent(store: GroupCommit, agent: str, formatted: PayloadFormat) 
     report = StoredReport()
     for row in await store.rows(agent, "", 1):
         if row.key == agent and row.value:
-            report.state_bytes, report.state = len(row.value), formatted(("", JSON, row.value))
+            report.state_bytes, report.state_version = len(row.value), version_of(row.value)
+            report.state = formatted(("", JSON, row.value))
     messages: list[DurableMessage] = []
     for row in await store.rows(reminder_rows.key_of(agent, ""), "", MAX_LISTED):
         with suppress(msgspec.DecodeError):  # deleted or damaged
@@ -116,24 +121,25 @@ async def _scan(report: StoredReport, pages: AsyncIterator[list[DurableMessage]]
 def _add(report: StoredReport, messages: list[DurableMessage]) -> None:
     def rank(one: DurableMessage) -> tuple[int, int]:
         if one.is_pending:
-            return (1 if one.state == "queued" else 0), one.due_ms * 1_000 + one.created_us % 1_000
-        return (2 if one.dead else 3), -one.created_us
+            return ("running", "waiting", "queued").index(one.status), one.created_us
+        return (3 if one.dead else 4), -one.created_us
 
     for kind in Kind:
         if of_kind := sorted((one for one in messages if one.kind is kind), key=rank):
-            report.counts[kind.value] = dict(Counter(one.state for one in of_kind))
+            report.counts[kind.value] = dict(Counter(one.status for one in of_kind))
             report.messages += map(summary_of, of_kind[:MAX_LISTED])
 
 
 def summary_of(message: DurableMessage) -> MessageSummary:
     """The message's header, as it is reported."""
-    due = iso_time(message.due_ms)
+    due = None if message.due_ms == NEVER_MS else iso_time(message.due_ms)
+    waits = ["a host that can handle it"] if message.is_blocked else map(describe_wait, message.waits)
     return MessageSummary(
         agent=message.agent,
         id=message.id,
         kind=message.kind.value,
         message_type=message.type_name,
-        state=message.state,
+        state=message.status,
         attempts=message.attempts,
         crashes=message.crashes,
         last_error=message.error,
@@ -142,13 +148,29 @@ def summary_of(message: DurableMessage) -> MessageSummary:
         expires=None if message.is_pending else due,
         dead=message.dead,
         every_s=message.every_ms / 1_000 or None,
+        waits_for=", ".join(waits) or None,
     )
 
 
-def details_of(message: DurableMessage, formatted: PayloadFormat) -> JobDetails:
-    """The history and the payloads of a message that was read with its body."""
+async def details_of(
+    store: GroupCommit,
+    message: DurableMessage,
+    formatted: PayloadFormat,
+    *,
+    brief: PayloadFormat,
+    max_entries: int | None,
+) -> JobDetails:
+    """The history and payloads of a message that has its body. ``brief`` formats those in the history."""
     details = JobDetails(**asdict(summary_of(message)))
-    details.timeline = [TimelineEntry(kind="submitted", name=message.type_name, started=details.submitted)]
+    history = await read_history(store, message) if message.kind is Kind.JOB else History([], [])
+    events = timeline_of(message, history, store.now_ms())
+    details.omitted = 0 if max_entries is None else max(len(events) - max_entries, 0)
+    for entry, payload in events[details.omitted :]:
+        entry.payload = None if payload is None else brief(payload)
+        details.timeline.append(entry)
+    if message.parent is not None:
+        agent, _, job_id = split_key(message.parent.key)
+        details.parent = agent, job_id
     try:
         body = decode_body(message.body or b"")
     except msgspec.DecodeError:
@@ -170,15 +192,12 @@ def readable(payload: Payload) -> Any:
     return {"content_type": content_type, "base64": base64.b64encode(data).decode()}
 
 
-def _preview(payload: Payload, max_chars: int) -> str:
+def _preview(max_chars: int, payload: Payload) -> str | None:
     """As text, since a browser would round large integers."""
+    if not max_chars:
+        return None
     if len(payload[2]) > MAX_PARSED_BYTES:
         text = payload[2][: max_chars + 1].decode(errors="replace") + " " * max_chars
     else:
         text = json.dumps(readable(payload), indent=2, ensure_ascii=False)
     return printable(abridged(text, max_chars), lines=True)
-
-
-def iso_time(time_ms: int) -> str:
-    """Milliseconds since 1970 in ISO 8601."""
-    return (_EPOCH + timedelta(milliseconds=min(time_ms, reminder_rows.LATEST_MS))).isoformat(timespec="milliseconds")
