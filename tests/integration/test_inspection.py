@@ -13,11 +13,14 @@ from typer.testing import CliRunner
 from tests.integration.analysts import Analyst, Ask
 from tests.integration.clusters import endpoint_of, within
 from tests.integration.commands import run
-from zmqagents import Retry, step, wait_for_signal
+from tests.integration.conversations.plain import PlainAdapter, PlainAgent
+from tests.timeouts import NEVER_S
+from zmqagents import Retry, conversations, step, wait_for_signal
 from zmqagents.admin.inspection import ClusterInspector, InspectingRuntime
 from zmqagents.cli.main import app
 from zmqagents.cli.store import StoreTarget
 from zmqagents.protocol.wire.frames import Operation
+from zmqagents.runtime.durable.scheduler import reader, sweeper
 from zmqagents.runtime.inspection import stored
 
 pytestmark = pytest.mark.integration
@@ -31,7 +34,9 @@ def url(tmp_path):
 
 
 @pytest.fixture
-async def host(cluster, url):
+async def host(cluster, url, monkeypatch):
+    monkeypatch.setattr(sweeper, "SWEEP_S", 0.1)
+    monkeypatch.setattr(reader, "LEADER_GRACE_MS", NEVER_S * 1_000)
     Analyst.gate = asyncio.Event()
     yield await cluster.host(Analyst, state=url, instance_id="worker-1")
     Analyst.gate.set()
@@ -201,3 +206,19 @@ async def test_waiting_job_has_a_timeline_and_is_woken_by_the_signal_command(clu
         ("attempt", "on worker-1", "succeeded", ""),
     ]
     assert "  step quote" in await jobs("show", "expenses/ann", "e-1")
+
+
+async def test_stack_leads_into_a_conversations_turn(cluster, host, url):
+    async def respond(turn):
+        await turn.step("model", Analyst().ask_model)
+        return "done"
+
+    await conversations.host(host, PlainAgent(respond), name="support", adapter=PlainAdapter)
+    chat = conversations.Conversation(host, "support", "ann")
+    turn = await chat.submit("Hello")
+    async with inspector_of(cluster, url) as inspector:
+        await view_when(
+            inspector, lambda view: "await self.gate.wait()" in awaited_lines(view), str(await chat.agent_id())
+        )
+    Analyst.gate.set()
+    assert (await within(turn.result())).text == "done"

@@ -10,6 +10,7 @@ from collections.abc import Coroutine
 from typing import Any, NamedTuple
 
 from zmqagents.errors import StoreError
+from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.message import DEAD_QUEUE, FINISHED_QUEUE, OWNED_QUEUE, queue_of
 from zmqagents.runtime.durable.scheduler.backlogs import PREFIX, Backlogs, markers_of
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
@@ -97,13 +98,23 @@ class Sweeper:
                 backlogs = None if marker is None else scheduler.backlogs
                 self._start_chore(queue_of(queue.agent_type), self._inspect(records, queue, backlogs))
         if notice is not None:
-            async for page in records.in_queue(NOTICE_QUEUE):
-                for outdated in page:
-                    self._executor.cancel_outdated(outdated)
-                    scheduler.invalidate(records, outdated)
+            await self._read_notices(records, queues)
         expired_ms = min(filter(None, [finished, dead, owned, notice and notice + NOTICE_MS]), default=horizon_ms)
         if expired_ms + (0 if any(map(scheduler.is_leader, self._types)) else OVERDUE_MS) <= now_ms:
             self._start_chore("purge", _purge(records, now_ms))
+
+    async def _read_notices(self, records: MessageStore, queues: list[DueQueue]) -> None:
+        """A tool has changed these messages. One that it has retried or woken became due just before its notice."""
+        changed_ms: dict[str, int] = {}
+        async for page in records.in_queue(NOTICE_QUEUE):
+            for outdated in page:
+                self._executor.cancel_outdated(outdated)
+                self._scheduler.invalidate(records, outdated)
+                changed_ms.setdefault(agent_type_of(outdated.agent), outdated.due_ms)
+        for queue in queues:
+            if queue.agent_type in changed_ms:
+                queue.reader.rewind(changed_ms[queue.agent_type] - NOTICE_MS)
+                queue.reader.scan()
 
     async def _inspect(self, records: MessageStore, queue: DueQueue, backlogs: Backlogs | None) -> None:
         """Take over or dissolve the type's backlogs, and measure its depth."""
