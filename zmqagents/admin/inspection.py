@@ -121,7 +121,7 @@ class ClusterInspector:
 
     async def _read_store(self, hosts: list[PeerInfo], request: InspectRequest) -> Inspection:
         failure: StoreError | None = None
-        for peer in hosts[:MAX_STORE_ATTEMPTS]:
+        for peer in sorted(hosts, key=lambda one: bool(one.withdrawn))[:MAX_STORE_ATTEMPTS]:
             try:
                 return await self._runtime.inspect(peer, request, STORE_TIMEOUT_S)
             except StoreError as error:  # perhaps only this host is cut off
