@@ -57,7 +57,11 @@ _ABOVE_0 = math.ulp(0.0)
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """How the agents of a type are distributed among the processes that host it. Raises ConfigError."""
+    """How the agents of a type are distributed among the processes that host it.
+
+    Raises:
+        ConfigError: The policy is unknown, or the weight is out of range.
+    """
 
     policy: str | None = None
     """One of ``POLICIES``. None means that of the agent's class, or else ``"by_key"``."""
@@ -80,7 +84,11 @@ class Placement:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Concurrency:
-    """How many handlers of an agent type may run at once. None means no limit. Raises ConfigError."""
+    """How many handlers of an agent type may run at once. None means no limit.
+
+    Raises:
+        ConfigError: A limit is invalid.
+    """
 
     per_agent: int | None = None
     """For each agent. With 1, an agent handles one message at a time."""
@@ -114,7 +122,11 @@ class Concurrency:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RuntimeConfig:
-    """All settings of ``ZmqAgentRuntime``. Times are in seconds, sizes in bytes."""
+    """All settings of ``ZmqAgentRuntime``. Times are in seconds, sizes in bytes.
+
+    Raises:
+        ConfigError: A setting is invalid. The message says how to correct it, and repeats no secret.
+    """
 
     cluster: str = "default"
     """Only processes with the same cluster name see each other. Environment: ``ZMQAGENTS_CLUSTER``."""
@@ -292,7 +304,11 @@ class RuntimeConfig:
         self.forwarders()
 
     def forwarders(self) -> tuple[str, ...]:
-        """The endpoints in ``broker_url``, without duplicates. Raises ConfigError if one is invalid."""
+        """The endpoints in ``broker_url``, without duplicates.
+
+        Raises:
+            ConfigError: One of them is invalid.
+        """
         given = split_endpoints(self.broker_url or "")
         for endpoint in given:
             try:

@@ -140,6 +140,7 @@ async def test_host_without_the_operation_still_reports_its_handlers(cluster, ho
     async with inspector_of(cluster, url) as inspector:
         view = await view_when(inspector, lambda view: view.hosts and view.hosts[0].live.is_active, str(ANN))
     assert [one.message_type for one in view.hosts[0].live.handlers] == ["Ask"]
+    assert view.hosts[0].live.queued is None
     assert [(one.id, one.state) for one in view.stored.messages] == [("r-1", "running")]
 
 

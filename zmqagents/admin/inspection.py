@@ -102,7 +102,7 @@ class ClusterInspector:
             return AgentView(agent, f"{agent} is hosted by {_names(host.instance_id for host in hosts)}", []), hosts
         reports = await asyncio.gather(*(self._live(peer, agent) for peer in hosts))
         views = [HostView(peer.instance_id, live) for peer, live in zip(hosts, reports, strict=True)]
-        views = [one for one in views if one.live != LiveReport()]
+        views = [one for one in views if one.live not in (LiveReport(), LiveReport(queued=None))]
         responsive = [peer for peer, live in zip(hosts, reports, strict=True) if live is not None]
         return AgentView(agent, _location(agent, views), views), responsive
 
@@ -116,7 +116,7 @@ class ClusterInspector:
                 handlers = [
                     HandlerReport(run.message, run.kind, run.taken_s, sender=run.sender or None) for run in runs
                 ]
-                return LiveReport(stats.has_agent, running=len(runs), handlers=handlers)
+                return LiveReport(stats.has_agent, running=len(runs), handlers=handlers, queued=None)
         return None
 
     async def _read_store(self, hosts: list[PeerInfo], request: InspectRequest) -> Inspection:

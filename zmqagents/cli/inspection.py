@@ -53,6 +53,9 @@ def _print_live(live: LiveReport, where: str) -> None:
     for handler in live.handlers:
         _print_handler(handler)
     _print_omitted(live.running - len(live.handlers))
+    if live.queued is None:
+        _heading(f"Queued{where}", "unknown: a host of an earlier release reports neither its queue nor stacks")
+        return
     _heading(f"Queued{where}", counted(live.queued, "message") if live.queued else "nothing")
     for one in live.queue:
         _line(f"  {one.message_type}, for {format_duration(one.waited_s)}")

@@ -63,12 +63,13 @@ function agentView(view) {
   const total = (name) => live.reduce((sum, one) => sum + one[name], 0);
   const [handlers, queue] = [live.flatMap((one) => one.handlers), live.flatMap((one) => one.queue)];
   const queued = total("queued");
+  const isQueueKnown = live.every((one) => one.queued !== null);
   const { stored } = view;
   const state = stored?.state_bytes ? payload(stored.state) : empty(stored ? "Nothing is persisted." : view.store_error ? "Unknown." : "In memory only: there is no store.");
   return html`<section class="wide"><h2>Running <small>${plural(total("running"), "handler")}, and where each awaits</small></h2>
       ${handlers.length ? handlers.map((one) => handler(one, view)) : empty("Nothing.")}${omitted(total("running") - handlers.length)}</section>
-    <section class="narrow"><h2>Queue <small>${plural(queued, "message")}</small></h2>
-      ${queue.length ? table("queue", ["Message", "waiting for"], queue.map((one) => html`<tr><td>${one.message_type}</td><td>${duration(one.waited_s)}</td></tr>`)) : empty("Nothing.")}
+    <section class="narrow"><h2>Queue <small>${isQueueKnown ? plural(queued, "message") : ""}</small></h2>
+      ${queue.length ? table("queue", ["Message", "waiting for"], queue.map((one) => html`<tr><td>${one.message_type}</td><td>${duration(one.waited_s)}</td></tr>`)) : empty(isQueueKnown ? "Nothing." : "Unknown: its host runs an earlier release.")}
       ${omitted(queued - queue.length)}
       <h2 class="below">State <small>${stored?.state_bytes ? `${plural(stored.state_bytes, "byte")} in ${view.store}${stored.state_version > 1 ? `, version ${stored.state_version}` : ""}` : ""}</small></h2>${state}</section>
     ${stored ? Object.keys(KINDS).map((kind) => messages(view, kind)) : ""}`;

@@ -62,7 +62,8 @@ class LiveReport(Struct):
     running: int = 0
     handlers: list[HandlerReport] = []
     """The oldest of those that run."""
-    queued: int = 0
+    queued: int | None = 0
+    """None if the host is of a release that doesn't report it."""
     queue: list[QueuedReport] = []
     """The oldest of those that are queued."""
 
