@@ -1,11 +1,14 @@
-"""Jobs on each engine, when their worker is killed or stopped."""
+"""Jobs on each engine, when their worker is killed, stopped or blocked."""
 
 import signal
 
 import pytest
+from autogen_core import AgentId
 
 from tests.effort import soak
+from tests.integration.clusters import eventually, node_of
 from tests.unit.runtime.durable.workers import SERIAL, Serial, Work, done_by, gates
+from zmqagents import JobCancelledError
 
 pytestmark = pytest.mark.integration
 
@@ -28,3 +31,20 @@ async def test_jobs_outlive_their_worker_and_have_one_effect(cluster, launch, en
     assert [await job.result() for job in jobs] == ["A", "B"]
     assert [(await job.status()).attempts for job in jobs] == [2 if number == signal.SIGKILL else 1, 1]
     assert await done_by(caller, SERIAL) == ["a", "b"]
+
+
+async def test_job_is_cancelled_and_others_run_when_its_worker_is_blocked(cluster, launch, tmp_path):
+    url = f"sqlite:///{tmp_path}/state.db"
+    caller = await cluster.host(drain_timeout_s=0.1)
+    worker = await launch("job_worker", cluster=cluster.name, seeds=cluster.endpoints(), state=url)
+    await worker.report("started")
+    job = await caller.submit(Work("stuck", blocks=True), SERIAL)
+    await eventually(lambda: [peer.state for peer in caller.peers()] == ["busy"])
+    healthy = await cluster.host(Serial, state=url, drain_timeout_s=0.1)
+    directory, own = node_of(healthy).directory, node_of(healthy).node_id
+    keys = (f"serial/{number}" for number in range(2, 1000))
+    other = AgentId.from_str(next(key for key in keys if directory.home(key) == own))
+    assert await (await caller.submit(Work("other"), other)).result() == "OTHER"
+    assert await job.cancel()
+    with pytest.raises(JobCancelledError):
+        await job.result()

@@ -265,7 +265,12 @@ class TestMoves:
         assert await within(caller.send_message(Number(1), COUNTER)) == Number(2)
 
 
-class TestWhoIsKept:
+class TestPersistenceOptions:
+    async def test_lazy_class_applies_a_retried_message_once(self, wired, store):
+        host, caller = await wired.pair(Lazier, state=store)
+        for runtime in (host, caller, host):
+            assert await within(runtime.send_message(Number(1), agent("lazier"), message_id="m")) == Number(1)
+
     async def test_lazy_class_answers_at_once_and_is_written_later(
         self, wired: WiredCluster, store: FaultyStore
     ) -> None:

@@ -15,6 +15,7 @@ from tests.integration.messages import Number, Text
 from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import StateError, ZmqAgentRuntime
+from zmqagents.errors import StoreError
 from zmqagents.runtime.durable.reminders import rows as reminders
 
 DIARY = agent("diary")
@@ -147,6 +148,19 @@ async def test_reminder_without_a_store_is_a_state_error(wired: WiredCluster) ->
     for runtime in (host, caller):
         with pytest.raises(StateError, match="give all processes that host"):
             await within(runtime.remind(DIARY, Number(1)))
+
+
+async def test_remind_raises_a_state_error_and_a_store_error_when_the_store_fails(wired, store, monkeypatch):
+    async def refuse(*_):
+        raise StoreError("down")
+
+    runtimes = await wired.pair(Diary, state=store)
+    monkeypatch.setattr(store, "claim", refuse)
+    monkeypatch.setattr(store, "commit", refuse)
+    for runtime in runtimes:
+        with pytest.raises(StateError) as raised:
+            await within(runtime.remind(DIARY, Number(1)))
+        assert isinstance(raised.value, StoreError)
 
 
 async def test_forgotten_agent_starts_fresh(wired: WiredCluster, store: FaultyStore) -> None:

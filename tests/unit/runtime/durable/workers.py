@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections import defaultdict
 from dataclasses import dataclass
 
@@ -26,6 +27,8 @@ class Work:
     parts: int = 0
     child: str = ""
     """An agent to which it submits a job, which it awaits."""
+    blocks: bool = False
+    """Blocks the event loop for good."""
 
 
 class Worker(RoutedAgent):
@@ -42,6 +45,9 @@ class Worker(RoutedAgent):
         if message.child:
             step = f"{ctx.message_id}/step"
             await (await self.runtime.submit(Work(step), AgentId.from_str(message.child), job_id=step)).result()
+        if message.blocks:
+            await asyncio.sleep(0.2)  # so that submit() gets its response
+            threading.Event().wait()
         if message.gate:
             await gates[message.gate].wait()
         if message.failures and started.count(message.name) <= message.failures:
