@@ -63,6 +63,7 @@ async def restart_after_kill(bench: Bench, contender: Contender) -> Sample:
             survivor = await stage.add_server()
             await stage.caller.ask("meet", hosts=2)
             killed_s = time.monotonic()
+            victim.is_victim = True
             victim.kill()
             await survivor.ask("blocked", count=count)
             seconds.append(time.monotonic() - killed_s)

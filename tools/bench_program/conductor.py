@@ -62,7 +62,9 @@ class Conductor:
                 result = results[contender.name]
                 if not result.absent:
                     await self._attempt(self._one(row, contender, result), row, result)
-        title = row.title.format(nodes=self._settings.nodes, agents=f"{self._settings.agents:,}")
+        agents = self._settings.agents
+        counts = {"agents": agents, "tenfold": agents * 10, "tenth": agents // 10, "fiftieth": agents // 50}
+        title = row.title.format(nodes=self._settings.nodes, **{name: f"{n:,}" for name, n in counts.items()})
         return RowResult(row.name, title, row.unit, row.better, list(results.values()), row.goals)
 
     async def _attempt(self, work: Coroutine[Any, Any, None], row: Row, result: Result) -> None:

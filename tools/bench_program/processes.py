@@ -41,6 +41,8 @@ class Worker:
     def __init__(self, name: str, process: Process) -> None:
         self.name = name
         self.pid = process.pid
+        self.is_victim = False
+        """Whether a measurement kills it on purpose."""
         self._process = process
         self._stderr: deque[str] = deque(maxlen=STDERR_LINES)
         self._answers: asyncio.Queue[Json | None] = asyncio.Queue()
@@ -180,7 +182,8 @@ class Workers:
     async def end(self, workers: Sequence[Worker]) -> None:
         """Stop these concurrently."""
         await asyncio.gather(*(worker.end(EXIT_S * (len(workers) - 1)) for worker in workers))
-        self.left_badly += [f"{worker.name} left with status {worker.status}" for worker in workers if worker.status]
+        failed = [worker for worker in workers if worker.status and not worker.is_victim]
+        self.left_badly += [f"{worker.name} left with status {worker.status}" for worker in failed]
         self._workers = [worker for worker in self._workers if worker not in workers]
 
     def kill(self) -> None:

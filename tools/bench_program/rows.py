@@ -22,7 +22,7 @@ class Row:
 
     name: str
     title: str
-    """May name ``{nodes}`` and ``{agents}`` of the settings."""
+    """May name ``{nodes}`` and ``{agents}`` of the settings, and ``{tenfold}``, ``{tenth}`` and ``{fiftieth}`` of those."""
     unit: str
     better: Better
     contenders: tuple[str, ...]
@@ -479,7 +479,7 @@ _ALL = (
         for name, title, how, must, aim in (
             (
                 "backlog",
-                "job latency beside another agent's backlog of 10 x {agents}",
+                "job latency beside another agent's backlog of {tenfold}",
                 backlog_measures.beside_backlog,
                 2,
                 1.1,
@@ -487,14 +487,14 @@ _ALL = (
             ("job-reads", "store reads per delayed job, 8 hosts against 1", backlog_measures.reads_per_job, 1.5, 1),
             (
                 "job-restarts",
-                "{agents} / 50 jobs running again after a kill, against 20",
+                "{fiftieth} jobs running again after a kill, against 20",
                 backlog_measures.restart_after_kill,
                 10,
                 3,
             ),
             (
                 "idle-readers",
-                "idle CPU with {agents} / 10 waiting readers, against 100",
+                "idle CPU with {tenth} waiting readers, against 100",
                 backlog_measures.idle_readers,
                 3,
                 1,
