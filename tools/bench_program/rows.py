@@ -22,7 +22,7 @@ class Row:
 
     name: str
     title: str
-    """May name ``{nodes}`` and ``{agents}`` of the settings, and ``{tenfold}``, ``{tenth}`` and ``{fiftieth}`` of those."""
+    """May name ``{nodes}`` and ``{agents}``, or ``{tenfold}``, ``{tenth}`` and ``{fiftieth}`` of the agents."""
     unit: str
     better: Better
     contenders: tuple[str, ...]

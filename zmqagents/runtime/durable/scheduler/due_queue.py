@@ -392,18 +392,19 @@ class DueQueue:
     # -- starting ----------------------------------------------------------------------------------------------
 
     def _requeue(self, agent: _Agent) -> None:
-        """Put an agent and its group where their state requires. Those that are in line keep their place."""
+        """Put an agent and its group where their state requires. Those that are in a rotation keep their place."""
         group = agent.group
         if agent.waiting and agent.weight < MAX_IN_FLIGHT_PER_AGENT and not self.reader.closed:
             group.ready[agent] = None
         else:
             group.ready.pop(agent, None)
-        line, other = (self._busy_groups, self._idle_groups) if group.weight else (self._idle_groups, self._busy_groups)
+        busy, idle = self._busy_groups, self._idle_groups
+        rotation, other = (busy, idle) if group.weight else (idle, busy)
         other.pop(group, None)
         if group.ready:
-            line[group] = None
+            rotation[group] = None
         else:
-            line.pop(group, None)
+            rotation.pop(group, None)
         if self._needs_refill(agent):
             self._synchronize(agent)
         is_unused = not (agent.waiting or agent.in_flight) and agent.backlog is None and agent.unspilled is None
@@ -413,15 +414,15 @@ class DueQueue:
             if not group.agents:
                 del self._groups[group.name]
 
-    def _next_line(self) -> OrderedDict[_Group, None] | None:
+    def _next_rotation(self) -> OrderedDict[_Group, None] | None:
         if self._idle_groups and self._weight < MAX_IN_FLIGHT:
             return self._idle_groups
         return self._busy_groups if self._busy_groups and self._weight < MAX_IN_FLIGHT // 2 else None
 
     def _start_next(self) -> asyncio.Task[None] | None:
         """Start the first message of the agent whose turn it is, if there is capacity."""
-        while (line := self._next_line()) is not None:
-            agent = line.popitem(last=False)[0].ready.popitem(last=False)[0]
+        while (rotation := self._next_rotation()) is not None:
+            agent = rotation.popitem(last=False)[0].ready.popitem(last=False)[0]
             _, _, key, weight = heappop(agent.waiting)
             if key in self._waiting:
                 self._waiting.remove(key)
@@ -433,7 +434,7 @@ class DueQueue:
         return None
 
     def _ramp_up(self) -> None:
-        if not self._is_ramping_up and self._next_line() is not None:
+        if not self._is_ramping_up and self._next_rotation() is not None:
             self._is_ramping_up = True
             self._tasks.spawn(self._start_in_bursts(), self._tasks.context)
 
