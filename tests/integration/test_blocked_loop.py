@@ -45,7 +45,7 @@ async def test_handler_that_blocks_is_reported_once_with_its_line(
     for _ in range(2):
         await within(host.send_message(Number(HELD_S), agent("researcher")))
         await asyncio.sleep(0.5)  # the loop has to turn in between, or it is held once
-    await eventually(lambda: [held.count for held in host._registry.counts.held.found()] == [2])
+    await eventually(lambda: [held.count for held in host._registry.counts.watchdog.found()] == [2])
     [held] = (await host.figures()).held
     line = compute.__code__.co_firstlineno + 1
     assert (held.to, held.message, held.handler) == ("researcher", "Number", "Researcher.on_number")
@@ -67,7 +67,7 @@ async def test_handler_that_awaits_is_not_reported(cluster: Cluster) -> None:
 async def test_watchdog_thread_ends_with_the_runtime(cluster: Cluster) -> None:
     host = await cluster.host(Researcher)
     await within(host.send_message(Number(0), agent("researcher")))
-    thread = host._registry.counts.held._thread
+    thread = host._registry.counts.watchdog._thread
     assert thread is not None
     await within(host.stop())
     await eventually(lambda: not thread.is_alive())
@@ -79,7 +79,7 @@ def test_watchdog_thread_ends_with_the_event_loop_even_without_a_stop(
     async def main() -> Thread:
         host = await Cluster().host(Researcher)
         await within(host.send_message(Number(0), agent("researcher")))
-        thread = host._registry.counts.held._thread
+        thread = host._registry.counts.watchdog._thread
         assert thread is not None
         return thread
 

@@ -111,11 +111,11 @@ class RunningHandler(Struct, eq=False):
         sender = context.sender
         sender_type = None if sender is None else sender.type
         tally = self.tally = counts.handled[sender_type, agent_type, type(message), context.is_rpc]
-        tally.begun += 1
-        if counts.held.wants_wake:
-            counts.held.wake()
+        tally.started += 1
+        if counts.watchdog.wants_wake:
+            counts.watchdog.wake()
         self.runs = counts.runs
-        self.began_s = counts.runs.begin(self, self.key, message, context)
+        self.began_s = counts.runs.start(self, self.key, message, context)
 
     def call(self) -> ChainId | None:
         """The chain for a call that the handler makes now; None once it has ended."""

@@ -266,7 +266,7 @@ class Lifecycle:
         await self._registry.catalog.states.close()
 
     def _close_watchers(self) -> None:
-        self._registry.counts.held.close()
+        self._registry.counts.watchdog.close()
         if self._page is not None:
             self._page.close()
             self._page = None

@@ -92,7 +92,7 @@ class Sender:
         if logged:
             log.message(response, recipient, sender, MessageKind.RESPOND, DeliveryStage.DELIVER)
         if telemetry.acknowledges:
-            with telemetry.answered(sender):
+            with telemetry.acknowledging(sender):
                 return response
         return response
 
@@ -111,7 +111,7 @@ class Sender:
         log, telemetry, published = self._registry.log, self._registry.telemetry, self._registry.counts.published
         if log.enabled():
             log.message(message, sender, topic, MessageKind.PUBLISH, DeliveryStage.SEND)
-        published[None if sender is None else sender.type, topic.type, type(message), False].begun += 1
+        published[None if sender is None else sender.type, topic.type, type(message), False].started += 1
         running = self._direct()
         publish = running.publisher.publish if running is not None else self._publish_queued
         work = publish(

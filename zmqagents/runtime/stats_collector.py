@@ -93,7 +93,7 @@ class StatsCollector:
             dead_letters=dict(counts.dead_letters),
             has_agent=asked.agent in self._catalog.instances,
             runs=None if asked.runs is None else counts.runs.since(asked.runs),
-            held=counts.held.found(),
+            held=counts.watchdog.found(),
         )
 
     async def serve(self, asked: Asked | None) -> Stats:

@@ -142,7 +142,7 @@ class RpcClient:
         tally = self._counts.called[
             None if sender is None else sender.type, call.recipient.type, type(call.message), True
         ]
-        tally.begun += 1
+        tally.started += 1
         node.activity.begin(call, call.key, call.cause)  # the handler that makes it may end first
         try:
             record = None if node_id is None or node_id == node.node_id else node.membership.get(node_id)
@@ -166,7 +166,7 @@ class RpcClient:
         finally:
             node.activity.end(call, None)
             if call.is_here:  # it is counted there
-                tally.begun -= 1
+                tally.started -= 1
             else:
                 tally.add(self._loop.time() - call.began_s)
 

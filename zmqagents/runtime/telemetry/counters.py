@@ -31,10 +31,10 @@ whether it is a call."""
 class Tally:
     """The messages of one row with the same outcome: their number and durations."""
 
-    __slots__ = ("begun", "count", "errors", "histogram_us", "total_s")
+    __slots__ = ("count", "errors", "histogram_us", "started", "total_s")
 
     def __init__(self) -> None:
-        self.begun = 0
+        self.started = 0
         """How many have started, including those that ended with an exception."""
         self.total_s = 0.0
         self.count = 0
@@ -62,7 +62,7 @@ class Tally:
     @property
     def running(self) -> int:
         """How many have not ended; any thread may ask."""
-        return self.begun - self.count - sum(failed.count for failed in list(self.errors.values()))
+        return self.started - self.count - sum(failed.count for failed in list(self.errors.values()))
 
     def failed(self, error: BaseException) -> Tally:
         """The tally of those that end with such an exception."""
@@ -154,7 +154,7 @@ class Counts:
         """Events, by topic type. Only their number counts."""
         self.lag = LagMeter()
         self.runs = RunRecorder()
-        self.held = Watchdog(self.handled.is_idle)
+        self.watchdog = Watchdog(self.handled.is_idle)
         self.seeking: Counter[str] = Counter()
         """Calls that wait for a process that has their agent, by agent type."""
         self.dead_letters: Counter[str] = Counter()
@@ -162,7 +162,7 @@ class Counts:
 
     def loop_turned(self, late_s: float) -> None:
         """Record a tick of the event loop's periodic timer, and its delay."""
-        self.held.turned()
+        self.watchdog.tick()
         self.lag.add(late_s)
 
     def dead_letter(self, topic_type: str) -> None:

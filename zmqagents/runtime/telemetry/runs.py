@@ -47,11 +47,11 @@ class RunRecorder:
         self._slot = 0
         self._in_slot: Counter[str] = Counter()
 
-    def begin(self, handler: object, agent: AgentKey, message: Any, context: MessageContext) -> float:
+    def start(self, handler: object, agent: AgentKey, message: Any, context: MessageContext) -> float:
         """Record the start of a handler. Returns the time."""
-        began_s = monotonic()
-        self._running[handler] = agent, type(message), context, began_s
-        return began_s
+        started_s = monotonic()
+        self._running[handler] = agent, type(message), context, started_s
+        return started_s
 
     def end(self, handler: object, error: BaseException | None, chain: ChainId | None) -> None:
         """Record its end; ``chain`` is that of its calls."""
@@ -102,8 +102,8 @@ class RunRecorder:
 
     @staticmethod
     def _report(run: Started, now_s: float) -> document.Run:
-        agent, message_class, context, began_s = run
-        taken_s = now_s - began_s
+        agent, message_class, context, started_s = run
+        taken_s = now_s - started_s
         began_ms = round((time.time() - taken_s) * 1_000, 1)
         kind, sender = "call" if context.is_rpc else "event", context.sender
         report = document.Run(wire_text(agent), message_class.__name__, kind, began_ms, round(taken_s, 6))

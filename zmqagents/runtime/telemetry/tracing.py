@@ -132,7 +132,7 @@ class Telemetry:
         """Around a step that runs."""
         return self._spans.step(name) if self.enabled else _NOTHING
 
-    def answered(self, sender: AgentId | None) -> AbstractContextManager[Any]:
+    def acknowledging(self, sender: AgentId | None) -> AbstractContextManager[Any]:
         """When a response arrives, if this ``acknowledges``: AutoGen has a span for that."""
         return self.span("ack", sender)
 

@@ -40,7 +40,7 @@ _AUTOGEN = str(Path(autogen_core.__file__).parent)
 
 
 class Watchdog:
-    """Watches the event loop of the thread that calls ``turned``."""
+    """Watches the event loop of the thread that calls ``tick``."""
 
     def __init__(self, is_idle: Callable[[], bool]) -> None:
         """``is_idle`` is called in the watching thread, and returns whether no handler runs."""
@@ -58,7 +58,7 @@ class Watchdog:
         """Held while the thread is started, or decides to end."""
         self._closing = Event()
 
-    def turned(self) -> None:
+    def tick(self) -> None:
         """Record a tick. The event loop must call this several times a second."""
         self._ticked_s = monotonic()
 

@@ -24,7 +24,7 @@ class Ask:
 
 def handle(table: TallyTable, agent_type: str, taken_s: float = 0.001, error: BaseException | None = None) -> None:
     tally = table["planner", agent_type, Ask, True]
-    tally.begun += 1
+    tally.started += 1
     (tally if error is None else tally.failed(error)).add(taken_s)
 
 
@@ -64,7 +64,7 @@ def test_failures_have_rows_of_their_own_by_exception() -> None:
 def test_handler_that_has_not_ended_is_running() -> None:
     table = TallyTable()
     handle(table, "writer", error=KeyError("a"))
-    table["planner", "writer", Ask, True].begun += 1
+    table["planner", "writer", Ask, True].started += 1
     assert [(row.running, row.count) for row in table.rows() if not row.error] == [(1, 0)]
 
 

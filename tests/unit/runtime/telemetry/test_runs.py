@@ -35,7 +35,7 @@ def runs(clock: Clock) -> RunRecorder:
 def begin(runs: RunRecorder) -> object:
     handler = object()
     context = MessageContext(AgentId("planner", "p"), None, True, CancellationToken(), "m1")
-    runs.begin(handler, "writer/w", "hi", context)
+    runs.start(handler, "writer/w", "hi", context)
     return handler
 
 
