@@ -203,6 +203,7 @@ class Services:
             self.dead_letters,
             self.tasks,
             self._announcements,
+            registry.telemetry,
         )
         storages = [storage for storage in (records, rows) if storage is not None]
         executor = Executor(
@@ -256,7 +257,15 @@ class Services:
                 timeout_s=config.call_timeout_s,
             ),
             reminders=ReminderService(
-                config, registry.payloads, homes, operations, scheduler, records=records, rows=rows, formats=migration
+                config,
+                registry.payloads,
+                homes,
+                operations,
+                scheduler,
+                records=records,
+                rows=rows,
+                formats=migration,
+                telemetry=registry.telemetry,
             ),
         )
         self._expiry = Expiry(self.node, registry.catalog, scheduler, self.background, self.handoff.drop)

@@ -7,6 +7,7 @@ as much again. If a trace isn't sampled and the sampler is known to follow the p
 from __future__ import annotations
 
 import re
+from asyncio import CancelledError
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
@@ -22,6 +23,8 @@ from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.telemetry.trace_parent import UnsampledParent
 
 SYSTEM = "zmqagents"
+SUSPENDED = "the job is suspended"
+"""The message of a cancellation that is no error."""
 
 _NOTHING: AbstractContextManager[None] = nullcontext()
 _PARENT_BASED = re.compile(
@@ -45,7 +48,9 @@ class EndingSpan(AbstractContextManager[None]):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         span = self._span
-        if error is not None and span.is_recording():
+        if isinstance(error, CancelledError) and error.args == (SUSPENDED,):
+            span.set_attribute("zmqagents.job.suspended", value=True)
+        elif error is not None and span.is_recording():
             name = type(error).__name__
             span.set_attribute("error.type", name)
             span.record_exception(error)

@@ -20,7 +20,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime import validation
 from zmqagents.runtime.durable.homes import Homes
-from zmqagents.runtime.durable.message import DurableMessage, Kind, key_of
+from zmqagents.runtime.durable.message import Body, DurableMessage, Kind, encode, key_of
 from zmqagents.runtime.durable.reminders import rows as reminder_rows
 from zmqagents.runtime.durable.reminders.rows import ReminderRow, ReminderRows
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
@@ -28,6 +28,7 @@ from zmqagents.runtime.durable.storage import MessageStore
 from zmqagents.runtime.flow_control import check_size
 from zmqagents.runtime.operations import Operations, OperationSpec
 from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.telemetry.tracing import Telemetry
 
 ArgumentT = TypeVar("ArgumentT")
 ResultT = TypeVar("ResultT")
@@ -44,7 +45,7 @@ class Reminder(NamedTuple):
     message_type: str
 
 
-class RemindRequest(Struct):
+class RemindRequest(Struct, omit_defaults=True):
     """The argument of REMIND."""
 
     agent: AgentKey
@@ -54,6 +55,7 @@ class RemindRequest(Struct):
     type_name: str
     content_type: str
     payload: bytes
+    trace: dict[str, str] | None = None
 
 
 class _Listed(Struct):
@@ -97,7 +99,9 @@ class ReminderService:
         records: MessageStore | None,
         rows: ReminderRows | None,
         formats: ReminderFormats | None,
+        telemetry: Telemetry,
     ) -> None:
+        self._telemetry = telemetry
         self._config = config
         self._payloads = payloads
         self._homes = homes
@@ -121,7 +125,8 @@ class ReminderService:
         record = self._node.membership.get(home)
         type_name, content_type, payload = self._payloads.encode(message, record.readable if record is not None else {})
         check_size(payload, self._config.max_message_bytes, record)
-        request = RemindRequest(agent, name, in_ms, every_ms, type_name, content_type, bytes(payload))
+        trace = self._telemetry.link() if every_ms else self._telemetry.carrier()
+        request = RemindRequest(agent, name, in_ms, every_ms, type_name, content_type, bytes(payload), trace)
         await self._ask(home, REMIND, request)
         return name
 
@@ -166,7 +171,9 @@ class ReminderService:
         every_ms = validation.as_milliseconds("every_s", given.every_ms / 1_000)
         payload = given.type_name, given.content_type, given.payload
         row = ReminderRow(given.agent, given.name, due_ms, every_ms, *payload, due_ms)
-        reminder = replace(row.reminder(), created_us=rows.clock.now_us())
+        reminder = replace(
+            row.reminder(), created_us=rows.clock.now_us(), body=encode(Body(payload, trace=given.trace))
+        )
         storage = rows if self._formats is None else await self._formats.storage_for(reminder)
         await self._scheduler.announce(storage, await storage.put(reminder))
 

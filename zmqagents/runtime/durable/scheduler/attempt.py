@@ -6,7 +6,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -42,6 +42,8 @@ from zmqagents.runtime.member_record import has_withdrawn
 from zmqagents.runtime.operations import UNREACHABLE
 from zmqagents.runtime.serialization.exceptions import A_PEER, THE_STORE, ancestry_of
 from zmqagents.runtime.tasks import Tasks
+from zmqagents.runtime.telemetry.spans import SUSPENDED
+from zmqagents.runtime.telemetry.tracing import Telemetry
 
 logger = logging.getLogger("zmqagents")
 
@@ -74,6 +76,7 @@ class AttemptServices:
     dead_letters: DeadLetters
     runtime_tasks: Tasks
     announcements: Announcements
+    telemetry: Telemetry
 
 
 class _StoredDelivery(Delivery, eq=False, kw_only=True):
@@ -107,6 +110,7 @@ class Attempt:
         self._interruption: Interruption | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._parts: PartBuffer | None = None
+        self._tokens: list[str] = []
         self._has_handler_ended = False
         self._blocked = message.blocked
         """Its earlier wait for a host, which the start of this attempt erases from the record."""
@@ -137,7 +141,7 @@ class Attempt:
             return
         self._interruption = self._interruption or reason
         if self.interruptible and self._handler.task is not None:
-            self._handler.task.cancel()
+            self._handler.task.cancel(SUSPENDED if reason is Interruption.SUSPEND else None)
             self._token.cancel()
 
     def suspend(self) -> None:
@@ -151,7 +155,7 @@ class Attempt:
 
     def span(self, step: str) -> AbstractContextManager[object]:
         """See ``Suspendable``."""
-        return nullcontext(step)
+        return self._services.telemetry.step(step)
 
     def runs_this_code(self) -> bool:
         """Whether the caller is a job's handler, or one of its tasks. Those of an interrupted attempt stay its own."""
@@ -166,10 +170,11 @@ class Attempt:
 
     def step_runner(self) -> StepRunner | None:
         """That of this attempt, if the caller belongs to it."""
-        if not self.runs_this_code() or self._parts is None or not isinstance(self._storage, MessageStore):
-            return None
-        if self.steps is None:
-            journal = Journal(self._storage, self._message, lambda: self.is_withdrawn)
+        return self._create_steps() if self.runs_this_code() else None
+
+    def _create_steps(self) -> StepRunner | None:
+        if self.steps is None and self._parts is not None and isinstance(self._storage, MessageStore):
+            journal = Journal(self._storage, self._message, lambda: self.is_withdrawn, self._tokens)
             self.steps = StepRunner(self, journal, self._services.codec, self._parts, self._storage.clock)
             self._handler.parts = self.steps
             if self._has_handler_ended:
@@ -213,6 +218,8 @@ class Attempt:
         was_interrupted = self.is_interrupted()
         if self._timer is not None:
             self._timer.cancel()
+        if self._tokens and outcome.error is not None:  # a retry will publish these events again
+            self._create_steps()
         if self.steps is not None:
             self.steps.close()
             await self.steps.journal.settle()
@@ -247,6 +254,7 @@ class Attempt:
         is_job, sender = queued.kind is Kind.JOB, None if body.sender is None else agent_id(body.sender)
         self._handler.lineage = (job_marker(queued.agent, queued.id),)
         self._handler.token = f"{queued.created_us} {queued.id}" if is_job else None
+        self._handler.published_tokens = self._tokens if is_job else None
         return _StoredDelivery(
             MessageContext(sender, None, True, self._token, queued.message_id),
             payload=body.message,
@@ -337,8 +345,9 @@ class Attempt:
         is_record = self._storage.name == MessageStore.name
         if isinstance(error, StateVersionError) and status is not Status.RAISED and is_record:
             return self._block(message, error)
-        if (message.kind is Kind.JOB or status is not Status.RAISED) and await self._is_outage(error):
-            return self._postponed(message, error)
+        if await self._is_outage(error):
+            raised_outages = message.raised_outages + (status is Status.RAISED)
+            return self._postponed(replace(message, raised_outages=raised_outages), error)
         if status is Status.STORE_FAILED and message.kind is Kind.JOB:
             return message.commit_lost(str(error), self._now_ms())
         if status is Status.NOT_ACTIVATED:
@@ -352,11 +361,14 @@ class Attempt:
         return self._failed(message, body, error)
 
     async def _is_outage(self, error: BaseException) -> bool:
-        """An agent type that no process has ever hosted is a mistake, not an outage."""
+        """An agent type that no process has hosted lately is a mistake, not an outage."""
         dependency = unavailable_in(error)
         if dependency is None or dependency in (THE_STORE, A_PEER, LOST_PEER):
             return dependency is not None
-        return self._services.node.directory.process_count(dependency) > 0
+        try:
+            return await self._services.announcements.is_known_type(dependency)
+        except StoreError:
+            return True
 
     def _postponed(self, message: DurableMessage, error: BaseException) -> DurableMessage:
         lost_peer = unavailable_in(error) == LOST_PEER

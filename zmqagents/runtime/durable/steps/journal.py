@@ -44,10 +44,10 @@ class Journal:
         records: MessageStore,
         job: DurableMessage,
         is_abandoned: Callable[[], bool],
-        tokens: list[str] | None = None,
+        tokens: list[str],
     ) -> None:
         """The handler adds the ``tokens`` of its events, and each write pins the new ones."""
-        self._tokens = [] if tokens is None else tokens
+        self._tokens = tokens
         self._records = records
         self._is_abandoned = is_abandoned
         self._prefix = journal_of(job.key)

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.twins.records import RecordData
 from tests.unit.runtime.durable.steps.scripts import Actor, Soloist, calls
 from zmqagents.runtime.durable.steps import runner
 
@@ -16,3 +17,20 @@ def _suspend_quickly(monkeypatch):
 @pytest.fixture
 async def host(start_host):
     return await start_host(Actor, Soloist)
+
+
+@pytest.fixture
+async def kill(wired):
+    """Ends a runtime as SIGKILL does, for the store too. Its handlers still run, without effect."""
+    stores = []
+
+    def kill(runtime):
+        store = runtime._registry.store._store
+        store.data = RecordData()
+        store.data.is_away = True
+        stores.append(store)
+        wired.kill(runtime)
+
+    yield kill
+    for store in stores:  # so that it can stop
+        store.data.is_away = False
