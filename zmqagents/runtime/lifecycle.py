@@ -217,7 +217,9 @@ class Lifecycle:
             config = replace(self.config, advertise=await resolved(self.config.advertise))
             await self._registry.catalog.states.open(config.cluster, self._hosts_read_chunks, self._wait_until_free)
             self._registry.catalog.invalidate()
-            running = self.running = Services(config, self._registry, self.startup_queue)
+            running = self.running = Services(
+                config, self._registry, self.startup_queue, ignore_unhandled=self._ignore_unhandled
+            )
             self.dead_letters, self.stats = running.dead_letters, running.stats
             if config.metrics:
                 self._page = PrometheusPage(config.metrics, running.stats.take_elsewhere)

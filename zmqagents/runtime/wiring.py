@@ -71,7 +71,10 @@ logger = logging.getLogger("zmqagents")
 class Services:
     """A started runtime. Each start creates a new one."""
 
-    def __init__(self, config: RuntimeConfig, registry: Registry, startup_queue: StartupQueue) -> None:
+    def __init__(
+        self, config: RuntimeConfig, registry: Registry, startup_queue: StartupQueue, *, ignore_unhandled: bool
+    ) -> None:
+        self._ignore_unhandled = ignore_unhandled
         self._config = config
         self._registry = registry
         self.cluster = Cluster(config, registry.payloads.gather)
@@ -127,8 +130,7 @@ class Services:
             inbox=Inbox(
                 catalog,
                 Receipts(catalog.states, config.event_retention_s),
-                unhandled=registry.unhandled,
-                is_stopping=lambda: self.node.record.phase is LEAVING,
+                may_retry=lambda: self._ignore_unhandled and self.node.record.phase is not LEAVING,
             ),
             interventions=registry.interventions,
             payloads=registry.payloads,

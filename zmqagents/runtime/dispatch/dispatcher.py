@@ -175,7 +175,7 @@ class Dispatcher:
         try:
             agent = ready or await self._catalog.get(key)
         except Exception:
-            if context.is_rpc:
+            if context.is_rpc or not self._inbox.may_retry():
                 raise
             return await self._through_inbox(identity, handler, delivery)  # which retries the activation
         activation = self._states.get(key)

@@ -174,18 +174,10 @@ class _EventQueue:
 
 
 class Inbox:
-    """The event queues of one process. ``unhandled`` gets the errors of activations that are retried."""
+    """The event queues of one process. ``may_retry`` says whether failed activations are retried at present."""
 
-    def __init__(
-        self,
-        catalog: Catalog,
-        receipts: Receipts,
-        *,
-        unhandled: Callable[[BaseException], None],
-        is_stopping: Callable[[], bool],
-    ) -> None:
-        self._unhandled = unhandled
-        self._is_stopping = is_stopping
+    def __init__(self, catalog: Catalog, receipts: Receipts, *, may_retry: Callable[[], bool]) -> None:
+        self.may_retry = may_retry
         self._retrying: set[_EventQueue] = set()
         self._broken_until_s: dict[AgentKey, float] = {}
         self._catalog = catalog
@@ -307,11 +299,10 @@ class Inbox:
             if len(self._broken_until_s) >= MAX_BROKEN:
                 self._broken_until_s.clear()
             self._broken_until_s[key] = now_s + BROKEN_S
-        if isinstance(error, StateVersionError) or self._is_stopping() or now_s < self._broken_until_s.get(key, now_s):
+        if isinstance(error, StateVersionError) or not self.may_retry() or now_s < self._broken_until_s.get(key, now_s):
             return False
         if sum(len(one.waiting) for one in (queue, *self._retrying)) > MAX_RETRYING:
             return False
-        self._unhandled(error)
         self._retrying.add(queue)
         try:
             await _stall(queue, ACTIVATION_PAUSES_S[queue.failed_activations])

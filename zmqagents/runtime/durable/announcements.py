@@ -13,11 +13,12 @@ from collections.abc import Iterable, Iterator
 
 from autogen_core.exceptions import UndeliverableException
 
-from zmqagents.errors import PeerLost
+from zmqagents.errors import PeerLost, StateVersionError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import ANY_MESSAGE, STORES_EVENTS, Record
+from zmqagents.runtime.durable.message import DurableMessage
 from zmqagents.runtime.durable.storage import MessageStore, clock_of
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.operations import Operations, OperationSpec
@@ -52,7 +53,7 @@ class Announcements:
         self._renewed_ms = 0
         self._cache: dict[_Class, tuple[bool, int]] = {}
         self._lookups = asyncio.Lock()  # messages pass in their order of arrival
-        self._logged: set[_Class] = set()
+        self._logged: set[tuple[str, _Class]] = set()
         if store is not None:
             operations.serve(IS_ANNOUNCED, self._is_announced)
 
@@ -69,11 +70,23 @@ class Announcements:
         name = agent_type_of(agent), type_name
         async with self._lookups:
             is_announced = await self._is_announced(name)
-        if not is_announced and name not in self._logged and len(self._logged) < MAX_CACHED:
-            self._logged.add(name)
-            text = "no host of %r has announced a handler for %.100r, so its durable messages don't wait for one"
-            logger.warning(text, *name)
+        if not is_announced:
+            self._warn_once("no host of %r has announced a handler for %.100r, so such messages don't wait", name)
         return is_announced
+
+    def block(
+        self, message: DurableMessage, error: StateVersionError | None, now_ms: int, until_ms: int
+    ) -> DurableMessage:
+        """As ``DurableMessage.blocked_by``, with a warning for each type and class."""
+        obstacle = "has a handler for them" if error is None else "can load their agents' states"
+        text = f"durable messages for %r of class %.100r wait in the store until a host {obstacle}"
+        self._warn_once(text, (agent_type_of(message.agent), message.type_name))
+        return message.blocked_by(error, now_ms, until_ms)
+
+    def _warn_once(self, text: str, name: _Class) -> None:
+        if (text, name) not in self._logged and len(self._logged) < MAX_CACHED:
+            self._logged.add((text, name))
+            logger.warning(text, *name)
 
     async def is_known_type(self, agent_type: str) -> bool:
         """Whether a process hosts the type, or has done so within the retention time. Raises StoreError."""

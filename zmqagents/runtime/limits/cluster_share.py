@@ -49,7 +49,7 @@ class ClusterShare:
         self._set(owner, granted=granted, held=self.held[owner])
 
     def grant(self, tenant: NodeId, wanted: int, held: int, *, demand: int, now_s: float) -> int:
-        """Answer a request: how many slots the tenant may use from now on."""
+        """Respond to a request: how many slots the tenant may use from now on."""
         self._leased.pop(tenant, None)
         granted = max(min(wanted, self._retained() - max(demand, 1)), 0)
         if count := max(granted, held):

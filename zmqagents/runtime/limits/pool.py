@@ -243,7 +243,7 @@ class Pool:
             self._serve_agent(agent)
 
     def redirect(self, turns: list[Turn]) -> None:
-        """End the wait of these queued messages with RedirectedError, each once its agent can move."""
+        """End the wait of these queued messages with RedirectedError, each once its agent can migrate."""
         for turn in turns:
             agent = self._agents[turn.key]
             self._dequeue(agent, turn)
@@ -336,7 +336,7 @@ class Pool:
             self.needs_permits.set()
 
     def suspend(self, turn: Turn, *, give_up_slot: bool = False) -> bool:
-        """Its handler begins to await a call or a job. Returns whether it has a slot; if so, ``resume`` must follow."""
+        """Its handler starts to await a call or a job. Returns whether it has a slot; if so, ``resume`` must follow."""
         if not (turn.awaited or turn in self._holders or turn in self._resuming):
             return False
         turn.awaited += 1

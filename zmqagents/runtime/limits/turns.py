@@ -67,7 +67,7 @@ class Turns:
         handler.lineage += (turn.id,)
         # The queue of a migrating agent must not grow. But a message that needs only a slot may be awaited here.
         is_going = self._leaving or (self._node.agents.is_draining(turn.key) and pool.is_occupied(turn.key))
-        pool.add(turn, interleaves=interleaves, redirects=is_going and self._can_move(turn))
+        pool.add(turn, interleaves=interleaves, redirects=is_going and self._can_redirect(turn))
         if turn.granted is None:
             return
         max_queued = pool.limits.max_queued
@@ -117,7 +117,7 @@ class Turns:
         self._leaving = self._node.record.phase is LEAVING
         for pool in self.pools.values():
             if self._leaving:
-                pool.redirect([turn for turn in pool.queued if self._can_move(turn)])
+                pool.redirect([turn for turn in pool.queued if self._can_redirect(turn)])
             self._share(pool)
 
     def shared_pool(self, agent_type: str) -> Pool | None:
@@ -141,7 +141,7 @@ class Turns:
             pool.share.own = max(share + (hosts.index(self._node.node_id) < remainder), 1)
             pool.resize()
 
-    def _can_move(self, turn: Turn) -> bool:
+    def _can_redirect(self, turn: Turn) -> bool:
         """Whether another process can take the message, and no handler that has to end here waits for it."""
         node = self._node
         if not turn.movable or turn.key in node.record.pinned or node.agents.chains.is_here(turn.chain):

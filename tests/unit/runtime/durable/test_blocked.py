@@ -98,13 +98,14 @@ async def test_work_of_a_rolled_back_class_waits_and_delays_no_other(wired, depl
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("obstacle", [versioned(1, None), versioned(3, lambda *_: 1 / 0)], ids=["older", "failing"])
-async def test_work_waits_for_a_host_that_can_load_the_state(deploy, data, kind, obstacle):
+async def test_work_waits_for_a_host_that_can_load_the_state(deploy, data, kind, obstacle, caplog):
     await within((await deploy(versioned(2))).send_message(Note(0), BOOK))
     host = await deploy(obstacle)
     for number in range(1, 6):
         await send(host, kind, Note(number))
     await eventually(lambda: len(blocked(data)) == 5)
     assert {one.attempts for one in blocked(data)} == {0}
+    assert caplog.text.count("wait in the store until a host can load") == 1
     await deploy(versioned(3))
     await eventually(lambda: len(started) == 6)
     assert started == list(range(6))

@@ -240,7 +240,7 @@ class DurableEvents:
         message = self._next_copy(event, history)
         message = replace(message, created_us=history.first_us, due_ms=history.first_us // 1_000)
         now_ms, retention_ms = self._records.now_us() // 1_000, self._announcements.retention_ms
-        await self._store_copy(event, message.blocked_by(error, now_ms, message.due_ms + retention_ms))
+        await self._store_copy(event, self._announcements.block(message, error, now_ms, message.due_ms + retention_ms))
 
     async def retry(self, event: Event, reason: str) -> None:
         """See ``EventStorage``. A failure during an outage of the store may be due to that, and doesn't count."""

@@ -241,7 +241,7 @@ class Attempt:
     def _block(self, message: DurableMessage, error: StateVersionError | None) -> DurableMessage:
         announcements, now_ms = self._services.announcements, self._now_ms()
         until_ms = now_ms + announcements.retention_ms if self._blocked is None else self._blocked.until_ms
-        return message.blocked_by(error, now_ms, until_ms)
+        return announcements.block(message, error, now_ms, until_ms)
 
     async def _suspend(self, steps: StepRunner, activation: Activation | None) -> DurableMessage | None:
         """Apart from the agent's commit, because a signal can fail this write, which would end the activation."""
