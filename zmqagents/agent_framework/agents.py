@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import uuid
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import Any
-from weakref import WeakSet
+from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, cast
 
-from agent_framework import AgentResponse, AgentSession, Message, SupportsAgentRun, WorkflowAgent
-from autogen_core import MessageContext, rpc
+from agent_framework import AgentResponse, AgentResponseUpdate, AgentSession, Message, SupportsAgentRun
+from autogen_core import AgentId, MessageContext, rpc
 
-from zmqagents.agent_framework.runner import Runner, workflows_with_history
+from zmqagents.agent_framework.adapter import FrameworkAdapter, new_state
+from zmqagents.agent_framework.checkpoints import VolatileCheckpoint, is_waiting
 from zmqagents.agent_framework.sessions import apply_changes, changes_between, read_state, snapshot, write_state
 from zmqagents.agent_framework.wire import (
     EXCEPTIONS,
@@ -20,27 +20,42 @@ from zmqagents.agent_framework.wire import (
     FrameworkSession,
     FrameworkTask,
     FrameworkTurn,
-    agent_type,
-    conversation_type,
+    FrameworkUpdate,
+    answer_of,
+    to_dict,
 )
 from zmqagents.config import Concurrency
-from zmqagents.conversations.agent import HostedAgent
-from zmqagents.conversations.hosting import check_per_agent, configured
+from zmqagents.conversations.adapter import TurnResult
+from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, ConversationAgent, HostedAgent, is_job
+from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.hosting import HostOptions, check_per_agent, limited, register, warn_of_unsupported
+from zmqagents.conversations.messages import (
+    ConversationDismissal,
+    ConversationQuery,
+    ConversationResponse,
+    ConversationTurn,
+    ConversationView,
+    TurnInput,
+)
 from zmqagents.conversations.objects import copied
+from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.transcript import RecentTurns
-from zmqagents.conversations.turn import Turn, digest_of
-from zmqagents.runtime.limits.concurrency import share_slots
+from zmqagents.conversations.turn import Turn, TurnToken, agent_type, conversation_type, digest_of
+from zmqagents.runtime.activations.persistence import Migrate
+from zmqagents.runtime.calls.streaming import send_part
+from zmqagents.runtime.limits.concurrency import interleave, share_slots
 from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.serialization.state import decode_state, encode_state
 
 MAX_SESSIONS = 100
 """Copies of sessions that a slot caches. The least recently used are dropped, and sent again with their next turn."""
-MAX_WORKFLOWS = 1_000
-"""Workflows of conversations that have left memory. The oldest are dropped, and restart from their sessions."""
+MAX_VOLATILE = 1_000
+"""Checkpoints that can't be persisted, of conversations that have left memory. The oldest are dropped."""
 
-_SHARED_WORKFLOW = (
-    "a workflow remembers its runs, so conversations can't share one, not even as a tool: give host() a function that"
-    " builds it each time, such as lambda: build_workflow().as_agent(name='team')"
-)
+_WAITING_KEY = "zmqagents_waiting_workflow"
+
+_volatile: OrderedDict[str, Mapping[str, Any]] = OrderedDict()
+"""By the revision of the conversation, for its next instance in this process: a failed job ends the present one."""
 
 
 async def host(
@@ -51,11 +66,15 @@ async def host(
     per_process: int | None = None,
     per_cluster: int | None = None,
     max_queued: int | None = None,
+    per_minute: int | None = None,
+    fair_by: Callable[[AgentId], Hashable] | None = None,
     expire_s: float | None = None,
+    version: int | None = None,
+    migrate: Migrate | None = None,
 ) -> None:
-    """Serve an Agent Framework agent under its name, for ``RemoteAgent``.
+    """Serve an Agent Framework agent under its name, for ``RemoteAgent`` and ``Conversation``.
 
-    Several processes can host the same name.
+    As ``zmqagents.conversations.host``, but it only logs a warning for a part that can't be persisted and rolled back.
 
     Args:
         runtime: The runtime that hosts the sessions and conversations.
@@ -64,47 +83,41 @@ async def host(
         per_process: The maximum number of concurrent turns in this process, as in ``@concurrency``.
         per_cluster: The maximum number of concurrent turns in all hosts together.
         max_queued: The maximum number of queued turns, as in ``@concurrency``.
+        per_minute: The maximum number of turns that start per minute in all hosts together.
+        fair_by: Maps a conversation's ``AgentId`` to its tenant. Tenants take the free slots in rotation.
         expire_s: Delete a named conversation after it has been unused for this long.
+        version: The version of the state of named conversations, as in ``@persistent``.
+        migrate: Takes the session of a named conversation, as a dictionary, and its earlier version.
 
     Raises:
         TypeError: ``agent`` is neither an agent nor a function that returns one, or sessions would share a workflow.
         ValueError: The agent has no name, or the name is taken.
-        ConfigError: A limit or ``expire_s`` is invalid.
+        ConfigError: An option is invalid.
     """
     check_per_agent(per_agent)
-    limits = Concurrency(per_process=per_process, per_cluster=per_cluster, max_queued=max_queued)
-    if isinstance(agent, WorkflowAgent) or workflows_with_history(agent):
-        raise TypeError(_SHARED_WORKFLOW)
-    first: Any = agent() if not isinstance(agent, SupportsAgentRun) and callable(agent) else agent
+    limits = Concurrency(
+        per_process=per_process, per_cluster=per_cluster, max_queued=max_queued, per_minute=per_minute, fair_by=fair_by
+    )
+    options = HostOptions(limits, expire_s, version, migrate)
+    factory: Any = agent if not isinstance(agent, SupportsAgentRun) and callable(agent) else None
+    first: Any = agent if factory is None else factory()
     if not isinstance(first, SupportsAgentRun):
         raise TypeError(f"host() takes an agent of Agent Framework, or a function that makes one, not {first!r:.80}")
+    source = AgentSource(FrameworkAdapter, first, factory)
     if not first.name:
         raise ValueError("host() needs an agent with a name, by which callers find it")
-    name, description = first.name, first.description or f"The agent {first.name}"
-    make = (lambda: first) if first is agent else _without_sharing(agent)
-    slot, conversation = (
-        configured(FrameworkAgent, limits),
-        configured(Conversation, Concurrency(per_agent=1), expire_s),
-    )
-    share_slots(conversation, agent_type(name))
-    workflows: OrderedDict[str, Runner] = OrderedDict()
+    warn_of_unsupported(source)
+    await register_agents(runtime, source, first.name, options)
+
+
+async def register_agents(runtime: ZmqAgentRuntime, source: AgentSource, name: str, options: HostOptions) -> None:
+    """Register the types of an agent's named conversations, and of its callers' sessions. They share one limit."""
+    slot, base = limited(FrameworkAgent, options.limits), limited(FrameworkConversation, Concurrency())
+    share_slots(base, agent_type(name))
     runtime.register_exception(*EXCEPTIONS)
-    await slot.register(runtime, agent_type(name), lambda: slot(name, description, make))
-    await conversation.register(runtime, conversation_type(name), lambda: conversation(name, make, workflows))
-
-
-def _without_sharing(factory: Any) -> Callable[[], SupportsAgentRun]:
-    used: WeakSet[Any] = WeakSet()
-
-    def make() -> SupportsAgentRun:
-        agent = factory()
-        workflows = workflows_with_history(agent)
-        if not used.isdisjoint(workflows):
-            raise TypeError(_SHARED_WORKFLOW)
-        used.update(workflows)
-        return agent
-
-    return make
+    description = source.first.description or f"The agent {name}"
+    await slot.register(runtime, agent_type(name), lambda: slot(name, description, source))
+    await register(runtime, source, name, replace(options, limits=Concurrency()), base, conversation_type(name))
 
 
 def _check_name(hosted: str, asked: str) -> None:
@@ -114,118 +127,225 @@ def _check_name(hosted: str, asked: str) -> None:
         )
 
 
+async def _send_update(update: AgentResponseUpdate) -> None:
+    await send_part(FrameworkUpdate(to_dict(update)))
+
+
+async def _restored(source: AgentSource, adapter: Any, saved: Mapping[str, Any] | None) -> FrameworkAdapter:
+    """``adapter``, or a new one, at these checkpoints; or else without any."""
+    ready = cast("FrameworkAdapter", adapter or source.create())
+    if await ready.restore(saved):
+        return ready
+    await source.close(ready)
+    return await _restored(source, None, None)
+
+
 @dataclass
 class _CachedSession:
     """The copy of a caller's session."""
 
     session: AgentSession
-    runner: Runner
-    revision: str
+    revision: str = ""
     """Empty after a failed turn, which makes the caller's state authoritative."""
+    adapter: FrameworkAdapter | None = None
+    workflows: Mapping[str, Any] | None = None
+    """Their checkpoints after the last successful turn."""
 
 
 class FrameworkAgent(HostedAgent):
     """Runs a hosted agent for the sessions of one slot."""
 
-    def __init__(self, name: str, description: str, make: Callable[[], SupportsAgentRun]) -> None:
+    def __init__(self, name: str, description: str, make: Callable[[], SupportsAgentRun] | AgentSource) -> None:
         super().__init__(description)
         self._name = name
-        self._make = make
+        self._source = make if isinstance(make, AgentSource) else AgentSource(FrameworkAdapter, make(), make)
         self._sessions: OrderedDict[str, _CachedSession] = OrderedDict()
 
     @rpc
     async def on_text(self, message: str, ctx: MessageContext) -> str:
         """Answers a text, without a memory of earlier ones."""
         request = FrameworkTurn(self._name, [Message("user", [message]).to_dict()], None, {}, streamed=False)
-        turn = Turn(self._name, self.id.key, ctx.message_id)
-        answer = await Runner(self._make).run(request, None, turn, ctx.cancellation_token)
-        return AgentResponse.from_dict(answer.response or {}).text
+        return (await self._run(request, None, self.id.key, ctx)).text
 
     @rpc
     async def on_turn(self, message: FrameworkTurn, ctx: MessageContext) -> FrameworkAnswer:
         """Run the agent; what it streams is sent as parts."""
         _check_name(self._name, message.agent)
-        turn = Turn(self._name, "" if message.session is None else message.session.session_id, ctx.message_id)
         if message.session is None:
-            return await Runner(self._make).run(message, None, turn, ctx.cancellation_token)
-        held = self._take(message.session)
+            return answer_of(await self._run(message, None, "", ctx))
+        held = await self._take(message.session)
         if held is None:
             return FrameworkAnswer(None, None)
         session, before, held.revision = held.session, snapshot(held.session.state), ""
         try:
-            answer = await held.runner.run(message, session, turn, ctx.cancellation_token)
+            answer = answer_of(await self._run(message, held, session.session_id, ctx))
         finally:
-            self._sessions[session.session_id] = held
-            if len(self._sessions) > MAX_SESSIONS:
-                self._sessions.popitem(last=False)
+            await self._put_back(held)
         changes, held.revision = write_state(changes_between(before, session.state)), uuid.uuid4().hex
         answer.session = FrameworkSession(session.session_id, session.service_session_id, held.revision, changes)
         return answer
 
-    def _take(self, given: FrameworkSession) -> _CachedSession | None:
+    async def _run(
+        self, request: FrameworkTurn, held: _CachedSession | None, conversation: str, ctx: MessageContext
+    ) -> AgentResponse[Any]:
+        """An agent whose turn has failed is never used again, since it may still be running."""
+        adapter, session, saved = None, None, None
+        if held is not None:
+            adapter, held.adapter, session = held.adapter, None, held.session
+            saved = held.workflows or _waiting_workflows(session)
+        ready = await _restored(self._source, adapter, saved)
+        messages = [Message.from_dict(one) for one in request.messages]
+        try:
+            response = await TurnToken().run(
+                Turn(self._name, conversation, ctx.message_id),
+                lambda: ready.respond(messages, session, request.arguments, _send_update if request.streamed else None),
+                ctx.cancellation_token,
+            )
+            if held is not None:
+                held.workflows, held.adapter = await ready.save(), ready
+                _note_waiting_workflows(held.session, held.workflows if is_waiting(ready.agent) else None)
+        finally:
+            if held is None or held.adapter is None:
+                await self._source.close(ready)
+        return response
+
+    async def _take(self, given: FrameworkSession) -> _CachedSession | None:
         """The session as the caller has it; None if the caller has to send all of it."""
         held = self._sessions.get(given.session_id)
-        if not given.revision:
+        if given.revision and (held is None or held.revision != given.revision):
+            return None
+        self._sessions.pop(given.session_id, None)
+        if held is not None and given.revision:
+            apply_changes(held.session.state, read_state(given.state))
+        else:
             session = AgentSession(session_id=given.session_id)
             session.state = read_state(given.state)
             if held is None or (held.session.state and not session.state):  # a new session may reuse an id
-                held = _CachedSession(session, Runner(self._make), "")
+                await self._drop(held)
+                held = _CachedSession(session)
             held.session = session
-        elif held is None or held.revision != given.revision:
-            return None
-        else:
-            apply_changes(held.session.state, read_state(given.state))
-        self._sessions.pop(given.session_id, None)
         held.session.service_session_id = given.service_session_id
         return held
 
+    async def _put_back(self, held: _CachedSession) -> None:
+        replaced = self._sessions.pop(held.session.session_id, None)  # by a concurrent turn of the same session
+        self._sessions[held.session.session_id] = held
+        if replaced is None and len(self._sessions) > MAX_SESSIONS:
+            _, replaced = self._sessions.popitem(last=False)
+        await self._drop(replaced)
 
-class Conversation(HostedAgent):
-    """A named conversation. Each turn works on a copy of its session, which replaces the original on success.
+    async def _drop(self, held: _CachedSession | None) -> None:
+        if held is not None and held.adapter is not None:
+            await self._source.close(held.adapter)
 
-    Checkpoints can't be persisted without pickle. So a workflow waits in ``workflows``, under the conversation's
-    revision, for the next instance in this process: a failed job ends the present one.
-    """
+    @interleave
+    @rpc
+    async def on_conversation_message(
+        self, message: ConversationTurn | ConversationQuery | ConversationDismissal, ctx: MessageContext
+    ) -> ConversationResponse | ConversationView | bool:
+        """Relay what a ``Conversation`` has sent before it had discovered which type holds the conversations."""
+        runtime, agent = cast("ZmqAgentRuntime", self.runtime), AgentId(conversation_type(self._name), self.id.key)
+        response: ConversationResponse | ConversationView | bool
+        if is_job(ctx):
+            job = await runtime.submit(message, agent, job_id=ctx.message_id)
+            await job.retry()  # this is a further attempt, if it has failed
+            async for part in job.parts():
+                await send_part(part.message)
+            response = await job.result()
+            return response
+        async with runtime.stream(message, agent, cancellation_token=ctx.cancellation_token) as parts:
+            async for relayed in parts:
+                await send_part(relayed)
+            response = await parts.answer()
+        return response
 
-    def __init__(self, name: str, make: Callable[[], SupportsAgentRun], workflows: OrderedDict[str, Runner]) -> None:
-        super().__init__(f"A conversation with {name}")
-        self._name = name
-        self._make = make
-        self._workflows = workflows
-        self._runner = Runner(make)
-        self._session: dict[str, Any] = AgentSession().to_dict()
-        self._revision = ""
+    async def close(self) -> None:
+        """Close the agents that were created for the cached sessions."""
+        while self._sessions:
+            await self._drop(self._sessions.popitem()[1])
+
+
+def _history_length(session: AgentSession) -> int:
+    return sum(len(value.get("messages", ())) for value in session.state.values() if type(value) is dict)
+
+
+def _note_waiting_workflows(session: AgentSession, workflows: Mapping[str, Any] | None) -> None:
+    """While a workflow waits for a response, the caller's session carries its checkpoint, for any host."""
+    session.state.pop(_WAITING_KEY, None)
+    if workflows is not None and _is_persistable(workflows):
+        session.state[_WAITING_KEY] = {"length": _history_length(session), "state": encode_state(workflows).decode()}
+
+
+def _waiting_workflows(session: AgentSession) -> Mapping[str, Any] | None:
+    """None also if a host of an earlier release has continued the session since."""
+    noted = session.state.get(_WAITING_KEY)
+    is_current = noted is not None and noted["length"] == _history_length(session)
+    return decode_state(noted["state"].encode()) if noted is not None and is_current else None
+
+
+def _is_persistable(workflows: Mapping[str, Any]) -> bool:
+    return not any(isinstance(one, VolatileCheckpoint) for one in workflows.values())
+
+
+class FrameworkConversation(ConversationAgent):
+    """A named conversation."""
+
+    state_key = "session"
+
+    def __init__(self, source: AgentSource, name: str, max_history: int = DEFAULT_MAX_HISTORY) -> None:
+        super().__init__(source, name, max_history)
+        self._state = new_state()
         self._recent = RecentTurns({})
 
     @rpc
     async def on_task(self, message: FrameworkTask, ctx: MessageContext) -> FrameworkAnswer:
         """Run the agent, once per id."""
-        request = message.turn
+        request, answers = message.turn, []
         _check_name(self._name, request.agent)
         digest = digest_of([request.messages, request.arguments])
         known = self._recent.response_to(message.id, digest)
         if known is not None:
             return FrameworkAnswer(copied(known[0]), None, known[1])
-        session = AgentSession.from_dict(copied(self._session))
-        turn = Turn(self._name, self.id.key, message.id or ctx.message_id)
-        answer = await self._runner.run(request, session, turn, ctx.cancellation_token)
-        self._session, self._revision = session.to_dict(), uuid.uuid4().hex
+        messages = [Message.from_dict(one) for one in request.messages]
+
+        async def work(adapter: FrameworkAdapter, turn: TurnContext) -> TurnResult:
+            send = _send_update if request.streamed else None
+            response, result = await adapter.converse(turn.state, messages, request.arguments, send)
+            answers.append(answer_of(response))
+            return result
+
+        await self._wait_for_earlier_turns(ctx)
+        given = TurnInput("\n\n".join(one.text for one in messages if one.text))
+        asked = (await self._take_turn(given, message.id or ctx.message_id, ctx, work)).requests
+        if not answers:  # a tool has called ask()
+            answers.append(answer_of(AgentResponse(messages=[Message("assistant", [one.text for one in asked])])))
         if message.id and not message.is_job:
-            self._recent.add(message.id, digest, [copied(answer.response), answer.response_format])
-        return answer
+            self._recent.add(message.id, digest, [copied(answers[0].response), answers[0].response_format])
+        return answers[0]
+
+    async def _ready_adapter(self) -> Any:
+        adapter, self._adapter = await super()._ready_adapter(), None
+        self._adapter = await _restored(self._source, adapter, self._state["workflows"])
+        return self._adapter
+
+    def _pack(self, state: Any) -> dict[str, Any]:
+        if _is_persistable(state["workflows"]):
+            return {key: value for key, value in state.items() if value or key == "revision"}
+        _volatile[state["revision"]] = state["workflows"]
+        if len(_volatile) > MAX_VOLATILE:
+            _volatile.popitem(last=False)
+        return self._pack({**state, "workflows": {}})
+
+    def _unpack(self, stored: Mapping[str, Any]) -> Any:
+        workflows = _volatile.get(stored["revision"]) or stored.get("workflows", {})
+        state = {key: stored[key] for key in ("session", "revision")}
+        return {**state, "workflows": workflows, "requests": stored.get("requests", {})}
 
     async def save_state(self) -> Mapping[str, Any]:
         """The conversation as of its last successful turn."""
-        return {"session": self._session, "revision": self._revision, **self._recent.state()}
+        return {**await super().save_state(), **self._recent.state()}
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from a saved state."""
-        self._session, self._revision, self._recent = state["session"], state["revision"], RecentTurns(state)
-        self._runner = self._workflows.pop(self._revision, Runner(self._make))
-
-    async def close(self) -> None:
-        """The conversation leaves memory."""
-        if self._runner.has_checkpoint:
-            self._workflows[self._revision] = self._runner
-            if len(self._workflows) > MAX_WORKFLOWS:
-                self._workflows.popitem(last=False)
+        await super().load_state(state)
+        self._recent, self._was_aborted = RecentTurns(state), True  # a workflow in memory is at another point

@@ -34,14 +34,12 @@ from zmqagents.agent_framework.wire import (
     FrameworkSession,
     FrameworkTask,
     FrameworkTurn,
-    agent_type,
-    conversation_type,
     response_of,
     to_dict,
 )
 from zmqagents.conversations.handles import TurnJob, check_runtime
 from zmqagents.conversations.objects import copied
-from zmqagents.conversations.turn import check_turn_id
+from zmqagents.conversations.turn import agent_type, check_turn_id, conversation_type
 from zmqagents.runtime.durable.jobs.options import Retry
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
@@ -111,6 +109,7 @@ class RemoteAgent(StreamedAgent):
         options: Mapping[str, Any] | None = None,
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
+        attempt_timeout_s: float | None = None,
     ) -> TurnJob[AgentResponse[Any]]:
         """Run a turn of the conversation as a job, which outlives both this process and the agent's host.
 
@@ -120,6 +119,7 @@ class RemoteAgent(StreamedAgent):
             options: The framework's options, except ``tools``.
             retry: Which exceptions are retried; by default none.
             retention_s: How long the outcome is retained.
+            attempt_timeout_s: How long one attempt may run.
 
         Returns:
             A handle to the stored job.
@@ -133,7 +133,14 @@ class RemoteAgent(StreamedAgent):
         job = self.job(turn_id, response_format=(options or {}).get("response_format"))
         asked = Asked(normalize_messages(messages), None, {"options": dict(options)} if options else {}, streamed=True)
         task = FrameworkTask(job.id, is_job=True, turn=self._turn(asked))
-        await self._runtime.submit(task, self._conversation_id(), job_id=job.id, retry=retry, retention_s=retention_s)
+        await self._runtime.submit(
+            task,
+            self._conversation_id(),
+            job_id=job.id,
+            retry=retry,
+            retention_s=retention_s,
+            attempt_timeout_s=attempt_timeout_s,
+        )
         return job
 
     def job(self, turn_id: str, *, response_format: Any = None) -> TurnJob[AgentResponse[Any]]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import datetime as dt
 import inspect
-import re
 from dataclasses import dataclass
 from decimal import Decimal
 from types import NoneType
@@ -73,16 +72,6 @@ class FrameworkTask:
 
 RESPONSE_SERIALIZERS: list[JsonSerializer[Any]] = [JsonSerializer(FrameworkUpdate), JsonSerializer(FrameworkAnswer)]
 """For a process that reads a job without having sent anything."""
-
-
-def agent_type(name: str) -> str:
-    """The agent type of a name, which may have characters that AutoGen's types can't have: Research_Agent."""
-    return re.sub(r"[^\w.-]", "_", name)
-
-
-def conversation_type(name: str) -> str:
-    """The agent type of its named conversations."""
-    return f"{agent_type(name)}.conversations"
 
 
 def answer_of(response: AgentResponse[Any]) -> FrameworkAnswer:

@@ -1,32 +1,35 @@
-"""The hosting side: one Core agent per conversation."""
+"""The hosting side: adds the messages of ``RemoteAgent`` to the conversations of an AgentChat agent."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing
-from dataclasses import astuple, replace
-from functools import partial
-from typing import Any, TypeVar
+import logging
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import astuple
+from typing import Any
 
-from autogen_agentchat.base import ChatAgent, Response, TaskResult, Team
-from autogen_agentchat.messages import BaseAgentEvent, BaseChatMessage, ModelClientStreamingChunkEvent
-from autogen_core import CancellationToken, MessageContext, rpc
+from autogen_agentchat.base import ChatAgent, Team
+from autogen_agentchat.messages import BaseAgentEvent, BaseChatMessage, TextMessage
+from autogen_core import AgentId, MessageContext, rpc
 
+from zmqagents.agentchat.adapter import AgentChatAdapter, neutral, respond
 from zmqagents.agentchat.compat import ChatToken, Participant
 from zmqagents.agentchat.remote import forgotten
-from zmqagents.agentchat.seat import History, Seat
+from zmqagents.agentchat.seat import Seat, persistable
 from zmqagents.agentchat.wire import ChatControl, ChatTask, ChatTurn, ChatTurnAnswer, ChatTurnPart, Written, read, write
 from zmqagents.config import Concurrency
-from zmqagents.conversations.agent import HostedAgent
-from zmqagents.conversations.hosting import check_per_agent, configured
-from zmqagents.conversations.transcript import RecentTurns
-from zmqagents.conversations.turn import Turn
+from zmqagents.conversations.adapter import TurnResult
+from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, ConversationAgent
+from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.hosting import HostOptions, check_per_agent, register, warn_of_unsupported
+from zmqagents.conversations.messages import TurnInput
+from zmqagents.conversations.source import AgentSource
+from zmqagents.conversations.transcript import RecentTurns, Transcript
+from zmqagents.runtime.activations.persistence import Migrate
 from zmqagents.runtime.calls.streaming import send_part
-from zmqagents.runtime.durable.scheduler.attempt import current_attempt
-from zmqagents.runtime.limits.concurrency import concurrency, interleave
+from zmqagents.runtime.limits.concurrency import interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
-T = TypeVar("T")
+logger = logging.getLogger("zmqagents")
 
 
 async def host(
@@ -37,11 +40,15 @@ async def host(
     per_process: int | None = None,
     per_cluster: int | None = None,
     max_queued: int | None = None,
+    per_minute: int | None = None,
+    fair_by: Callable[[AgentId], Hashable] | None = None,
     expire_s: float | None = None,
+    version: int | None = None,
+    migrate: Migrate | None = None,
 ) -> None:
-    """Serve an AgentChat agent or team under its name, for ``RemoteAgent``.
+    """Serve an AgentChat agent or team under its name, for ``RemoteAgent`` and ``Conversation``.
 
-    Several processes can host the same name.
+    As ``zmqagents.conversations.host``, but it only logs a warning for a part that can't be isolated and persisted.
 
     Args:
         runtime: The runtime that hosts the conversations.
@@ -51,44 +58,54 @@ async def host(
         per_process: The maximum number of concurrent turns in this process, as in ``@concurrency``.
         per_cluster: The maximum number of concurrent turns in all hosts together.
         max_queued: The maximum number of queued turns, as in ``@concurrency``.
+        per_minute: The maximum number of turns that start per minute in all hosts together.
+        fair_by: Maps a conversation's ``AgentId`` to its tenant. Tenants take the free slots in rotation.
         expire_s: Delete a conversation after it has been unused for this long.
+        version: The version of the agent's state, as in ``@persistent``.
+        migrate: Takes what the agent's ``save_state`` returned in an earlier version, and that version.
 
     Raises:
         TypeError: ``agent`` is neither an agent or team, nor a function that returns one.
-        ConfigError: A limit or ``expire_s`` is invalid.
+        ConfigError: An option is invalid.
     """
     check_per_agent(per_agent)
-    limits = Concurrency(per_process=per_process, per_cluster=per_cluster, max_queued=max_queued)
+    limits = Concurrency(
+        per_process=per_process, per_cluster=per_cluster, max_queued=max_queued, per_minute=per_minute, fair_by=fair_by
+    )
+    options = HostOptions(limits, expire_s, version, migrate)
     if isinstance(agent, ChatAgent | Team):
-        cls, seat = configured(Chat, replace(limits, per_process=1), expire_s), Seat(agent, is_shared=True)
-        await cls.register(runtime, agent.name, lambda: cls(seat))
-        return
-    if not callable(agent):
+        source = AgentSource(AgentChatAdapter, agent, None)
+    elif not callable(agent):
         raise TypeError(f"host() takes an AgentChat agent, a team, or a function that makes one, not {agent!r:.80}")
-    cls, first = configured(Chat, limits, expire_s), agent()
-    if not isinstance(first, ChatAgent | Team):
+    elif isinstance(first := agent(), ChatAgent | Team):
+        source = AgentSource(AgentChatAdapter, first, agent)
+    else:
         raise TypeError(f"the function given to host() has to return an AgentChat agent or a team, not {first!r:.80}")
-    unused = [first]
-    await cls.register(runtime, first.name, lambda: cls(Seat(unused.pop() if unused else agent(), factory=agent)))
+    warn_of_unsupported(source)
+    await register_chats(runtime, source, source.first.agent.name, options)
 
 
-@concurrency(per_agent=1)
-class Chat(HostedAgent):
+async def register_chats(runtime: ZmqAgentRuntime, source: AgentSource, name: str, options: HostOptions) -> None:
+    """Register the type of an agent's conversations."""
+    await register(runtime, source, name, options, Chat)
+
+
+class Chat(ConversationAgent):
     """One conversation with a hosted agent."""
 
-    def __init__(self, seat: Seat) -> None:
-        super().__init__(seat.agent.description)
-        self._seat = seat
-        self._history = History()
+    token_class = ChatToken
+
+    def __init__(self, seat: Seat | AgentSource, name: str = "", max_history: int = DEFAULT_MAX_HISTORY) -> None:
+        source = seat if isinstance(seat, AgentSource) else AgentSource(AgentChatAdapter, seat, None)
+        super().__init__(source, name or source.first.agent.name, max_history)
         self._recent = RecentTurns({})
-        self._begun = False
 
     @rpc
     async def on_turn(self, message: ChatTurn, ctx: MessageContext) -> ChatTurnAnswer:
         """Let the agent respond; what it streams is sent as parts."""
-        if message.goes_on and not self._begun:
+        if message.goes_on and not (self._state or {}).get("begun") and not self._transcript.revision:
             raise forgotten(self.id.type)
-        return await self._take_turn(partial(_ask, message.messages), ctx.message_id, ctx)
+        return await self._take_native_turn(message.messages, ctx.message_id, ctx)
 
     @rpc
     async def on_task(self, message: ChatTask, ctx: MessageContext) -> ChatTurnAnswer:
@@ -96,114 +113,86 @@ class Chat(HostedAgent):
         known = self._recent.response_to(message.id, message.digest)
         if known is not None:
             return ChatTurnAnswer(*known)
-        answer = await self._take_turn(partial(_ask, message.messages), message.id, ctx)
+        answer = await self._take_native_turn(message.messages, message.id, ctx)
         if not message.is_job:
             self._recent.add(message.id, message.digest, astuple(answer))
         return answer
 
-    @rpc
-    async def on_text(self, message: str, ctx: MessageContext) -> str:
-        """Answers a text, and remembers the conversation."""
-        return await self._take_turn(partial(_ask_for_text, message), ctx.message_id, ctx)
+    async def _take_native_turn(self, written: Sequence[Written], turn_id: str, ctx: MessageContext) -> ChatTurnAnswer:
+        messages, answers = list(map(read, written)), []
 
-    async def _take_turn(
-        self, ask: Callable[[Participant, ChatToken], Awaitable[T]], turn_id: str, ctx: MessageContext
-    ) -> T:
-        token, turn = ChatToken(), Turn(self.id.type, self.id.key, turn_id)
-        try:
-            async with self._seat.taken_by(self._history, token) as agent:
-                answer = await token.run(turn, partial(ask, agent, token), ctx.cancellation_token)
-        except RuntimeError as error:
-            if current_attempt.get() is None or token.cause_of(error) is error:
-                raise
-            raise token.cause_of(error) from None  # so that Retry(on=...) matches
-        self._begun = True
-        return answer
+        async def ask(agent: Participant, turn: TurnContext) -> BaseChatMessage:
+            response = await respond(agent, messages, turn.token, _send_event)
+            if response is None:
+                raise RuntimeError(f"team {agent.name} has ended without a message: check its termination condition")
+            inner = None if response.inner_messages is None else list(map(write, response.inner_messages))
+            answers.append(ChatTurnAnswer(write(response.chat_message), inner))
+            return response.chat_message
+
+        async def work(adapter: AgentChatAdapter, turn: TurnContext) -> TurnResult:
+            message, state = await adapter.using(turn.state, turn.token, lambda agent: ask(agent, turn))
+            return TurnResult(state, neutral(message))
+
+        await self._wait_for_earlier_turns(ctx)
+        given = TurnInput("\n\n".join(message.to_text() for message in messages))
+        response = await self._take_turn(given, turn_id, ctx, work)
+        if answers:
+            return answers[0]
+        questions = "\n".join(request.text for request in response.requests)  # a tool has called ask()
+        return ChatTurnAnswer(write(TextMessage(content=questions, source=self.id.type)), None)
 
     @rpc(match=lambda message, _: message.action == "reset")  # type: ignore[attr-defined]
     async def on_reset(self, message: ChatControl, ctx: MessageContext) -> None:
-        """Reset the agent between turns."""
-        async with self._seat.taken_by(self._history):
-            await self._seat.control(self._history, message.action, ctx.cancellation_token)
-        self._recent = RecentTurns({})
+        """Reset the agent between turns, also if it can't load the conversation."""
+        await self._ready_adapter()
+        try:
+            await self._control(self._state, message.action, ctx)
+        except Exception as error:  # noqa: BLE001 - the application's load_state may raise anything
+            logger.warning("%s can't be reset from its stored state, and starts empty: %r", self.id, error)
+            await self._control(None, message.action, ctx)
+        self._recent, self._transcript = RecentTurns({}), Transcript(self._transcript.revision + 1)
 
     @interleave
     @rpc(match=lambda message, _: message.action != "reset")  # type: ignore[attr-defined]
     async def on_control(self, message: ChatControl, ctx: MessageContext) -> None:
         """Pause or resume the agent, also during a turn."""
-        if self._seat.has(self._history):
-            await self._seat.control(self._history, message.action, ctx.cancellation_token)
+        adapter: AgentChatAdapter = self._current_adapter()
+        if adapter.seat.has(history := adapter.history):
+            await adapter.seat.control(history, message.action, ctx.cancellation_token)
         else:
-            async with self._seat.taken_by(self._history):
-                await self._seat.control(self._history, message.action, ctx.cancellation_token)
+            await self._control(self._state, message.action, ctx)
+
+    async def _control(self, state: Mapping[str, Any] | None, action: str, ctx: MessageContext) -> None:
+        adapter: AgentChatAdapter = self._current_adapter()
+        _, after = await adapter.using(
+            state, None, lambda _: adapter.seat.control(adapter.history, action, ctx.cancellation_token)
+        )
+        if action == "reset":
+            self._state = after | {"begun": bool(self._state and self._state["begun"])}
+
+    def _pack(self, state: Any) -> dict[str, Any]:
+        if state is None:
+            return {"agent": None, "begun": False}
+        inner = persistable(state["inner"] or {})
+        return {"agent": state["agent"], "begun": state["begun"], **({"inner": inner} if inner else {})}
+
+    def _unpack(self, stored: Mapping[str, Any]) -> Any:
+        state = {"agent": stored["agent"], "begun": stored["begun"], "inner": stored.get("inner")}
+        return None if stored["agent"] is None else state
 
     async def save_state(self) -> Mapping[str, Any]:
         """The conversation as of its last successful turn."""
-        state = {"agent": await self._seat.state_of(self._history), "begun": self._begun, **self._recent.state()}
-        return {**state, "inner": self._history.inner} if self._history.inner else state
+        state = {**await super().save_state(), **self._recent.state()}
+        if self._state is None:  # RemoteAgent and earlier releases expect a state that the agent can load
+            adapter: AgentChatAdapter = self._current_adapter()
+            state["agent"] = await adapter.initial_state()
+        return state
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from a saved state."""
-        history = History(state["agent"], state.get("inner"))
-        history.is_paused = self._history.is_paused
-        self._history, self._begun, self._recent = history, state["begun"], RecentTurns(state)
-
-    async def close(self) -> None:
-        """The conversation leaves this process; an agent that was created for it is closed."""
-        self._seat.leave(self._history)
-        if not self._seat.is_shared and isinstance(self._seat.agent, ChatAgent):
-            await self._seat.agent.close()
+        await super().load_state(state)
+        self._recent = RecentTurns(state)
 
 
-async def _ask(written: Sequence[Written], agent: Participant, token: CancellationToken) -> ChatTurnAnswer:
-    messages = list(map(read, written))
-    return await (_ask_team(agent, messages, token) if isinstance(agent, Team) else _ask_agent(agent, messages, token))
-
-
-async def _ask_for_text(text: str, agent: Participant, token: CancellationToken) -> str:
-    """The parts are the model's tokens."""
-    answer = ""
-    async with aclosing(agent.run_stream(task=text, cancellation_token=token)) as stream:
-        async for message in stream:
-            if isinstance(message, TaskResult):
-                answer = message.messages[-1].to_text()
-            elif isinstance(message, ModelClientStreamingChunkEvent):
-                await send_part(message.content)
-    return answer
-
-
-async def _ask_agent(agent: ChatAgent, messages: Sequence[BaseChatMessage], token: CancellationToken) -> ChatTurnAnswer:
-    answer = None
-    async with aclosing(agent.on_messages_stream(messages, token)) as stream:
-        async for message in stream:
-            if isinstance(message, Response):
-                answer = message
-            else:
-                await send_part(ChatTurnPart(write(message)))
-    if answer is None:
-        raise RuntimeError(f"{agent.name} did not respond: its on_messages_stream has to end with a Response")
-    inner = None if answer.inner_messages is None else list(map(write, answer.inner_messages))
-    return ChatTurnAnswer(write(answer.chat_message), inner)
-
-
-async def _ask_team(team: Team, messages: Sequence[BaseChatMessage], token: CancellationToken) -> ChatTurnAnswer:
-    """The team's last message is its response."""
-    said: list[BaseAgentEvent | BaseChatMessage] = []
-    last: BaseChatMessage | None = None  # not sent ahead, as it may be the answer
-    stream = team.run_stream(task=messages or None, cancellation_token=token, output_task_messages=False)
-    async with aclosing(stream):
-        async for message in stream:
-            if isinstance(message, TaskResult):
-                said = list(message.messages)
-                continue
-            if last is not None:
-                await send_part(ChatTurnPart(write(last)))
-                last = None
-            if isinstance(message, BaseChatMessage):
-                last = message
-            else:
-                await send_part(ChatTurnPart(write(message)))
-    answer = next((message for message in reversed(said) if isinstance(message, BaseChatMessage)), None)
-    if answer is None:
-        raise RuntimeError(f"team {team.name} has ended without a message: check its termination condition")
-    return ChatTurnAnswer(write(answer), [write(message) for message in said if message is not answer])
+async def _send_event(event: BaseAgentEvent | BaseChatMessage) -> None:
+    await send_part(ChatTurnPart(write(event)))

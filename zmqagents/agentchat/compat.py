@@ -1,4 +1,4 @@
-"""The patches of AgentChat that hosting needs, and its uses of private names; see ``runtime/autogen_compat.py``.
+"""Patches that let a turn be aborted (see ``runtime/autogen_compat.py``), and the search of an agent's objects.
 
 AgentChat can't abort a run. If the token is cancelled during a tool call, ``AssistantAgent`` waits forever, and its
 team with it; an ``AgentTool`` runs on in a task that nobody owns. The patches add those tasks to their turn. They act
@@ -9,31 +9,36 @@ only within hosting, so agents that aren't hosted behave as before.
 from __future__ import annotations
 
 import asyncio
+import atexit
 import copy
 import inspect
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import aclosing, nullcontext
 from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, TypeAlias
 
-from autogen_agentchat.agents import MessageFilterAgent, SocietyOfMindAgent
 from autogen_agentchat.base import ChatAgent, Team
-from autogen_agentchat.messages import MessageFactory, StructuredMessage
 from autogen_agentchat.teams import BaseGroupChat
 from autogen_agentchat.teams._group_chat._base_group_chat_manager import BaseGroupChatManager
 from autogen_agentchat.teams._group_chat._sequential_routed_agent import FIFOLock, SequentialRoutedAgent
 from autogen_agentchat.tools._task_runner_tool import TaskRunnerTool
 from autogen_core import CancellationToken, MessageContext
-from autogen_core.tools import BaseTool, FunctionTool, StaticWorkbench
+from autogen_core.code_executor import CodeExecutor
+from autogen_core.tools import BaseTool, FunctionTool, StaticWorkbench, Workbench
 
+from zmqagents._tasks import create_task
+from zmqagents.conversations.adapter import Resource
+from zmqagents.conversations.context import current_context
 from zmqagents.conversations.objects import referenced_by
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.runtime.autogen_compat import patch
 
 Participant: TypeAlias = ChatAgent | Team
 
-_loading = ContextVar("zmqagents_loading", default=False)
+lease: ContextVar[Any] = ContextVar("zmqagents_lease", default=None)
+"""The running turn's view of the agents inside tools; see ``seat.py``."""
 
 
 class ChatToken(TurnToken):
@@ -47,6 +52,8 @@ class ChatToken(TurnToken):
 
     def cause_of(self, error: Exception) -> Exception:
         """The exception that a team has turned into the text of a RuntimeError; else ``error``."""
+        if not isinstance(error, RuntimeError):
+            return error
         return next((one for one in self.errors if f"{type(one).__name__}: {one}" in str(error)), error)
 
     async def repair_teams(self) -> None:
@@ -72,39 +79,56 @@ async def control(agent: Participant, action: str, token: CancellationToken) -> 
         await {"reset": agent.on_reset, "pause": agent.on_pause, "resume": agent.on_resume}[action](token)
 
 
-async def load_state(agent: Participant, state: Mapping[str, Any]) -> None:
-    """A team saves structured messages by field name, but would load them by alias, and so lose their values."""
-    previous = _loading.set(True)
-    try:
-        await agent.load_state(state)
-    finally:
-        _loading.reset(previous)
+def is_shipped(value: object, *names: str) -> bool:
+    """Whether it is an instance of a class of autogen-ext with one of these names."""
+    return any(cls.__name__ in names and cls.__module__.startswith("autogen_ext.") for cls in type(value).__mro__)
 
 
-def saves_inner_agents(agent: Participant) -> bool:
-    """Whether its state is known to include that of its ``inner_agents``."""
-    return isinstance(agent, BaseGroupChat | SocietyOfMindAgent | MessageFilterAgent)
-
-
-def inner_agents(owner: object) -> Iterator[Participant]:
-    """The agents and teams in the attributes and tools of an agent or team."""
+def _contents(owner: object) -> Iterator[Any]:
+    """The values in its attributes, and in those of its tools."""
     for value in list(vars(owner).values()):
         items = value.values() if type(value) is dict else value if type(value) in (list, tuple) else [value]
         for item in items:
-            if isinstance(item, ChatAgent | Team):
-                yield item
-            elif isinstance(item, FunctionTool):
-                yield from (one for one in referenced_by(item._func) if isinstance(one, ChatAgent | Team))
-            elif not isinstance(owner, BaseTool) and isinstance(item, BaseTool | StaticWorkbench):
-                yield from inner_agents(item)
+            yield item
+            if not isinstance(owner, BaseTool) and isinstance(item, BaseTool | StaticWorkbench):
+                yield from _contents(item)
+
+
+def _named_by(tool: FunctionTool) -> list[Participant]:
+    return [one for one in referenced_by(tool._func) if isinstance(one, ChatAgent | Team)]
+
+
+def inner_agents(owner: object, *, named: bool) -> Iterator[Participant]:
+    """The agents and teams in an agent, team or tool; with ``named``, also those that tools' functions refer to."""
+    for item in (owner, *_contents(owner)):
+        if item is not owner and isinstance(item, ChatAgent | Team):
+            yield item
+        elif named and isinstance(item, FunctionTool):
+            yield from _named_by(item)
+
+
+def resources_of(agent: Participant) -> Iterator[Resource]:
+    """Its workbenches and code executors. A model client or a memory may wrap a shared connection, and is left open."""
+    for item in _contents(agent):
+        if is_shipped(item, "McpWorkbench"):
+            yield Resource(item, partial(_stop_mcp, item))
+        elif isinstance(item, Workbench | CodeExecutor) and not isinstance(item, StaticWorkbench):
+            yield Resource(item, item.stop)
+
+
+async def _stop_mcp(workbench: Any) -> None:
+    if (actor := workbench._actor) is not None:
+        atexit.unregister(actor._sync_shutdown)
+        await workbench.stop()
 
 
 def install_patches() -> None:
     """Idempotent."""
     patch(SequentialRoutedAgent, "on_message_impl", _abortable_handler)
     patch(TaskRunnerTool, "run_stream", _abortable_tool)
-    patch(FunctionTool, "run", _with_context)
-    patch(MessageFactory, "create", _by_field_name)
+    patch(FunctionTool, "run", _within_turn)
+    if (mcp := sys.modules.get("autogen_ext.tools.mcp._actor")) is not None:
+        patch(mcp.McpSessionActor, "call", _shielded)
 
 
 def _abortable_handler(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -137,24 +161,40 @@ def _abortable_tool(original: Callable[..., Any]) -> Callable[..., Any]:
     return run_stream
 
 
-def _with_context(original: Callable[..., Any]) -> Callable[..., Any]:
-    """AutoGen runs synchronous tools in a thread without context variables, where ``current_turn`` would fail."""
+def _within_turn(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Borrows the agents that the function names. AutoGen runs a synchronous one without context variables."""
 
     async def run(self: FunctionTool, args: Any, cancellation_token: CancellationToken) -> Any:
-        tool = self
-        if isinstance(cancellation_token, ChatToken) and not inspect.iscoroutinefunction(self._func):
-            tool = copy.copy(self)
-            tool._func = partial(copy_context().run, self._func)
-        return await original(tool, args, cancellation_token)
+        turn, tool = current_context(), self
+        if turn is None:
+            return await original(self, args, cancellation_token)
+        named, inner = _named_by(self), lease.get()
+        with turn.token.including_this_task():
+            async with inner.borrowing(named) if named and inner is not None else nullcontext():
+                if not inspect.iscoroutinefunction(self._func):
+                    tool = copy.copy(self)
+                    tool._func = partial(copy_context().run, self._func)
+                return await original(tool, args, cancellation_token)
 
     return run
 
 
-def _by_field_name(original: Callable[..., Any]) -> Callable[..., Any]:
-    def create(self: MessageFactory, data: Mapping[str, Any]) -> Any:
-        cls = self._message_types.get(data.get("type", "")) if _loading.get() else None
-        if cls is not None and issubclass(cls, StructuredMessage):
-            return cls.model_validate(data, by_name=True)
-        return original(self, data)
+def _shielded(original: Callable[..., Any]) -> Callable[..., Any]:
+    """The session of an McpWorkbench dies, for all its users, if a caller is cancelled before it gets its turn."""
 
-    return create
+    async def call(self: object, *arguments: Any, **options: Any) -> Any:
+        if current_context() is None:
+            return await original(self, *arguments, **options)
+        task = create_task(original(self, *arguments, **options))
+        try:
+            return await asyncio.shield(task)
+        except asyncio.CancelledError:
+            task.add_done_callback(_drop_request)
+            raise
+
+    return call
+
+
+def _drop_request(task: asyncio.Task[Any]) -> None:
+    if not task.cancelled() and task.exception() is None and inspect.iscoroutine(task.result()):
+        task.result().close()

@@ -1,27 +1,34 @@
-"""The objects that hold a conversation's history: the hosted agent, and the agents and teams inside it."""
+"""The objects that hold a conversation's history: the hosted agent, and the agents, teams and contexts inside it."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from autogen_agentchat.agents import BaseChatAgent
 from autogen_core import CancellationToken
+from pydantic import BaseModel
 
-from zmqagents.agentchat.compat import ChatToken, Participant, control, inner_agents, load_state, saves_inner_agents
+from zmqagents.agentchat import gaps
+from zmqagents.agentchat.compat import ChatToken, Participant, control, inner_agents
 from zmqagents.agentchat.remote import RemoteAgent
+from zmqagents.agentchat.wire import read, write
 from zmqagents.conversations.objects import copied
+from zmqagents.errors import SerializationError
 from zmqagents.runtime.context import RunningHandler
+from zmqagents.runtime.serialization.state import encode_state
 
 logger = logging.getLogger("zmqagents")
+
+_MODEL, _WITH_MODELS = "$model", "$with_models"
 
 
 @dataclass(eq=False)
 class Occupancy:
-    """Tracks the user of an agent object. It is stored on the object, which several factories and hosts may share."""
+    """Tracks the user of an object. It is stored on the object, which several factories and hosts may share."""
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     handler: RunningHandler | None = None
@@ -37,33 +44,79 @@ class Occupancy:
     """How many results of factories have included it."""
 
 
-class Member:
-    """One such object. ``path`` names its state; it is None if its parent's state includes that."""
+class VolatileState(dict[str, Any]):
+    """The state of an inner agent that can't be persisted. It is still isolated and rolled back."""
 
-    def __init__(self, agent: Participant, path: str | None) -> None:
+
+class Member:
+    """An agent or team. ``path`` names its state; it is None if its parent's state includes that."""
+
+    def __init__(self, agent: Any, path: str | None, name: str) -> None:
         self.agent = agent
         self.path = path
-        self.occupancy: Occupancy = vars(agent).setdefault("_zmqagents_occupancy", Occupancy())
+        self.name = name
+        self.occupancy: Occupancy = vars(agent).setdefault(gaps.OCCUPANCY, Occupancy())
 
     async def save(self) -> Mapping[str, Any]:
         """A copy of its state: an agent may return lists that it still appends to."""
-        state: Mapping[str, Any] = copied(dict(await self.agent.save_state()))
-        return state
+        state = dict(await self.agent.save_state())
+        return state if gaps.saves_a_copy(self.agent) else copied(state)
 
     async def load(self, state: Mapping[str, Any] | None) -> None:
         """Restore a state, by default the initial one."""
-        await load_state(self.agent, copied(self.occupancy.initial if state is None else state))
+        if state is not None and _WITH_MODELS in state:
+            state = _with_models(state[_WITH_MODELS])
+        await gaps.load_state(self.agent, copied(dict((self.occupancy.initial if state is None else state) or {})))
 
     async def clear(self) -> None:
         """Remove another conversation's history, including what its state doesn't cover."""
         await control(self.agent, "reset", CancellationToken())
         await self.load(None)
 
+    async def save_for_store(self) -> Mapping[str, Any]:
+        """Release 0.1.0 did not persist inner agents, so their states may hold anything."""
+        state = await self.save()
+        if not self.path or gaps.saves_a_copy(self.agent) or _is_storable(state):
+            return state
+        try:
+            converted = {_WITH_MODELS: _without_models(state)}
+            encode_state(converted)
+        except SerializationError as error:
+            if not vars(self.agent).get("_zmqagents_volatile"):
+                logger.warning("the inner agent %r forgets its history when it leaves memory: %s", self.name, error)
+            vars(self.agent)["_zmqagents_volatile"] = True
+            return VolatileState(state)
+        return converted
+
+
+class PartMember(Member):
+    """A part of an agent that holds history, such as its model context."""
+
+    def __init__(self, part: gaps.Part, path: str | None, name: str) -> None:
+        super().__init__(part.holder, path, name)
+        self._part = part
+
+    async def save(self) -> Mapping[str, Any]:
+        """See Member."""
+        state: Mapping[str, Any] = copied(dict(await self._part.save()))
+        return state
+
+    async def load(self, state: Mapping[str, Any] | None) -> None:
+        """See Member."""
+        await self._part.load(copied(dict((self.occupancy.initial if state is None else state) or {})))
+
+    async def clear(self) -> None:
+        """See Member."""
+        await self.load(None)
+
+    async def save_for_store(self) -> Mapping[str, Any]:
+        """See Member."""
+        state = await self.save()
+        return state if _is_storable(state) else VolatileState(state)
+
 
 class RemoteMember(Member):
     """A ``RemoteAgent`` in a tool. Its history stays with its host, so only the conversation's name is exchanged."""
-
-    agent: RemoteAgent
 
     async def save(self) -> Mapping[str, Any]:
         """See Member."""
@@ -78,32 +131,91 @@ class RemoteMember(Member):
         await self.load(None)
 
 
-def members_of(agent: Participant, *, is_shared: bool) -> list[Member]:
-    """Inner ones first. The last is the agent itself, with an empty path."""
-    inner = _inner_members(agent, "", {id(agent)}, set())
-    # A factory may share a stateless agent, such as a UserProxyAgent, without making its conversations take turns.
-    needed = [one for one in inner if is_shared or type(one.agent).save_state is not BaseChatAgent.save_state]
-    members = [*needed, Member(agent, "")]
-    for member in () if is_shared else members:
-        member.occupancy.factory_uses += 1
-        if member.occupancy.factory_uses == 2:
+class Members:
+    """All that is inside a hosted agent.
+
+    An agent that only a tool's function names may well be used by other code, too. It is *borrowed*: it belongs to the
+    conversation only while that tool runs.
+    """
+
+    def __init__(self, root: Participant, *, is_shared: bool) -> None:
+        self._is_shared = is_shared
+        self._of_agent: dict[int, list[Member]] = {}
+        self._paths: set[str] = set()
+        self.agents: dict[int, Participant] = {id(root): root}
+        self._visit(root, "")
+        self._of_agent[id(root)] = [*self._parts_of(root, ""), Member(root, "", root.name)]
+        self.held = self.within([root])
+        """Those that a turn has from its start to its end. Inner ones come first, and the last is the root."""
+        self.all = [member for members in self._of_agent.values() for member in members]
+        for member in () if is_shared else self.held:
+            member.occupancy.factory_uses += 1
+        shared = [one for one in self.held if one.occupancy.factory_uses == 2]
+        if shared and not is_shared:
             text = "conversations with %r run one at a time, because they share %r: create it inside the factory"
-            logger.warning(text, agent.name, member.agent.name)
-    return members
+            logger.warning(text, root.name, shared[-1].name)
 
+    def within(self, agents: Iterable[Participant], *, borrowed: bool = False) -> list[Member]:
+        """The members of these agents, and of what is inside them; inner ones first."""
+        found = dict.fromkeys(map(id, agents))
+        pending = list(found)
+        while pending:
+            if (agent := self.agents.get(pending.pop())) is not None:
+                inner = [id(one) for one in inner_agents(agent, named=borrowed) if id(one) not in found]
+                found.update(dict.fromkeys(inner))
+                pending += inner
+        return [member for key, members in self._of_agent.items() if key in found for member in members]
 
-def _inner_members(parent: Participant, prefix: str, seen: set[int], paths: set[str]) -> Iterator[Member]:
-    agents = {id(agent): agent for agent in inner_agents(parent) if id(agent) not in seen}
-    seen.update(agents)
-    for agent in agents.values():
-        path = prefix + agent.name
-        while path in paths:
+    def _visit(self, parent: Participant, prefix: str) -> None:
+        agents = {id(agent): agent for agent in inner_agents(parent, named=True) if id(agent) not in self.agents}
+        self.agents.update(agents)
+        for key, agent in agents.items():
+            path = self._new_path(prefix + agent.name)
+            self._visit(agent, f"{path}/")
+            self._of_agent[key] = [*self._parts_of(agent, f"{path}/"), *self._member_of(agent, parent, path)]
+
+    def _new_path(self, path: str) -> str:
+        while path in self._paths:
             path += "'"
-        paths.add(path)
-        yield from _inner_members(agent, f"{path}/", seen, paths)
-        if saves_inner_agents(parent):
-            yield Member(agent, None)
+        self._paths.add(path)
+        return path
+
+    def _parts_of(self, agent: Participant, prefix: str) -> Iterator[Member]:
+        for part in gaps.parts_of(agent):
+            path = None if part.is_saved else self._new_path(f"{prefix}.{part.name}")
+            yield PartMember(part, path, f"the {part.name} of {agent.name}")
+
+    def _member_of(self, agent: Participant, parent: Participant, path: str) -> Iterator[Member]:
+        # A factory may share a stateless agent, such as a UserProxyAgent, without making its conversations take turns.
+        if not self._is_shared and type(agent).save_state is BaseChatAgent.save_state:
+            return
+        if gaps.saves_inner_agents(parent):
+            yield Member(agent, None, agent.name)
         elif not isinstance(agent, RemoteAgent):
-            yield Member(agent, path)
+            yield Member(agent, path, agent.name)
         elif not agent._is_named:  # noqa: SLF001 - a named conversation is shared on purpose
-            yield RemoteMember(agent, path)
+            yield RemoteMember(agent, path, agent.name)
+
+
+def _is_storable(state: Mapping[str, Any]) -> bool:
+    try:
+        encode_state(state)
+    except SerializationError:
+        return False
+    return True
+
+
+def _without_models(value: Any) -> Any:
+    if isinstance(value, BaseModel):
+        return {_MODEL: list(write(value))}
+    if type(value) is dict:
+        return {key: _without_models(item) for key, item in value.items()}
+    return type(value)(map(_without_models, value)) if type(value) in (list, tuple) else value
+
+
+def _with_models(value: Any) -> Any:
+    if type(value) is dict:
+        if _MODEL in value:
+            return read(value[_MODEL], BaseModel)
+        return {key: _with_models(item) for key, item in value.items()}
+    return type(value)(map(_with_models, value)) if type(value) in (list, tuple) else value

@@ -79,6 +79,7 @@ class RemoteAgent(BaseChatAgent):
         turn_id: str | None = None,
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
+        attempt_timeout_s: float | None = None,
     ) -> TurnJob[Response]:
         """Run a turn as a job, which outlives both this process and the agent's host.
 
@@ -87,6 +88,7 @@ class RemoteAgent(BaseChatAgent):
             turn_id: The job's id. Submitting the same turn again returns the existing job.
             retry: Which exceptions are retried; by default none.
             retention_s: How long the outcome is retained.
+            attempt_timeout_s: How long one attempt may run.
 
         Returns:
             A handle to the stored job.
@@ -97,7 +99,14 @@ class RemoteAgent(BaseChatAgent):
         """
         job = self.job((self._turn_id or uuid.uuid4().hex) if turn_id is None else turn_id)
         message = ChatTask.of(job.id, _messages_of(task), is_job=True)
-        await self._runtime.submit(message, self._agent, job_id=job.id, retry=retry, retention_s=retention_s)
+        await self._runtime.submit(
+            message,
+            self._agent,
+            job_id=job.id,
+            retry=retry,
+            retention_s=retention_s,
+            attempt_timeout_s=attempt_timeout_s,
+        )
         return job
 
     def job(self, turn_id: str) -> TurnJob[Response]:

@@ -1,23 +1,27 @@
 """Lends an agent to one conversation at a time, and makes each turn atomic.
 
-A conversation is the snapshot that was taken after its last successful turn. The agent objects only cache it: after a
-failed turn, or a turn of another conversation, they are loaded from the snapshot again.
+An AgentChat agent holds its history itself. Here it only caches the conversation's snapshot: after a failed turn, or a
+turn of another conversation, it is loaded from the snapshot again.
 
 ``@concurrency`` orders the turns. The locks here are for what it can't see: one object that is inside several agents.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from contextvars import ContextVar
 from typing import Any
 
 from autogen_core import CancellationToken
 
-from zmqagents.agentchat.compat import ChatToken, Participant, control, install_patches
-from zmqagents.agentchat.members import Member, members_of
+from zmqagents.agentchat import compat, gaps, steps
+from zmqagents.agentchat.compat import ChatToken, Participant, control
+from zmqagents.agentchat.members import Member, Members, PartMember, VolatileState
 from zmqagents.runtime.context import RunningHandler, running_handler
 from zmqagents.runtime.limits.pool import UNKNOWN
+
+_borrowed: ContextVar[frozenset[int]] = ContextVar("zmqagents_borrowed", default=frozenset())
 
 
 class History:
@@ -27,7 +31,7 @@ class History:
         self.state = state
         """The agent's state; None before the first turn."""
         self.inner = inner or {}
-        """The states of the agents in its tools, by path."""
+        """The states of the members inside it, by path."""
         self.is_paused = False
 
 
@@ -37,19 +41,26 @@ class Seat:
     def __init__(
         self, agent: Participant, *, is_shared: bool = False, factory: Callable[[], Participant] | None = None
     ) -> None:
-        install_patches()
-        self.agent = agent
         self.is_shared = is_shared
         self._factory = factory
-        self._members = members_of(agent, is_shared=is_shared)
+        self._seat(agent)
+
+    def _seat(self, agent: Participant) -> None:
+        for module in (compat, gaps, steps):
+            module.install_patches()
+        self.agent = agent
+        self.members = Members(agent, is_shared=self.is_shared)
+        for inner in self.members.agents.values():
+            gaps.unshare_termination(inner)
+            steps.record_model_calls(inner)
 
     def has(self, chat: History) -> bool:
         """Whether the agent has the history of that conversation."""
-        return all(one.occupancy.conversation is chat and one.occupancy.aborted is None for one in self._members)
+        return all(one.occupancy.conversation is chat and one.occupancy.aborted is None for one in self.members.held)
 
     def leave(self, chat: History) -> None:
         """The conversation has ended here, or its history was replaced."""
-        for member in self._members:
+        for member in self.members.held:
             if member.occupancy.conversation is chat:
                 member.occupancy.conversation = None
 
@@ -60,27 +71,35 @@ class Seat:
         Raises RuntimeError if the agent waits for the caller, or still runs an aborted turn.
         """
         token = token or ChatToken()
-        if self._factory is not None and not await self._has_stopped():
-            self.agent = self._factory()
-            self._members = members_of(self.agent, is_shared=False)
-        async with AsyncExitStack() as locks:
-            for member in sorted(self._members, key=lambda one: id(one.occupancy)):
-                await locks.enter_async_context(_locked(member))
+        if self._factory is not None and not await self.has_stopped():
+            self._seat(self._factory())
+        held = self.members.held
+        async with _locked(held):
             if not self.has(chat):
                 await self._load(chat)
+            await self._prepare()
+            lease = _Lease(self.members, chat)
             try:
-                yield self.agent
-                states = {one.path: await one.save() for one in self._members if one.path is not None}
+                with token.sharing(compat.lease, lease):
+                    yield self.agent
+                states = lease.borrowed | await _states_of(held)
             except BaseException:
                 token.cancel()
-                for member in self._members:
+                for member in held:
                     member.occupancy.aborted = token
                 raise
             chat.state, chat.inner = states.pop(""), states
 
+    async def _prepare(self) -> None:
+        for member in self.members.held:
+            await gaps.restart_termination(member.agent)
+        for member in self.members.all:
+            if member.occupancy.initial is None:
+                member.occupancy.initial = await member.save()
+
     async def state_of(self, chat: History) -> Mapping[str, Any]:
         """The agent's state in that conversation, without the changes of a running turn."""
-        occupancy = self._members[-1].occupancy
+        occupancy = self.members.held[-1].occupancy
         if chat.state is None and occupancy.initial is None:
             async with self.taken_by(chat):
                 pass
@@ -89,49 +108,136 @@ class Seat:
     async def control(self, chat: History, action: str, token: CancellationToken) -> None:
         """Reset, pause or resume the agent, which must have that conversation."""
         await control(self.agent, action, token)
-        chat.is_paused = self._members[-1].occupancy.is_paused = action == "pause"
+        chat.is_paused = self.members.held[-1].occupancy.is_paused = action == "pause"
 
-    def _aborted(self) -> set[ChatToken]:
-        return {one.occupancy.aborted for one in self._members if one.occupancy.aborted is not None}
-
-    async def _has_stopped(self) -> bool:
-        return all([await token.wait_stopped() for token in self._aborted()])
+    async def has_stopped(self) -> bool:
+        """Wait a bounded time for aborted turns to stop, and return whether they have."""
+        return all([await token.wait_stopped() for token in _aborted(self.members.held)])
 
     async def _load(self, chat: History) -> None:
-        if not await self._has_stopped():
-            raise RuntimeError(
-                f"{self.agent.name!r} still runs a turn that was cancelled, and can't take another: don't suppress"
-                " CancelledError, or give host() a function that makes an agent for each conversation"
-            )
-        for token in self._aborted():
-            await token.repair_teams()
-        root = self._members[-1].occupancy
+        held = self.members.held
+        await _repair(held)
+        root = held[-1].occupancy
         if root.is_paused:
             await control(self.agent, "resume", CancellationToken())
             root.is_paused = False
-        own = [member for member in self._members if member.occupancy.conversation is chat]
-        for member in self._members:
-            member.occupancy.conversation = member.occupancy.aborted = None  # in case what follows fails
-            if member.occupancy.initial is None:
-                member.occupancy.initial = await member.save()
-            elif member not in own:
-                await member.clear()
-        states = {**chat.inner, "": chat.state}
-        for member in self._members:
-            if member.path is not None and (member in own or states.get(member.path) is not None):
-                await member.load(states.get(member.path))
+        await _switch(held, {**chat.inner, "": chat.state}, [one for one in held if one.occupancy.conversation is chat])
         if chat.is_paused:
             await self.control(chat, "pause", CancellationToken())
-        for member in self._members:
+        for member in held:
             member.occupancy.conversation = chat
 
 
+class _Lease:
+    """A running turn's view of the agents inside tools."""
+
+    def __init__(self, members: Members, chat: History) -> None:
+        self._members = members
+        self._held = set(members.held)
+        paths = {member.path for member in members.all if member not in self._held}
+        self.borrowed = {path: state for path, state in chat.inner.items() if path in paths}
+        """The conversation's states of borrowed members."""
+
+    @asynccontextmanager
+    async def borrowing(self, agents: Iterable[Participant]) -> AsyncIterator[None]:
+        """These agents have the conversation's history during the block, and their own again afterwards."""
+        skipped = _borrowed.get()
+        members = [one for one in self._members.within(agents) if one not in self._held and id(one) not in skipped]
+        if not members:
+            yield
+            return
+        async with _locked(members):
+            await _repair(members)
+            own = {one: (await one.save(), one.occupancy.conversation) for one in members}
+            await _switch(members, self.borrowed)
+            for member in members:
+                await gaps.restart_termination(member.agent)
+            previous = _borrowed.set(skipped | set(map(id, members)))
+            try:
+                yield
+                self.borrowed |= await _states_of(members)
+            finally:
+                _borrowed.reset(previous)
+                await _give_back(own)
+
+    async def save(self, agents: Iterable[Participant]) -> dict[str, Any]:
+        """The states of all that these agents contain, for a tool's step."""
+        members = self._members.within(agents, borrowed=True)
+        states = await _states_of([one for one in members if one in self._held and one.path])
+        borrowed = {one.path: self.borrowed[one.path] for one in members if one.path and one.path in self.borrowed}
+        return persistable(states | borrowed)
+
+    async def load(self, states: Mapping[str, Any]) -> None:
+        """The inverse of ``save``."""
+        for member in self._members.all:
+            if member.path and member.path in states:
+                if member in self._held:
+                    await member.load(states[member.path])
+                else:
+                    self.borrowed[member.path] = states[member.path]
+
+
+def persistable(states: Mapping[str, Any]) -> dict[str, Any]:
+    """Without those that can't be persisted."""
+    return {path: state for path, state in states.items() if not isinstance(state, VolatileState)}
+
+
+async def _states_of(members: Iterable[Member]) -> dict[str, Any]:
+    return {one.path: await one.save_for_store() for one in members if one.path is not None}
+
+
+def _aborted(members: Iterable[Member]) -> set[ChatToken]:
+    return {one.occupancy.aborted for one in members if one.occupancy.aborted is not None}
+
+
+async def _repair(members: Sequence[Member]) -> None:
+    for token in _aborted(members):
+        if not await token.wait_stopped():
+            raise RuntimeError(
+                f"{members[-1].name!r} still runs a turn that was cancelled, and can't take another: don't suppress"
+                " CancelledError, or give host() a function that makes an agent for each conversation"
+            )
+        await token.repair_teams()
+
+
+async def _switch(members: Sequence[Member], states: Mapping[str, Any], own: Sequence[Member] = ()) -> None:
+    """Load these states. ``own`` have no other conversation's history to clear."""
+    used = [member for member in members if member.occupancy.initial is not None]
+    for member in members:
+        member.occupancy.conversation = member.occupancy.aborted = None  # in case what follows fails
+        if member not in used:
+            member.occupancy.initial = await member.save()
+        elif member not in own:
+            await member.clear()
+    for member in members:
+        is_stale = member in own or (isinstance(member, PartMember) and member in used)  # its agent's reset clears it
+        if member.path is not None and (is_stale or states.get(member.path) is not None):
+            await member.load(states.get(member.path))
+
+
+async def _give_back(own: Mapping[Member, tuple[Mapping[str, Any], object]]) -> None:
+    for member in own:
+        await member.clear()
+    for member, (state, conversation) in own.items():
+        await member.load(state)
+        member.occupancy.conversation = conversation
+
+
 @asynccontextmanager
-async def _locked(member: Member) -> AsyncIterator[None]:
+async def _locked(members: Iterable[Member]) -> AsyncIterator[None]:
+    unique = {id(member.occupancy): member for member in members}
+    async with AsyncExitStack() as locks:
+        for key in sorted(unique):
+            await locks.enter_async_context(_locked_member(unique[key]))
+        yield
+
+
+@asynccontextmanager
+async def _locked_member(member: Member) -> AsyncIterator[None]:
     occupancy, handler = member.occupancy, running_handler()
     if handler is not None and occupancy.handler is not None and _waits_for(occupancy.handler, handler):
         raise RuntimeError(
-            f"{member.agent.name!r} is called by something that it is waiting for, and could never respond: use another"
+            f"{member.name!r} is called by something that it is waiting for, and could never respond: use another"
             " conversation, and give host() a function that makes an agent for each conversation"
         )
     async with occupancy.lock:

@@ -81,7 +81,7 @@ RESPONSE_SERIALIZERS: list[JsonSerializer[Any]] = [JsonSerializer(ChatTurnPart),
 """For a process that reads a job without having sent anything."""
 
 
-def write(message: BaseMessage) -> Written:
+def write(message: BaseModel) -> Written:
     """Raises SerializationError, which names the field."""
     cls: Any = type(message)
     plain, tagged = _serializers(cls)
@@ -92,10 +92,10 @@ def write(message: BaseMessage) -> Written:
     return class_key(cls), join_state(document["value"], document | {"value": None}).decode()
 
 
-def read(written: Written) -> Any:
+def read(written: Sequence[str], base: type[BaseModel] = BaseMessage) -> Any:
     """The inverse of ``write``. Raises SerializationError."""
     key, text = written
-    plain, tagged = _serializers(_class_of(key))
+    plain, tagged = _serializers(_class_of(key, base))
     value, document = split_state(text.encode()) if '"$types"' in text else (None, None)
     if document is None:
         return plain.deserialize(text.encode())
@@ -107,15 +107,15 @@ def _serializers(cls: Any) -> tuple[JsonSerializer[Any], TaggedJsonSerializer[An
     return JsonSerializer(cls), TaggedJsonSerializer(cls)
 
 
-def _class_of(key: str) -> Any:
+def _class_of(key: str, base: type[BaseModel]) -> Any:
     """``StructuredMessage[X]`` exists only in processes that have evaluated it, so it is built from its parts."""
     origin_key, bracket, argument_key = key.removesuffix("]").partition("[")
     if bracket:
-        origin: Any = loaded_subclass(BaseMessage, origin_key)
+        origin: Any = loaded_subclass(base, origin_key)
         argument = loaded_subclass(BaseModel, argument_key)
         if origin is not None and argument is not None:
             return origin[argument]
-    cls = loaded_subclass(BaseMessage, key)
+    cls = loaded_subclass(base, key)
     if cls is None:
         raise SerializationError(f"the message class {key!r} is unknown in this process: import the module that has it")
     return cls

@@ -51,11 +51,19 @@ class BlockingConversation:
         turn_id: str | None = None,
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
+        attempt_timeout_s: float | None = None,
     ) -> BlockingTurn:
         """Run a turn as a job, as ``Conversation.submit`` does."""
         turn = self._run(
             lambda chat: chat.submit(
-                text, files=files, data=data, answers=answers, turn_id=turn_id, retry=retry, retention_s=retention_s
+                text,
+                files=files,
+                data=data,
+                answers=answers,
+                turn_id=turn_id,
+                retry=retry,
+                retention_s=retention_s,
+                attempt_timeout_s=attempt_timeout_s,
             )
         )
         return BlockingTurn(self._connect, turn)
@@ -67,9 +75,14 @@ class BlockingConversation:
         turn_id: str | None = None,
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
+        attempt_timeout_s: float | None = None,
     ) -> BlockingTurn:
         """Submit the answers to all open requests, as ``Conversation.answer`` does."""
-        turn = self._run(lambda chat: chat.answer(answers, turn_id=turn_id, retry=retry, retention_s=retention_s))
+        turn = self._run(
+            lambda chat: chat.answer(
+                answers, turn_id=turn_id, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s
+            )
+        )
         return BlockingTurn(self._connect, turn)
 
     def dismiss(self) -> bool:

@@ -11,7 +11,7 @@ In any other, which needs no framework::
 
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
 from zmqagents.conversations.client import Conversation, SubmittedTurn
-from zmqagents.conversations.context import TurnContext, ask, current_context
+from zmqagents.conversations.context import OpenStep, TurnContext, ask, current_context
 from zmqagents.conversations.hosting import host
 from zmqagents.conversations.messages import (
     File,
@@ -34,6 +34,7 @@ __all__ = [
     "InputRequest",
     "InputRequiredError",
     "InvalidAnswerError",
+    "OpenStep",
     "Resource",
     "SubmittedTurn",
     "TextDelta",

@@ -48,6 +48,10 @@ class Adapter(ABC, Generic[AgentT]):
         self.agent = agent
 
     @classmethod
+    def _create(cls, agent: AgentT, *, is_shared: bool) -> Adapter[AgentT]:  # noqa: ARG003
+        return cls(agent)
+
+    @classmethod
     @abstractmethod
     def accepts(cls, agent: object) -> bool:
         """Return whether this is an agent of the framework. ``host`` takes any other callable for a factory."""

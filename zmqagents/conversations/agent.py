@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
-from typing import Any, ClassVar, TypeAlias
+from functools import partial
+from typing import Any, ClassVar, TypeAlias, cast
 
 from autogen_core import MessageContext, RoutedAgent, rpc
 from autogen_core.exceptions import CantHandleException
@@ -31,11 +32,16 @@ from zmqagents.conversations.messages import (
     dump,
     load,
 )
+from zmqagents.conversations.order import TurnOrder
 from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.transcript import Transcript, check_input
-from zmqagents.conversations.turn import Turn, TurnToken
+from zmqagents.conversations.turn import Turn, TurnToken, digest_of
+from zmqagents.errors import JobError, StateError
 from zmqagents.runtime.calls.streaming import send_part
+from zmqagents.runtime.context import running_handler
+from zmqagents.runtime.durable.jobs.steps import MAX_NAME_CHARS, is_recording, step
 from zmqagents.runtime.limits.concurrency import concurrency, interleave
+from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 TRANSCRIPT_KEY = "conversation"
 DEFAULT_MAX_HISTORY = 1_000
@@ -71,7 +77,8 @@ class ConversationAgent(HostedAgent):
         self._name = name
         self._max_history = max_history
         self._adapter: Adapter[Any] | None = None
-        self._was_aborted = False
+        self._was_aborted = self._is_in_turn = False
+        self._order = TurnOrder()
         self._state: Any = None
         self._transcript = Transcript()
 
@@ -80,6 +87,8 @@ class ConversationAgent(HostedAgent):
         """Take a turn, once per id."""
         known = self._transcript.response_to(message.id, message.input) if message.id else None
         if known is None:
+            if not is_job(ctx) and not self._is_in_turn and (ahead := await self._turn_ahead()):
+                return ConversationResponse({}, behind=ahead)
             known = await self._converse(load(TurnInput, message.input), message.id or ctx.message_id, ctx, _send_part)
         return ConversationResponse(known)
 
@@ -111,7 +120,18 @@ class ConversationAgent(HostedAgent):
         self._transcript = self._transcript.dismissed()
         return True
 
+    async def _turn_ahead(self) -> str:
+        try:
+            return await self._order.ahead_of_call(cast("ZmqAgentRuntime", self.runtime), self.id)
+        except (StateError, JobError):  # the store has no jobs, or fails; a call doesn't depend on them
+            return ""
+
+    async def _wait_for_earlier_turns(self, ctx: MessageContext) -> None:
+        if is_recording():
+            await self._order.wait_as_job(cast("ZmqAgentRuntime", self.runtime), self.id, ctx.message_id)
+
     async def _converse(self, given: TurnInput, turn_id: str, ctx: MessageContext, send: Send) -> dict[str, Any]:
+        await self._wait_for_earlier_turns(ctx)
         check_input(given, [load(InputRequest, request) for request in self._transcript.requests])
         await self._take_turn(given, turn_id, ctx, lambda adapter, turn: adapter.run(turn), send)
         response: dict[str, Any] = self._transcript.turns[-1]["response"]
@@ -121,21 +141,36 @@ class ConversationAgent(HostedAgent):
         self, given: TurnInput, turn_id: str, ctx: MessageContext, work: Work, send: Send | None = None
     ) -> TurnResponse:
         """Run ``work`` with the adapter, and replace the snapshot if it succeeds or asks."""
+        if self._is_in_turn:
+            raise RuntimeError(
+                f"{self.id} is called by its own turn, and could never respond: use another conversation"
+            )
         identity, earlier = Turn(self._name, self.id.key, turn_id), self._transcript.waiting or {}
         resumed, journal = _resumed(given, earlier)
         adapter = await self._ready_adapter()
-        turn = TurnContext(identity, resumed, self._state, self.token_class(), send=send, journal=journal)
+        store = partial(_store_step, self._transcript.revision) if is_recording() else None
+        turn = TurnContext(
+            identity, resumed, self._state, self.token_class(), send=send, store_step=store, journal=journal
+        )
         waiting = {"turns": earlier.get("turns", 0) + 1} | {key: earlier[key] for key in ("before",) if key in earlier}
-        self._was_aborted = True
+        self._is_in_turn = True
         try:
             result = await turn.run(lambda: work(adapter, turn), ctx.cancellation_token)
         except PausedError:
+            self._was_aborted = True
             result = TurnResult(self._state, TurnResponse(requests=tuple(turn.requests.values())))
             waiting["paused"] = {"input": dump(resumed), **vars(turn.journal)}
+        except BaseException as error:
+            self._was_aborted = True
+            cause = turn.token.cause_of(error) if isinstance(error, Exception) and is_job(ctx) else error
+            if cause is error:
+                raise
+            raise cause from None  # so that Retry(on=...) matches
         else:
-            self._was_aborted = False
             if result.response.requests and "before" not in waiting:
                 waiting["before"] = self._pack(self._state)
+        finally:
+            self._is_in_turn = False
         self._transcript = self._transcript.with_turn(identity, given, result.response, waiting, self._max_history)
         self._state = result.state
         return result.response
@@ -144,6 +179,9 @@ class ConversationAgent(HostedAgent):
         if self._adapter is not None and self._was_aborted and not await self._adapter.recover():
             await self.close()
         self._was_aborted = False
+        return self._current_adapter()
+
+    def _current_adapter(self) -> Any:
         if self._adapter is None:
             self._adapter = self._source.create()
         return self._adapter
@@ -170,6 +208,19 @@ class ConversationAgent(HostedAgent):
         adapter, self._adapter = self._adapter, None
         if adapter is not None:
             await self._source.close(adapter)
+
+
+def is_job(ctx: MessageContext) -> bool:
+    """Whether the running handler handles a job."""
+    handler = running_handler()
+    return ctx.is_rpc and handler is not None and handler.token is not None
+
+
+async def _store_step(revision: int, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
+    """The revision is part of the name: if a call has overtaken a retry, the records were made for another history."""
+    if len(name) > MAX_NAME_CHARS // 2 or not name.isprintable():
+        name = f"{name[:32]!a:.80} {digest_of(name)}"
+    return await step(f"{name} @{revision}", function)
 
 
 def _resumed(given: TurnInput, waiting: Mapping[str, Any]) -> tuple[TurnInput, Journal | None]:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, overload
 
 from autogen_core import AgentId
 from pydantic_core import to_jsonable_python
@@ -14,6 +14,7 @@ from pydantic_core import to_jsonable_python
 from zmqagents.conversations.messages import (
     RESPONSE_SERIALIZERS,
     ConversationDismissal,
+    ConversationPart,
     ConversationQuery,
     ConversationResponse,
     ConversationTurn,
@@ -21,20 +22,31 @@ from zmqagents.conversations.messages import (
     File,
     HistoryEntry,
     InputRequest,
+    TextDelta,
     TurnInput,
     TurnPart,
     TurnResponse,
     dump,
     load,
 )
+from zmqagents.conversations.order import UNFINISHED, started_turns, wake
 from zmqagents.conversations.transcript import check_input, entries_of
 from zmqagents.conversations.turn import agent_type, check_turn_id, conversation_type
-from zmqagents.errors import InputRequiredError, InvalidAnswerError, JobConflictError, JobNotFoundError
+from zmqagents.errors import (
+    InputRequiredError,
+    InvalidAnswerError,
+    JobConflictError,
+    JobNotFoundError,
+    StateError,
+    ZmqAgentsError,
+)
 from zmqagents.runtime import validation
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
 from zmqagents.runtime.durable.jobs.options import Retry
 from zmqagents.runtime.operations import UNREACHABLE
 from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+MAX_QUERIES = 5
 
 
 class Conversation:
@@ -137,6 +149,7 @@ class Conversation:
         turn_id: str | None = None,
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
+        attempt_timeout_s: float | None = None,
     ) -> SubmittedTurn:
         """Run a turn as a job, which outlives both this process and the agent's host.
 
@@ -148,6 +161,7 @@ class Conversation:
             turn_id: The job's id. Submitting the same turn again returns the existing job.
             retry: Which exceptions are retried; by default none.
             retention_s: How long the job and its steps are retained. The turn stays in the history regardless.
+            attempt_timeout_s: How long one attempt may run.
 
         Returns:
             A handle to the stored turn.
@@ -162,9 +176,11 @@ class Conversation:
         message = _turn(_input(text, files, data, answers), uuid.uuid4().hex if turn_id is None else turn_id)
         agent = await self.agent_id()
         if await self._is_hosted(agent.type):
-            with suppress(*UNREACHABLE):
+            with suppress(StateError, *UNREACHABLE):
                 await self._check(message)
-        await self._runtime.submit(message, agent, job_id=message.id, retry=retry, retention_s=retention_s)
+        await self._runtime.submit(
+            message, agent, job_id=message.id, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s
+        )
         return SubmittedTurn(self, message.id)
 
     async def _check(self, message: ConversationTurn) -> None:
@@ -187,10 +203,13 @@ class Conversation:
         turn_id: str | None = None,
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
+        attempt_timeout_s: float | None = None,
     ) -> SubmittedTurn:
         """Submit the answers to all open requests, by their ids, as a turn; see ``submit``."""
         validation.check("answers", answers, Mapping, "a dictionary, such as {request.id: True}")
-        return await self.submit(answers=answers, turn_id=turn_id, retry=retry, retention_s=retention_s)
+        return await self.submit(
+            answers=answers, turn_id=turn_id, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s
+        )
 
     async def dismiss(self) -> bool:
         """Drop the open requests, and roll back the turns that have led to them.
@@ -223,7 +242,23 @@ class Conversation:
 
     async def active_turn(self) -> SubmittedTurn | None:
         """Return the oldest submitted turn that is unfinished, if there is one."""
-        return None
+        unfinished = [turn async for turn in self.turns(state=UNFINISHED)]
+        return unfinished[-1] if unfinished else None
+
+    async def turns(
+        self, *, state: str | Collection[str] | None = None, after: str | None = None
+    ) -> AsyncIterator[SubmittedTurn]:
+        """Iterate over the submitted turns whose jobs are retained, newest first.
+
+        Args:
+            state: Only turns whose job is in this state, or in one of these.
+            after: The ``cursor`` of a turn from an earlier listing, to continue with the next older one.
+
+        Raises:
+            StateError: The agent's hosts have no store, or the store failed.
+        """
+        async for job in self._runtime.jobs(await self.agent_id(), state=state, after=after):
+            yield SubmittedTurn(self, job.id, job)
 
     async def delete(self) -> None:
         """Delete the conversation, with its history and its turns. A running turn is cancelled."""
@@ -250,6 +285,15 @@ class Conversation:
         return True
 
     async def _query(self, query: ConversationQuery) -> ConversationView:
+        for _ in range(MAX_QUERIES - 1):
+            try:
+                return await self._query_once(query)
+            except StateError as error:  # a turn was rolled back meanwhile, with the instance that has responded
+                if not error.executed:
+                    raise
+        return await self._query_once(query)
+
+    async def _query_once(self, query: ConversationQuery) -> ConversationView:
         view: ConversationView = await self._runtime.send_message(query, await self.agent_id())
         return view
 
@@ -270,9 +314,13 @@ class SubmittedTurn:
 
     # ruff: noqa: SLF001
 
-    def __init__(self, conversation: Conversation, turn_id: str) -> None:
+    def __init__(self, conversation: Conversation, turn_id: str, listed: Job | None = None) -> None:
         self.conversation = conversation
         self.id = turn_id
+        self.listed_status = None if listed is None else listed.listed_status
+        """The status when ``Conversation.turns`` listed the turn; None for other handles."""
+        self.cursor = None if listed is None else listed.cursor
+        """Pass it to ``Conversation.turns`` as ``after`` to continue that listing."""
 
     def __repr__(self) -> str:
         return f"SubmittedTurn({self.conversation!r}, {self.id!r})"
@@ -281,16 +329,33 @@ class SubmittedTurn:
         """Return the turn's job, for example to see its steps."""
         return await self.conversation._job(self.id)
 
-    async def parts(self, after: int = 0) -> AsyncIterator[JobPart]:
+    async def input(self) -> TurnInput:
+        """Return what was submitted, also while the turn is unfinished."""
+        message = await (await self.job()).message()
+        if not isinstance(message, ConversationTurn | str):
+            raise TypeError(f"turn {self.id!r} was not submitted through a Conversation")
+        return TurnInput(message) if isinstance(message, str) else load(TurnInput, message.input)
+
+    @overload
+    def parts(self, after: int = 0) -> AsyncIterator[JobPart]: ...
+    @overload
+    def parts(self, after: int = 0, *, with_status: bool) -> AsyncIterator[JobPart | JobStatus]: ...
+    async def parts(self, after: int = 0, *, with_status: bool = False) -> AsyncIterator[JobPart | JobStatus]:
         """Iterate over the parts, whose ``message`` is a ``TextDelta``, ``ToolCall`` or ``ToolResult``.
 
         Leaving the loop doesn't cancel the turn. If the turn doesn't succeed, this ends by raising as ``result`` does.
 
         Args:
             after: The number of the last part already read, to resume after it.
+            with_status: Also yield a ``JobStatus`` whenever the turn starts to wait for a retry or an earlier turn.
         """
-        async for part in (await self.job()).parts(after):
-            yield replace(part, message=part.message.read())
+        async for part in (await self.job()).parts(after, with_status=with_status):
+            if isinstance(part, JobStatus):
+                yield part
+            elif isinstance(part.message, ConversationPart):
+                yield replace(part, message=part.message.read())
+            else:  # a tool has called send_part, or the turn was submitted as a text
+                yield replace(part, message=TextDelta(part.message)) if isinstance(part.message, str) else part
 
     async def result(self, timeout_s: float | None = None) -> TurnResponse:
         """Wait for the turn to finish, and return its response.
@@ -315,7 +380,9 @@ class SubmittedTurn:
         Returns:
             False if the turn has failed, or has succeeded and waits for nothing.
         """
-        if await (await self.job()).cancel():
+        if await (job := await self.job()).cancel():
+            with suppress(ZmqAgentsError):  # the next turn also checks by itself
+                await wake(await started_turns(self.conversation._runtime, job.agent))
             return True
         view = await self.conversation._query(ConversationQuery(last=1))
         return bool(view.requests) and view.turns[0]["id"] == self.id and await self.conversation._dismiss(self.id)
@@ -355,6 +422,8 @@ def _turn(given: TurnInput, turn_id: str | None) -> ConversationTurn:
 
 
 def _read(response: object) -> TurnResponse:
+    if isinstance(response, str):
+        return TurnResponse(response)
     if not isinstance(response, ConversationResponse):
         raise TypeError(f"this is no turn of a Conversation: its response is {response!r:.80}")
     return response.read()

@@ -12,13 +12,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeVar
 
 from autogen_core import CancellationToken
 
+from zmqagents._tasks import create_task
 from zmqagents.conversations.messages import InputRequest, TurnInput, TurnPart, to_json
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
 from zmqagents.errors import MessageTooLargeError, SerializationError
@@ -59,6 +61,14 @@ class _Scope:
 _scope: ContextVar[_Scope | None] = ContextVar("zmqagents_turn_scope", default=None)
 
 
+@dataclass
+class OpenStep:
+    """What ``TurnContext.open_step`` gives its block."""
+
+    is_replayed: bool
+    result: Any
+
+
 class PausedError(Exception):
     """The turn was cancelled because it waits for answers."""
 
@@ -91,6 +101,7 @@ class TurnContext:
         """Cancelled when the turn is aborted."""
         self.journal = journal or Journal()
         self.requests: dict[str, InputRequest] = {}
+        self.has_ended = False
         self._send = send
         self._store_step = store_step
         self._root = _Scope(self, "", is_recording=True)
@@ -156,17 +167,54 @@ class TurnContext:
         self._running.add(path)
         try:
             record = await (self._store_step(name, perform) if self._store_step and is_recording else perform())
-        except Exception as error:
+        except BaseException as error:
             scope.is_recording = False
             if not results or not isinstance(error, _UnstorableError | SerializationError | MessageTooLargeError):
                 raise
-            logger.warning("step %r of %r can't be stored, so a retry repeats it: %s", name, self.identity.agent, error)
+            if self.is_durable:
+                logger.warning(
+                    "step %r of %r can't be stored, so a retry repeats it: %s", name, self.identity.agent, error
+                )
             return results[0]
         finally:
             self._running.remove(path)
         if is_recording:
             self._note(path, record)
         return results[0] if results else load(record)
+
+    @asynccontextmanager
+    async def open_step(
+        self,
+        name: str,
+        *,
+        dump: Callable[[Any], Any] = lambda result: result,
+        load: Callable[[Any], Any] = lambda record: record,
+    ) -> AsyncIterator[OpenStep]:
+        """As ``step``, for a generator that streams a model's response: unless it is replayed, the block calls.
+
+        The block sets the ``result``. Parts and steps within it are not recorded with it.
+        """
+        loop = asyncio.get_running_loop()
+        is_replayed: asyncio.Future[bool] = loop.create_future()
+        result: asyncio.Future[Any] = loop.create_future()
+
+        async def wait_for_block() -> Any:
+            is_replayed.set_result(False)
+            return await result
+
+        def end(_: object) -> None:
+            if not is_replayed.done():
+                is_replayed.set_result(True)
+
+        task = create_task(self.step(name, wait_for_block, dump=dump, load=load))
+        task.add_done_callback(end)
+        try:
+            step = OpenStep(True, task.result()) if await is_replayed else OpenStep(False, None)
+            yield step
+            result.set_result(step.result)
+            await task
+        finally:
+            task.cancel()
 
     def _note(self, path: str, record: Any) -> None:
         steps = self.journal.steps
@@ -178,16 +226,17 @@ class TurnContext:
         """For the host: run the turn until it ends. Raises PausedError if it asks instead."""
 
         async def run_in_scope() -> T:
-            _scope.set(self._root)
-            return await work()
+            with self.token.sharing(_scope, self._root):
+                return await work()
 
         try:
             return await self.token.run(self.identity, run_in_scope, caller)
         except (Exception, asyncio.CancelledError):
-            if self._is_paused and not self.token.is_interrupted:
+            if self._is_paused and not caller.is_cancelled():
                 raise PausedError from None
             raise
         finally:
+            self.has_ended = True
             if self._pausing is not None:
                 self._pausing.cancel()
 
@@ -213,8 +262,7 @@ class TurnContext:
             return
         is_settled = all(any(asking.startswith(path) for asking in self.requests) for path in self._running)
         if is_settled or loop.time() >= deadline_s:
-            self._is_paused = True
-            self.token.cancel()
+            self._is_paused = self.token.abort()
         else:
             self._pausing = loop.call_later(SETTLE_S, self._pause, deadline_s)
 
@@ -222,7 +270,7 @@ class TurnContext:
 def current_context() -> TurnContext | None:
     """Return the context of the turn that this task works on; None outside a turn."""
     scope = _scope.get()
-    return None if scope is None else scope.turn
+    return None if scope is None or (scope.turn.has_ended and not scope.turn.token.is_cancelled()) else scope.turn
 
 
 async def ask(
@@ -249,6 +297,6 @@ async def ask(
     if kind not in ("approval", "question"):
         raise ValueError(f"kind={kind!r}: write 'approval' or 'question'")
     scope = _scope.get()
-    if scope is None:
+    if scope is None or scope.turn.has_ended:
         raise RuntimeError("ask() works only in a turn of a conversation with an agent that was passed to host()")
     return await scope.turn._ask(scope, InputRequest("", kind, text, tool, to_json(arguments)))  # noqa: SLF001

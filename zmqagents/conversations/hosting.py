@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
+import sys
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass, fields, replace
 from importlib import import_module
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from autogen_core import Agent, AgentId
 
@@ -16,20 +18,27 @@ from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, TRANSCRIPT_KEY, C
 from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.turn import agent_type
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.activations.persistence import persistent
+from zmqagents.runtime.activations.persistence import Migrate, persistent
 from zmqagents.runtime.limits.concurrency import concurrency
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 logger = logging.getLogger("zmqagents")
 
 AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
-Migrate: TypeAlias = Callable[[Any, int], Any]
 
 ADAPTERS: dict[str, str] = {
+    "agent_framework": "zmqagents.agent_framework.adapter:FrameworkAdapter",
+    "autogen_agentchat": "zmqagents.agentchat.adapter:AgentChatAdapter",
     "langgraph": "zmqagents.langgraph:LangGraphAdapter",
     "pydantic_ai": "zmqagents.pydantic_ai:PydanticAIAdapter",
 }
 """The adapters in this package, by the top-level module of their framework. They are imported when needed."""
+
+_REGISTRATIONS = {
+    "zmqagents.agent_framework.adapter": "zmqagents.agent_framework.agents:register_agents",
+    "zmqagents.agentchat.adapter": "zmqagents.agentchat.chat:register_chats",
+}
+"""For adapters whose hosts also serve a ``RemoteAgent``, by their module."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +47,7 @@ class HostOptions:
 
     limits: Concurrency
     expire_s: float | None = None
-    version: int = 1
+    version: int | None = None
     migrate: Migrate | None = None
     max_history: int = DEFAULT_MAX_HISTORY
 
@@ -46,7 +55,7 @@ class HostOptions:
         if type(self.max_history) is not int or self.max_history < 1:
             raise ConfigError(f"max_history={self.max_history!r}: write a number of turns, 1 or more")
         if self.migrate is not None and not callable(self.migrate):
-            raise TypeError(f"migrate={self.migrate!r:.80}: write a function that takes a state and its version")
+            raise ConfigError(f"migrate={self.migrate!r:.80}: write a function that takes a state and its version")
 
 
 async def host(
@@ -61,7 +70,7 @@ async def host(
     per_minute: int | None = None,
     fair_by: Callable[[AgentId], Hashable] | None = None,
     expire_s: float | None = None,
-    version: int = 1,
+    version: int | None = None,
     migrate: Migrate | None = None,
     max_history: int = DEFAULT_MAX_HISTORY,
 ) -> None:
@@ -97,7 +106,14 @@ async def host(
         raise ValueError("host() needs a name, by which callers find the agent: pass name='support'")
     if unsupported := list(source.first.unsupported()):
         raise TypeError(f"{name!r} can't be hosted: {'; '.join(unsupported)}")
-    await getattr(source.first, "_register", register)(runtime, source, name, options)
+    special = [_REGISTRATIONS[cls.__module__] for cls in type(source.first).__mro__ if cls.__module__ in _REGISTRATIONS]
+    await (_imported(special[0]) if special else register)(runtime, source, name, options)
+
+
+def warn_of_unsupported(source: AgentSource) -> None:
+    """For the ``host`` functions of earlier releases, which must not refuse what they took."""
+    for reason in source.first.unsupported():
+        logger.warning("hosting %r: %s", source.first.name, reason)
 
 
 def source_of(agent: Any, adapter: Any) -> AgentSource:
@@ -122,10 +138,17 @@ def _adapter_for(agent: object, given: type[Adapter[Any]] | None) -> type[Adapte
 
 
 def _built_in_adapters(agent: object) -> Iterator[type[Adapter[Any]]]:
-    for framework in dict.fromkeys(cls.__module__.partition(".")[0] for cls in type(agent).__mro__):
+    frameworks = [cls.__module__.partition(".")[0] for cls in type(agent).__mro__]
+    if "agent_framework" in sys.modules and hasattr(agent, "create_session"):  # its agents need no base class
+        frameworks.append("agent_framework")
+    for framework in dict.fromkeys(frameworks):
         if framework in ADAPTERS:
-            module, _, name = ADAPTERS[framework].partition(":")
-            yield getattr(import_module(module), name)
+            yield _imported(ADAPTERS[framework])
+
+
+def _imported(reference: str) -> Any:
+    module, _, name = reference.partition(":")
+    return getattr(import_module(module), name)
 
 
 async def register(
@@ -135,36 +158,37 @@ async def register(
     options: HostOptions,
     base: type[ConversationAgent] = ConversationAgent,
     type_name: str | None = None,
-) -> type[ConversationAgent]:
-    """Register a subclass of ``base`` with these options, and return it."""
+) -> None:
+    """Register a subclass of ``base`` with these options."""
     takes_turns = source.is_shared and source.first.is_exclusive
-    cls = configured(base, replace(options.limits, per_process=1) if takes_turns else options.limits, options.expire_s)
+    cls = limited(base, replace(options.limits, per_process=1) if takes_turns else options.limits)
+    migrate = None if options.migrate is None else _migration(base.state_key, options.migrate)
+    persistent(expire_s=options.expire_s, version=options.version, migrate=migrate)(cls)
     await cls.register(runtime, type_name or agent_type(name), lambda: cls(source, name, options.max_history))
     if unrecorded := list(source.first.unrecorded()):
         logger.warning("a retried turn of %r repeats what is not recorded: %s", name, "; ".join(unrecorded))
-    return cls
 
 
-def configured(base: AgentClassT, limits: Concurrency, expire_s: float | None = None) -> AgentClassT:
-    """A subclass with these options."""
+def limited(base: AgentClassT, limits: Concurrency) -> AgentClassT:
+    """A subclass with these limits."""
     cls = cast("AgentClassT", type(base.__name__, (base,), {"__module__": base.__module__, "__doc__": base.__doc__}))
-    given = {one.name: getattr(limits, one.name) for one in fields(limits)}
-    return persistent(expire_s=expire_s)(concurrency(**given)(cls))
+    return concurrency(**{one.name: getattr(limits, one.name) for one in fields(limits)})(cls)
 
 
-def migration_of(state_key: str, migrate: Migrate) -> Migrate:
+def _migration(state_key: str, migrate: Migrate) -> Migrate:
     """Applies the application's ``migrate`` to the agent's states within a stored conversation."""
 
-    def converted(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
+    async def convert(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
         state = stored[state_key]
-        return {**stored, state_key: None if state is None else migrate(state, version)}
-
-    def convert(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
-        result = converted(stored, version)
-        waiting = result.get(TRANSCRIPT_KEY, {}).get("waiting") or {}
+        if state is not None:
+            state = migrate(state, version)
+            state = await state if inspect.isawaitable(state) else state
+            if state is None:
+                raise TypeError("migrate returned None: return the state in its present shape")
+        waiting = stored.get(TRANSCRIPT_KEY, {}).get("waiting") or {}
         if "before" in waiting:
-            waiting["before"] = converted(waiting["before"], version)
-        return result
+            waiting["before"] = await convert(waiting["before"], version)
+        return {**stored, state_key: state}
 
     return convert
 

@@ -25,6 +25,7 @@ class AgentSource:
     def __init__(self, adapter_class: type[Adapter[Any]], first: object, factory: Callable[[], object] | None) -> None:
         self._adapter_class = adapter_class
         self._factory = factory
+        self._agent = first
         self._created = 0
         self.first = self._adapt(first)
         self._unused = [self.first]
@@ -37,13 +38,13 @@ class AgentSource:
     def create(self) -> Adapter[Any]:
         """The adapter for a conversation. Raises what the factory raises."""
         if self._factory is None:
-            return self._adapter_class(self.first.agent)
+            return self._adapter_class._create(self._agent, is_shared=True)  # noqa: SLF001
         return self._unused.pop() if self._unused else self._adapt(self._factory())
 
     def _adapt(self, agent: object) -> Adapter[Any]:
         if not self._adapter_class.accepts(agent):
             raise TypeError(f"the function given to host() has to return an agent each time, not {agent!r:.80}")
-        adapter = self._adapter_class(agent)
+        adapter = self._adapter_class._create(agent, is_shared=self.is_shared)  # noqa: SLF001
         self._created += 1
         for key, owner in {id(resource.owner): resource.owner for resource in adapter.resources()}.items():
             if key not in _uses:

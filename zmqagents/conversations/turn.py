@@ -88,8 +88,8 @@ class TurnToken(CancellationToken):
         super().__init__()
         self._turn = _turn.get()
         self._tasks: set[asyncio.Task[Any]] = set()
-        self.is_interrupted = False
-        """Whether the turn was cancelled from outside, rather than through this token."""
+        self._shared: dict[ContextVar[Any], Any] = {}
+        self._outcome: asyncio.Future[Any] | None = None
 
     def cancel(self) -> None:
         """Abort the turn."""
@@ -97,6 +97,10 @@ class TurnToken(CancellationToken):
             for task in self._tasks:
                 task.cancel()
             super().cancel()
+
+    def abort(self) -> bool:
+        """Make ``run`` cancel the turn and raise CancelledError. Returns False if it is ending already."""
+        return self._outcome is not None and self._outcome.cancel()
 
     def add_callback(self, callback: Callable[[], None]) -> None:
         """A callback that raises neither keeps the others from running, nor replaces the turn's own error."""
@@ -115,12 +119,28 @@ class TurnToken(CancellationToken):
             self.add_callback(future.cancel)  # type: ignore[arg-type]
         return future
 
+    def cause_of(self, error: Exception) -> Exception:
+        """The exception that the framework has wrapped in this one; else ``error``."""
+        return error
+
+    @contextmanager
+    def sharing(self, variable: ContextVar[Any], value: Any) -> Iterator[None]:
+        """Set a context variable during the block, also for the turn's tasks that don't inherit this context."""
+        previous, self._shared[variable] = variable.set(value), value
+        try:
+            yield
+        finally:
+            variable.reset(previous)
+
     @contextmanager
     def including_this_task(self) -> Iterator[None]:
         """The current task works on the turn during the block."""
         if self.is_cancelled():
             raise asyncio.CancelledError
-        _turn.set(self._turn)
+        if _turn.get() is not self._turn:  # a runtime has started this task, in a context of its own
+            _turn.set(self._turn)
+            for variable, value in self._shared.items():
+                variable.set(value)
         task = asyncio.current_task()
         added = set() if task is None or task in self._tasks else {task}
         self._tasks |= added
@@ -131,24 +151,29 @@ class TurnToken(CancellationToken):
 
     async def run(self, turn: Turn, work: Callable[[], Awaitable[T]], caller: CancellationToken) -> T:
         """Run the turn in a task of its own, so that it can be abandoned if it ignores its cancellation."""
-
-        async def run() -> T | Exit:
-            with self.including_this_task():
-                return await catch_exit(work())
-
         self._turn = turn
-        task = create_task(run())
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # nobody may be waiting any more
-        ended = caller.link_future(asyncio.shield(task))
-        self.link_future(ended)
+        self._outcome = caller.link_future(self._start(work))
         try:
-            result: T = result_or_exit(await ended)
+            result: T = result_or_exit(await self._outcome)
         except (Exception, asyncio.CancelledError):
-            self.is_interrupted = caller.is_cancelled() or not self.is_cancelled()
             self.cancel()
             await self.wait_stopped()
             raise
         return result
+
+    async def run_apart(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Run a part of the turn that may ignore its cancellation, while the caller holds a lock."""
+        result: T = result_or_exit(await self._start(work))
+        return result
+
+    def _start(self, work: Callable[[], Awaitable[T]]) -> asyncio.Future[T | Exit]:
+        async def run() -> T | Exit:
+            with self.including_this_task():
+                return await catch_exit(work())
+
+        task = create_task(run())
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # nobody may be waiting any more
+        return asyncio.shield(task)
 
     async def wait_stopped(self) -> bool:
         """Wait a bounded time for the cancelled tasks. Returns False, and cancels them again, if some still run."""

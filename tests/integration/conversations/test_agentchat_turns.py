@@ -250,11 +250,13 @@ async def test_job_is_retried_under_its_id_and_can_be_rejoined(cluster, there, h
     assert (await within(jobs[1].result())).chat_message.content == "fail"
     rejoined = RemoteAgent(await cluster.host(), "desk", conversation="ann").job("t")
     assert [part.message.content async for part in rejoined.parts()][-1] == "fail"
-    assert [(turn.agent, turn.conversation, turn.id) for turn in turns] == [("desk", "ann", "t")] * 2
+    assert [(turn.agent, turn.conversation, turn.id) for turn in turns] == [
+        ("desk", "ann", "t")
+    ]  # the retry replays the tool
     with pytest.raises(JobConflictError):
         await ann.submit("other", turn_id="t")
     await ask(RemoteAgent(here, "desk").with_turn_id("t"), "one")
-    assert turns[0].idempotency_key == turns[1].idempotency_key != turns[2].idempotency_key
+    assert turns[0].idempotency_key != turns[1].idempotency_key
 
 
 async def test_interrupted_job_does_not_queue_again(cluster, there, here, store):

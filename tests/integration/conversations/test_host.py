@@ -8,7 +8,7 @@ from autogen_core import AgentId
 
 from tests.integration.clusters import endpoint_of, within
 from tests.integration.conversations.plain import Connection, PlainAdapter, PlainAgent, echo
-from zmqagents import BlockingClient, ConfigError, JobCancelledError, JobConflictError
+from zmqagents import BlockingClient, ConfigError, JobCancelledError, JobConflictError, Retry
 from zmqagents.conversations import (
     Conversation,
     File,
@@ -18,6 +18,7 @@ from zmqagents.conversations import (
     TextDelta,
     ToolCall,
     ToolResult,
+    TurnInput,
     TurnResponse,
     ask,
     host,
@@ -181,6 +182,84 @@ async def test_ask_pauses_the_turn_and_finished_steps_are_not_repeated(hosted):
     assert (amount.text, place.text) == ("How much?", "Where?")
     assert response.text == "['go', 'plan', 'slow', 5, 'Oslo', True]"
     assert calls == ["plan", "slow", "pay", "ship"]
+
+
+async def test_retry_replays_finished_steps_with_their_parts(hosted):
+    calls = []
+
+    async def model(turn, name):
+        calls.append((name, turn.identity.idempotency_key))
+        await turn.emit(TextDelta(name))
+        return 1 / (len(calls) - 2)
+
+    async def respond(turn):
+        return repr([await turn.step("model\n" * 99, lambda name=name: model(turn, name)) for name in "ab"])
+
+    turn = await (await hosted(respond)).submit("go", retry=Retry(backoff_s=0.01))
+
+    assert (await turn.result()).text == "[-1.0, 1.0]"
+    assert calls == [(name, calls[0][1]) for name in "abb"]
+    assert [part.message.text async for part in turn.parts()] == ["a", "b"]
+
+
+async def test_steps_after_an_unstorable_result_are_repeated(hosted):
+    calls = []
+
+    async def call(result):
+        calls.append(type(result))
+        return result
+
+    async def respond(turn):
+        for result in (1, asyncio.Lock(), "2"):
+            await turn.step("tool", lambda result=result: call(result))
+        return str(1 / (len(calls) - 3))
+
+    await (await (await hosted(respond)).submit("go", retry=Retry(backoff_s=0.01))).result()
+
+    assert calls == [int, asyncio.Lock, str, asyncio.Lock, str]
+
+
+async def test_later_turns_wait_for_one_that_is_retried(hosted):
+    failures = [ConnectionError()]
+
+    async def respond(turn):
+        if failures:
+            raise failures.pop()
+        return await echo(turn)
+
+    ann = await hosted(respond)
+    await ann.submit("a", turn_id="a", retry=Retry(backoff_s=0.5))
+    turns = [await ann.submit(text, turn_id=text) for text in "bc"]
+
+    assert await (await ann.active_turn()).input() == TurnInput("a")
+    assert (await within(ann.send("d"))).text == "a b c d"
+    assert [(await turn.result()).text for turn in turns] == ["a b", "a b c"]
+    assert [turn.id async for turn in ann.turns(state="succeeded")] == ["c", "b", "a"]
+    assert await ann.active_turn() is None
+
+
+async def test_cancelling_a_retried_turn_lets_the_next_one_run(hosted):
+    async def respond(turn):
+        return await echo(turn) if turn.input.text != "fail" else 1 / 0
+
+    ann = await hosted(respond)
+    first, second = await ann.submit("fail", retry=Retry(backoff_s=3_600)), await ann.submit("b")
+    assert (await within(anext(second.parts(with_status=True)))).state == "waiting"
+    await first.cancel()
+
+    assert (await within(second.result())).text == "b"
+
+
+async def test_migrate_gets_the_agents_state_also_for_a_rollback(hosted, cluster, there, store):
+    ann = await hosted(approving)
+    await ann.send("a")
+    await ann.send("refund")
+    await within(there.close())
+    options = {"version": 2, "migrate": lambda state, version: [f"{word}{version}" for word in state]}
+    await host(await cluster.host(state=store), PlainAgent(), adapter=PlainAdapter, **options)
+
+    assert await ann.dismiss()
+    assert (await ann.send("b")).text == "a1 b"
 
 
 async def test_host_closes_what_the_factory_created_but_nothing_shared(hosted):

@@ -1,0 +1,255 @@
+"""Translates turns for the agents and workflows of Agent Framework."""
+
+from __future__ import annotations
+
+import base64
+import json
+import logging
+import uuid
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, TypeAlias
+
+from agent_framework import (
+    AgentResponse,
+    AgentResponseUpdate,
+    AgentSession,
+    Content,
+    HistoryProvider,
+    InMemoryHistoryProvider,
+    Message,
+    SupportsAgentRun,
+    WorkflowAgent,
+)
+from agent_framework._mcp import MCPTool
+from pydantic import PydanticUserError, TypeAdapter
+
+from zmqagents.agent_framework import checkpoints, steps
+from zmqagents.agent_framework.contents import agents_in, tools_of, workflows_with_history
+from zmqagents.agent_framework.streams import as_stream
+from zmqagents.agent_framework.wire import to_dict
+from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
+from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.messages import File, InputRequest, TextDelta, TurnInput, TurnResponse
+from zmqagents.conversations.objects import copied
+
+logger = logging.getLogger("zmqagents")
+
+Send: TypeAlias = Callable[[AgentResponseUpdate], Awaitable[None]]
+
+SHARED_WORKFLOW = (
+    "a workflow remembers its runs, so conversations can't share one, not even as a tool: give host() a function that"
+    " builds it each time, such as lambda: build_workflow().as_agent(name='team')"
+)
+_IN_USE = "_zmqagents_in_use"
+_IN_MEMORY_ONLY = {
+    "BackgroundAgentsProvider": "its tasks outlive a turn, in memory",
+    "FunctionalWorkflowAgent": "its open requests and finished steps are only in memory",
+}
+
+
+class FrameworkAdapter(Adapter[SupportsAgentRun]):
+    """Its state has a ``session`` and a ``revision``, as release 0.2.0 stored them, ``workflows`` and ``requests``."""
+
+    def __init__(self, agent: SupportsAgentRun) -> None:
+        super().__init__(agent)
+        steps.install_patches()
+        self._agents = agents_in(agent)
+        inner = [one for one in workflows_with_history(agent) if one is not agent]
+        found = [agent, *inner] if isinstance(agent, WorkflowAgent) else inner
+        self._workflows = {"" if one is agent else f"{one.name} {number}": one for number, one in enumerate(found)}
+        self._saved: Mapping[str, Any] | None = None
+        """The checkpoints that the workflows are at."""
+        self._is_checked = False
+        self._cached: tuple[Any, AgentSession] | None = None
+        """A session, and its stored form."""
+
+    @classmethod
+    def _create(cls, agent: SupportsAgentRun, *, is_shared: bool) -> FrameworkAdapter:
+        adapter = cls(agent)
+        if is_shared and adapter._workflows:
+            raise TypeError(SHARED_WORKFLOW)
+        return adapter
+
+    @classmethod
+    def accepts(cls, agent: object) -> bool:
+        """See Adapter."""
+        return isinstance(agent, SupportsAgentRun)
+
+    def unsupported(self) -> Iterator[str]:
+        """See Adapter."""
+        for agent in self._agents:
+            for part in (agent, *(getattr(agent, "context_providers", None) or ())):
+                kind = type(part).__name__
+                reason = next(filter(None, (_IN_MEMORY_ONLY.get(cls.__name__) for cls in type(part).__mro__)), None)
+                if isinstance(part, HistoryProvider) and not isinstance(part, InMemoryHistoryProvider):
+                    reason = "it stores the history outside the session" if part.load_messages else None
+                if reason is not None:
+                    yield f"the {kind} of {agent.name!r} can't be persisted and rolled back, because {reason}"
+
+    def unrecorded(self) -> Iterable[str]:
+        """See Adapter."""
+        return [calls for agent in self._agents for calls in steps.unrecorded(agent)]
+
+    def resources(self) -> Iterator[Resource]:
+        """The framework's own ``Agent.close`` would also close shared tools, if this agent was first to use them."""
+        for agent in self._agents:
+            close: Any = getattr(agent, "close", None)
+            if callable(close) and not getattr(close, "__module__", "").startswith("agent_framework."):
+                yield Resource(agent, close)
+            yield from (Resource(tool, tool.close) for tool in tools_of(agent) if isinstance(tool, MCPTool))
+
+    async def restore(self, saved: Mapping[str, Any] | None) -> bool:
+        """Bring the workflows to these checkpoints. Returns False, after which it is unusable, if that fails."""
+        if not self._is_checked:
+            for attributes in (vars(one.workflow) for one in workflows_with_history(self.agent)):
+                if attributes.get(_IN_USE):
+                    raise TypeError(SHARED_WORKFLOW)
+                attributes[_IN_USE] = True
+            self._is_checked = True
+        for name, workflow in self._workflows.items() if saved and saved is not self._saved else ():
+            try:
+                if (checkpoint := (saved or {}).get(name)) is not None:
+                    await checkpoints.restore(workflow, checkpoint)
+            except Exception as error:  # noqa: BLE001 - executors may raise anything
+                logger.warning("workflow %r can't be restored, and restarts from its session: %r", workflow.name, error)
+                return False
+        self._saved = saved
+        return True
+
+    async def save(self) -> Mapping[str, Any]:
+        """The checkpoints of the workflows, by name."""
+        self._saved = {name: await checkpoints.save(workflow) for name, workflow in self._workflows.items()}
+        return self._saved
+
+    async def respond(
+        self, messages: Sequence[Message], session: AgentSession | None, arguments: Mapping[str, Any], send: Send | None
+    ) -> AgentResponse[Any]:
+        """Run the agent; with ``send``, streaming. If this raises, the caller must discard ``session``."""
+        run: Callable[..., Any] = self.agent.run
+        if checkpoints.is_waiting(self.agent):  # it would mistake the session's history for responses
+            session = None
+        if send is None:
+            return await run(messages, session=session, **arguments)
+        given = run(messages, stream=True, session=session, **arguments)
+        async with await as_stream(given) as stream:  # so that the model stops when the reader does
+            async for update in stream:
+                await send(update)
+            return await stream.get_final_response()
+
+    async def converse(
+        self, state: Mapping[str, Any], messages: Sequence[Message], arguments: Mapping[str, Any], send: Send | None
+    ) -> tuple[AgentResponse[Any], TurnResult]:
+        """A turn of a named conversation, whose workflows have been restored."""
+        cached, self._cached = self._cached, None
+        is_cached = cached is not None and cached[0] is state["session"]
+        session = cached[1] if cached is not None and is_cached else AgentSession.from_dict(copied(state["session"]))
+        response = await self.respond(messages, session, arguments, send)
+        requests = dict(self._requests_of(response))
+        after = {"session": session.to_dict(), "revision": uuid.uuid4().hex, "workflows": await self.save()}
+        after["requests"] = {request.id: _without_event(content) for content, request in requests.values()}
+        self._cached = after["session"], session
+        neutral = tuple(request for _, request in requests.values())
+        return response, TurnResult(
+            after, TurnResponse(response.text, _value_of(response), _files_of(response), neutral)
+        )
+
+    async def run(self, turn: TurnContext) -> TurnResult:
+        """See Adapter."""
+
+        async def send(update: AgentResponseUpdate) -> None:
+            if update.text:
+                await turn.emit(TextDelta(update.text))
+
+        state = turn.state or new_state()
+        if turn.input.answers is None:
+            contents = list(_contents_of(turn.input))
+        elif isinstance(self.agent, WorkflowAgent) and not checkpoints.is_waiting(self.agent):
+            raise RuntimeError(f"workflow {self.name!r} has changed or was lost since it asked: dismiss its requests")
+        else:
+            requests = {key: Content.from_dict(copied(one)) for key, one in state["requests"].items()}
+            contents = [await self._answer(requests[key], answer) for key, answer in turn.input.answers.items()]
+        role = "tool" if all(content.type == "function_result" for content in contents) else "user"
+        _, result = await self.converse(state, [Message(role, contents)], {}, send)
+        return result
+
+    def _requests_of(self, response: AgentResponse[Any]) -> Iterator[tuple[str, tuple[Content, InputRequest]]]:
+        for content in (content for message in response.messages for content in message.contents):
+            call = content.function_call or content
+            key = (content.id if content.function_call else content.call_id) or ""
+            if content.type == "function_approval_request":
+                request = InputRequest(key, "approval", f"Run {call.name}?", call.name, steps.arguments_of(call))
+            elif content.type != "function_call":
+                continue
+            elif content.name == WorkflowAgent.REQUEST_INFO_FUNCTION_NAME and checkpoints.is_waiting(self.agent):
+                data = steps.arguments_of(content).get("request_event", {}).get("data")
+                request = InputRequest(key, "question", data if isinstance(data, str) else "", None, data)
+            elif content.user_input_request:
+                request = InputRequest(key, "question", "", call.name, steps.arguments_of(call))
+            else:
+                continue
+            yield key, (content, request)
+
+    async def _answer(self, request: Content, answer: Any) -> Content:
+        if request.type == "function_approval_request":
+            return request.to_function_approval_response(answer)
+        if isinstance(self.agent, WorkflowAgent) and request.name == WorkflowAgent.REQUEST_INFO_FUNCTION_NAME:
+            pending = await self.agent.workflow._runner_context.get_pending_request_info_events()  # noqa: SLF001
+            typed = _as_type(answer, pending[request.call_id or ""].response_type)
+            return Content("function_result", call_id=request.call_id, result=typed)
+        return Content.from_function_result(request.call_id or "", result=answer)
+
+
+def new_state() -> dict[str, Any]:
+    """Of a conversation before its first turn."""
+    return {"session": AgentSession().to_dict(), "revision": "", "workflows": {}, "requests": {}}
+
+
+def _without_event(request: Content) -> dict[str, Any]:
+    """A workflow's question holds objects of its own, which its checkpoint has as well."""
+    if request.type == "function_call" and request.name == WorkflowAgent.REQUEST_INFO_FUNCTION_NAME:
+        request = Content.from_function_call(request.call_id or "", request.name)
+    return to_dict(request)
+
+
+def _as_type(answer: Any, expected: Any) -> Any:
+    if isinstance(answer, str):
+        if expected == list[Message]:
+            return [Message("user", [answer])]
+        if hasattr(expected, "from_strings"):  # the orchestrations' AgentRequestInfoResponse; no text approves
+            return expected.from_strings([answer] if answer else [])
+    with suppress(PydanticUserError):
+        return TypeAdapter(expected).validate_python(answer)
+    return answer
+
+
+def _contents_of(given: TurnInput) -> Iterator[Content]:
+    if given.text:
+        yield Content.from_text(given.text)
+    if given.data is not None:
+        yield Content.from_text(json.dumps(given.data, ensure_ascii=False))
+    for file in given.files:
+        properties = {"filename": file.name} if file.name else None
+        if file.content is None:
+            yield Content.from_uri(file.url or "", media_type=file.media_type, additional_properties=properties)
+        else:
+            yield Content.from_data(file.content, file.media_type, additional_properties=properties)
+
+
+def _value_of(response: AgentResponse[Any]) -> Any:
+    try:
+        return response.value
+    except ValueError:  # the text doesn't match the format, as when the turn ends with a request
+        return None
+
+
+def _files_of(response: AgentResponse[Any]) -> tuple[File, ...]:
+    files = []
+    for content in (one for message in response.messages if message.role == "assistant" for one in message.contents):
+        if content.type in ("data", "uri") and content.uri:
+            kind, name = content.media_type or "application/octet-stream", content.additional_properties.get("filename")
+            _, is_inline, data = content.uri.partition(";base64,")
+            files.append(
+                File(kind, base64.b64decode(data), None, name) if is_inline else File(kind, None, content.uri, name)
+            )
+    return tuple(files)

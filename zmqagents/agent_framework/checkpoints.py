@@ -1,0 +1,149 @@
+"""Saves and restores workflows between runs, without pickle.
+
+An ordinary agent has all of its history in the session. A workflow also has some in its executors, with the requests
+that it waits for. The framework takes checkpoints only during a run, hence the private names, and it pickles them.
+Here an object becomes its class's name and its data. Restoring imports nothing, and creates only the framework's own
+types, dataclasses, Pydantic models and enums.
+"""
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import enum
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from agent_framework import WorkflowAgent, WorkflowCheckpoint, WorkflowEvent, WorkflowRunState
+from pydantic import BaseModel
+
+from zmqagents.agent_framework.wire import to_dict
+from zmqagents.conversations.objects import copied
+from zmqagents.runtime.serialization.names import class_key, is_class, loaded_by_key
+from zmqagents.runtime.serialization.state import encode_state
+
+logger = logging.getLogger("zmqagents")
+
+_CLASS, _ITEMS = "$class", "$items"
+_PLAIN = (str, int, float, bool, type(None))
+_PER_CHECKPOINT = {"checkpoint_id", "timestamp"}  # they would make an unchanged workflow look changed
+
+
+@dataclasses.dataclass(frozen=True)
+class VolatileCheckpoint:
+    """Of a workflow that holds objects which can't be persisted. It still allows a rollback."""
+
+    checkpoint: WorkflowCheckpoint
+    status: WorkflowRunState
+
+
+def is_waiting(agent: object) -> bool:
+    """Whether it is a workflow with an open request."""
+    return isinstance(agent, WorkflowAgent) and agent.workflow.status == WorkflowRunState.IDLE_WITH_PENDING_REQUESTS
+
+
+async def save(agent: WorkflowAgent) -> dict[str, Any] | VolatileCheckpoint | None:
+    """None if the workflow doesn't support checkpoints."""
+    try:
+        checkpoint = await agent.workflow._runner.build_checkpoint()
+        try:
+            fields = {name: value for name, value in checkpoint.to_dict().items() if name not in _PER_CHECKPOINT}
+            return {"checkpoint": _dump(fields), "status": agent.workflow.status.value}
+        except (TypeError, ValueError, RecursionError) as error:
+            _warn_once(agent, "is lost when its host stops", error)
+            return VolatileCheckpoint(copy.deepcopy(checkpoint), agent.workflow.status)
+    except Exception as error:  # noqa: BLE001 - executors may raise anything
+        _warn_once(agent, "can't be saved or rolled back", error)
+        return None
+
+
+_warned: set[tuple[str | None, str]] = set()
+
+
+def _warn_once(agent: WorkflowAgent, consequence: str, error: Exception) -> None:
+    if (agent.name, consequence) not in _warned:
+        _warned.add((agent.name, consequence))
+        logger.warning("the state of workflow %r %s: %s", agent.name, consequence, error)
+
+
+async def restore(agent: WorkflowAgent, saved: Mapping[str, Any] | VolatileCheckpoint) -> None:
+    """Raises if the workflow's graph or classes have changed, or what its executors raise."""
+    if isinstance(saved, VolatileCheckpoint):
+        checkpoint, status = copy.deepcopy(saved.checkpoint), saved.status
+    else:
+        checkpoint, status = WorkflowCheckpoint.from_dict(_load(saved["checkpoint"])), WorkflowRunState(saved["status"])
+    await agent.workflow._runner.restore_checkpoint(checkpoint)
+    agent.workflow._status = status
+
+
+def _is_frameworks(cls: type[Any]) -> bool:
+    return cls.__module__.startswith("agent_framework") and hasattr(cls, "from_dict") and hasattr(cls, "to_dict")
+
+
+def _dump(value: Any) -> Any:
+    cls = type(value)
+    if cls in _PLAIN:
+        return value
+    if cls is dict:
+        items = {key: _dump(item) for key, item in value.items()}
+        if not all(type(key) is str for key in items):
+            encode_state({"keys": list(items)})
+        return {_ITEMS: items} if _CLASS in items or _ITEMS in items else items
+    if cls in (list, tuple):
+        return cls(map(_dump, value))
+    if isinstance(value, enum.Enum | BaseModel) or dataclasses.is_dataclass(cls) or _is_frameworks(cls):
+        if loaded_by_key(class_key(cls)) is not cls:
+            raise TypeError(f"{cls.__qualname__} can't be found by name; define it at the top level of a module")
+        return {_CLASS: class_key(cls), "data": _data_of(value)}
+    encode_state({cls.__name__: value})
+    return copied(value)
+
+
+def _data_of(value: Any) -> Any:
+    if isinstance(value, enum.Enum):
+        return _dump(value.value)
+    if isinstance(value, BaseModel):
+        return _dump(dict(value))
+    if dataclasses.is_dataclass(value):
+        return {field.name: _dump(getattr(value, field.name)) for field in dataclasses.fields(value)}
+    return _dump(value.to_dict() if isinstance(value, WorkflowEvent) else to_dict(value))
+
+
+def _load(data: Any) -> Any:
+    if type(data) in (list, tuple):
+        return type(data)(map(_load, data))
+    if type(data) is not dict:
+        return copied(data)
+    if _CLASS in data:
+        return _instance(data[_CLASS], _load(data["data"]))
+    return {key: _load(item) for key, item in data.get(_ITEMS, data).items()}
+
+
+def _instance(key: str, data: Any) -> Any:
+    cls: Any = loaded_by_key(key)
+    if not is_class(cls):
+        raise LookupError(f"the class {key!r} is not loaded")
+    if issubclass(cls, enum.Enum):
+        return cls(data)
+    if issubclass(cls, BaseModel):
+        return cls.model_construct(**data)
+    if dataclasses.is_dataclass(cls):
+        return _dataclass(cls, data)
+    if not _is_frameworks(cls):
+        raise TypeError(f"{key!r} is no type that a checkpoint holds")
+    return cls.from_dict(data)
+
+
+def _dataclass(cls: Any, data: Mapping[str, Any]) -> Any:
+    """Without its ``__init__``, which may take other arguments. A field that was added since gets its default."""
+    instance = object.__new__(cls)
+    for field in dataclasses.fields(cls):
+        if field.name in data:
+            object.__setattr__(instance, field.name, data[field.name])
+        elif field.default_factory is not dataclasses.MISSING:
+            object.__setattr__(instance, field.name, field.default_factory())
+        elif field.default is not dataclasses.MISSING:
+            object.__setattr__(instance, field.name, field.default)
+    return instance

@@ -1,0 +1,264 @@
+"""What the classes of AgentChat and autogen-ext leave out of their saved state, and how hosting makes up for it.
+
+A local agent stays in memory, so nobody notices. A hosted one is reloaded after each restart, failure and change of
+conversation, also by newer code. Classes of autogen-ext are recognised by name, since each needs an extra to import.
+"""
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+import copy
+import json
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
+from typing import Any, NamedTuple
+
+from autogen_agentchat.agents import AssistantAgent, BaseChatAgent, SocietyOfMindAgent
+from autogen_agentchat.base import AndTerminationCondition, OrTerminationCondition, TerminationCondition
+from autogen_agentchat.conditions import ExternalTermination
+from autogen_agentchat.messages import BaseChatMessage, HandoffMessage, MessageFactory, StructuredMessage, TextMessage
+from autogen_agentchat.teams import BaseGroupChat, Swarm
+from autogen_agentchat.teams._group_chat._graph._digraph_group_chat import GraphFlowManager
+from autogen_agentchat.teams._group_chat._selector_group_chat import SelectorGroupChatManager
+from autogen_core import AgentId
+from autogen_core.model_context import ChatCompletionContext, ChatCompletionContextState
+
+from zmqagents.agentchat.compat import Participant, is_shipped
+from zmqagents.conversations.objects import copied
+from zmqagents.runtime.autogen_compat import patch
+
+OCCUPANCY = "_zmqagents_occupancy"
+
+_UNSUPPORTED = {
+    "AzureAIAgent": "its thread is stored by the service",
+    "MultimodalWebSurfer": "its browser's pages and cookies can't be saved",
+    "OpenAIAssistantAgent": "its thread is stored by the service",
+}
+
+_loading = ContextVar("zmqagents_loading", default=False)
+
+
+class Part(NamedTuple):
+    """Something in an agent that holds history."""
+
+    name: str
+    holder: object
+    save: Callable[[], Awaitable[Mapping[str, Any]]]
+    load: Callable[[Mapping[str, Any]], Awaitable[None]]
+    is_saved: bool
+    """Whether the agent's state includes it. Even then, the agents of a factory may share it."""
+
+
+def parts_of(agent: Participant) -> Iterator[Part]:
+    """Model contexts, and the histories of the surfers."""
+    is_saved = type(agent).save_state not in (BaseChatAgent.save_state, SocietyOfMindAgent.save_state)
+    for name, value in list(vars(agent).items()):
+        if isinstance(value, ChatCompletionContext):
+            yield Part(name.lstrip("_"), value, value.save_state, value.load_state, is_saved)
+    if is_shipped(agent, "FileSurfer", "MultimodalWebSurfer"):
+        surfer = vars(agent).setdefault("_zmqagents_surfer", _Surfer(agent))
+        yield Part("history", surfer, surfer.save, surfer.load, is_saved=False)
+
+
+class _Surfer:
+    """The chat history of a surfer and, for files, the page that is open."""
+
+    def __init__(self, agent: Any) -> None:
+        self._agent = agent
+        self._files = agent._browser if is_shipped(agent, "FileSurfer") else None
+
+    async def save(self) -> Mapping[str, Any]:
+        state = ChatCompletionContextState(messages=self._agent._chat_history).model_dump()
+        if self._files is not None:
+            state |= {"path": self._files.path, "page": self._files.viewport_current_page}
+        return state
+
+    async def load(self, state: Mapping[str, Any]) -> None:
+        self._agent._chat_history = ChatCompletionContextState.model_validate(state).messages
+        if self._files is not None:
+            self._files.history.clear()
+            self._files.history.append((state["path"], 0.0))  # set_path reads the present path
+            self._files.set_path(state["path"])
+            self._files.viewport_current_page = min(state["page"], len(self._files.viewport_pages) - 1)
+
+
+def unsupported(agent: Participant) -> Iterator[str]:
+    """Why the agent can't be isolated, persisted and rolled back."""
+    for name, reason in _UNSUPPORTED.items():
+        if is_shipped(agent, name):
+            yield f"{name} {agent.name!r} can't be isolated, persisted and rolled back, because {reason}"
+
+
+def saves_inner_agents(agent: Participant) -> bool:
+    """Whether its state is known to include that of its ``inner_agents``. That of a MessageFilterAgent doesn't."""
+    return isinstance(agent, BaseGroupChat | SocietyOfMindAgent)
+
+
+def saves_a_copy(agent: Any) -> bool:
+    """Whether its state is known to share nothing with the agent, as the result of ``model_dump`` doesn't."""
+    return type(agent).save_state in (AssistantAgent.save_state, BaseGroupChat.save_state)
+
+
+async def load_state(agent: Participant, state: Mapping[str, Any]) -> None:
+    """Load a state with the corrections of this module."""
+    previous = _loading.set(True)
+    try:
+        await agent.load_state(state)
+    finally:
+        _loading.reset(previous)
+
+
+# -- termination conditions --------------------------------------------------------------------------------------------
+
+
+def _is_stock(condition: TerminationCondition) -> bool:
+    """An ExternalTermination is shared on purpose, and what a custom condition means by ``reset`` is unknown."""
+    return type(condition).__module__.startswith("autogen_agentchat.") and type(condition) is not ExternalTermination
+
+
+def unshare_termination(agent: Participant) -> None:
+    """Give a new team a condition of its own, or the teams of a factory could count each other's messages."""
+    if isinstance(agent, BaseGroupChat) and not agent._initialized and agent._termination_condition is not None:
+        agent._termination_condition = _copy_of(agent._termination_condition)
+
+
+def _copy_of(condition: Any) -> Any:
+    if not _is_stock(condition):
+        return condition
+    clone = copy.copy(condition)
+    if isinstance(condition, AndTerminationCondition | OrTerminationCondition):
+        clone._conditions, clone._stop_messages = tuple(map(_copy_of, condition._conditions)), []
+    return clone
+
+
+async def restart_termination(agent: Participant) -> None:
+    """Conditions are not saved, so each turn starts them afresh. A timeout would otherwise count idle time."""
+    if isinstance(agent, BaseGroupChat) and not agent._is_running and agent._termination_condition is not None:
+        await _restart(agent._termination_condition)
+
+
+async def _restart(condition: Any) -> None:
+    if type(condition) in (AndTerminationCondition, OrTerminationCondition):
+        condition._stop_messages = []
+        for inner in condition._conditions:
+            await _restart(inner)
+    elif _is_stock(condition):
+        await condition.reset()
+
+
+# -- teams -------------------------------------------------------------------------------------------------------------
+
+
+async def _manager_of(team: BaseGroupChat) -> Any:
+    if not team._initialized:
+        await team._init(team._runtime)
+    manager = AgentId(team._group_chat_manager_topic_type, team._team_id)
+    return await team._runtime.try_get_underlying_agent_instance(manager)
+
+
+async def addressed(team: Participant, messages: Sequence[BaseChatMessage]) -> Sequence[BaseChatMessage]:
+    """A Swarm that has handed off to the user takes only a handoff back. So address the input to the one who asked."""
+    if not isinstance(team, Swarm) or not messages or any(isinstance(one, HandoffMessage) for one in messages):
+        return messages
+    names, thread = team._participant_names, (await _manager_of(team))._message_thread
+    last = next((one for one in reversed(thread) if isinstance(one, HandoffMessage)), None)
+    if last is None or last.target in names:
+        return messages
+    *earlier, final = messages
+    target = last.source if last.source in names else names[0]
+    if isinstance(final, TextMessage):
+        return [*earlier, HandoffMessage(source=final.source, target=target, content=final.content)]
+    return [*messages, HandoffMessage(source=final.source, target=target, content="Continue.")]
+
+
+def install_patches() -> None:
+    """Idempotent. They act only within ``load_state`` of this module."""
+    patch(MessageFactory, "create", _with_any_message)
+    patch(BaseGroupChat, "load_state", _with_present_members)
+    patch(GraphFlowManager, "load_state", _with_triggers)
+    patch(SelectorGroupChatManager, "load_state", _with_new_context)
+
+
+def _with_any_message(original: Callable[..., Any]) -> Callable[..., Any]:
+    def create(self: MessageFactory, data: Mapping[str, Any]) -> Any:
+        if not _loading.get():
+            return original(self, data)
+        cls = self._message_types.get(data.get("type", ""))
+        if cls is None and "source" in data:  # it was registered for a member that has left the team
+            content = data.get("content", "")
+            text = content if isinstance(content, str) else json.dumps(content, default=str)
+            return TextMessage(source=data["source"], content=text)
+        if cls is not None and issubclass(cls, StructuredMessage):  # saved by field name, but loaded by alias
+            return cls.model_validate(data, by_name=True)
+        return original(self, data)
+
+    return create
+
+
+def _with_present_members(original: Callable[..., Any]) -> Callable[..., Any]:
+    async def load_state(self: BaseGroupChat, state: Mapping[str, Any]) -> None:
+        stored = state.get("agent_states") if _loading.get() else None
+        if stored is not None and list(stored) != [*self._participant_names, self._group_chat_manager_name]:
+            state = {**state, "agent_states": await _reconciled(self, stored)}
+        await original(self, state)
+
+    return load_state
+
+
+async def _reconciled(team: BaseGroupChat, stored: Mapping[str, Any]) -> dict[str, Any]:
+    """New members start empty, and the next speaker is one who is still there."""
+    names, manager_name, states = team._participant_names, team._group_chat_manager_name, dict(stored)
+    for member in team._participants:
+        if member.name not in states:
+            initial = getattr(vars(member).get(OCCUPANCY), "initial", None) or await member.save_state()
+            states[member.name] = {"agent_state": copied(dict(initial)), "message_buffer": []}
+    old_names = [name for name, state in stored.items() if "message_thread" not in state]
+    if manager_name not in states:  # the team has another class
+        manager = await _manager_of(team)
+        await manager.reset()
+        threads = [state["message_thread"] for state in stored.values() if "message_thread" in state]
+        states[manager_name] = {**await manager.save_state(), "message_thread": threads[0] if threads else []}
+        return states
+    state = states[manager_name] = dict(states[manager_name])
+    if (index := state.get("next_speaker_index")) is not None:
+        upcoming = [name for name in old_names[index:] if name in names]
+        state["next_speaker_index"] = names.index(upcoming[0]) if upcoming and index else 0
+    if state.get("current_speaker", names[0]) not in names:
+        state["current_speaker"] = names[0]
+    return states
+
+
+def _with_triggers(original: Callable[..., Any]) -> Callable[..., Any]:
+    """The state omits which edges have made a node ready. Without them, a loop runs only once more."""
+
+    async def load_state(self: GraphFlowManager, state: Mapping[str, Any]) -> None:
+        if not _loading.get():
+            return await original(self, state)  # type: ignore[no-any-return]
+        unqueued = {node: dict.fromkeys(groups, False) for node, groups in self._activation.items()}
+        await original(self, state)
+        self._triggered_activation_groups = {}
+        groups = {node: set(counts) for node, counts in self._remaining.items()}
+        is_same = groups == {node: set(counts) for node, counts in self._origin_remaining.items()}
+        if not is_same or not set(self._ready) <= set(self._graph.nodes):  # another graph starts from its top
+            self._enqueued_any = unqueued
+            return self._reset_execution_state()
+        for node in self._ready:
+            for group, kind in self._activation.get(node, {}).items():
+                if self._enqueued_any[node][group] if kind == "any" else self._remaining[node][group] <= 0:
+                    self._save_triggered_activation_group(node, group)
+        return None
+
+    return load_state
+
+
+def _with_new_context(original: Callable[..., Any]) -> Callable[..., Any]:
+    """The selector appends the loaded thread to whatever its context has."""
+
+    async def load_state(self: SelectorGroupChatManager, state: Mapping[str, Any]) -> None:
+        if _loading.get():
+            await self._model_context.clear()
+            for message in self._model_context._initial_messages or ():
+                await self._model_context.add_message(message)
+        await original(self, state)
+
+    return load_state

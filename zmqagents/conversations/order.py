@@ -1,0 +1,67 @@
+"""Keeps the turns of a conversation in order across retries.
+
+The runtime starts an agent's jobs in order, but a job that waits for a retry doesn't hold back later ones. So a turn
+first looks for an earlier one that has started and is unfinished. If there is one, a job suspends itself until that one
+signals, and a call returns its id to the caller, which waits for it.
+
+An attempt that doesn't succeed ends its agent's activation. So once an activation has seen no such turn, there is none
+for as long as it lasts, and most turns list nothing.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime, timezone
+
+from autogen_core import AgentId
+
+from zmqagents.errors import JobError
+from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.durable.jobs.steps import wait_for_signal
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+UNFINISHED = ("queued", "running", "waiting")
+
+_SIGNAL = "earlier turn"
+_MIN_WAIT_S, _MAX_WAIT_S = 0.5, 30.0  # between checks without a signal, as after the earlier turn became a dead letter
+
+
+async def started_turns(runtime: ZmqAgentRuntime, agent: AgentId) -> list[Job]:
+    """The unfinished jobs that have had an attempt, oldest first."""
+    jobs = [job async for job in runtime.jobs(agent, state=UNFINISHED)]
+    return [job for job in reversed(jobs) if job.listed_status is not None and job.listed_status.started is not None]
+
+
+async def wake(jobs: list[Job]) -> None:
+    """Let the first of these check whether it is next. If a turn is running, it does so after that."""
+    for job in jobs[:1]:
+        with suppress(JobError):  # it has just been cancelled
+            await job.signal(_SIGNAL)
+
+
+class TurnOrder:
+    """The order of turns, as one activation of a conversation knows it."""
+
+    def __init__(self) -> None:
+        self._is_clear = False
+
+    async def ahead_of_call(self, runtime: ZmqAgentRuntime, agent: AgentId) -> str:
+        """The id of the turn that a call has to wait for; empty if there is none."""
+        if self._is_clear or runtime.config.state is None:
+            return ""
+        jobs = await started_turns(runtime, agent)
+        self._is_clear = not jobs
+        return jobs[-1].id if jobs else ""
+
+    async def wait_as_job(self, runtime: ZmqAgentRuntime, agent: AgentId, job_id: str) -> None:
+        """Return when no earlier turn is unfinished. The job is suspended meanwhile."""
+        while not self._is_clear:
+            jobs = await started_turns(runtime, agent)
+            own = next((job.listed_status for job in jobs[1:] if job.id == job_id), None)
+            if own is None:
+                self._is_clear = len(jobs) <= 1
+                await wake(jobs[1:])
+                return
+            age_s = (datetime.now(timezone.utc) - own.submitted).total_seconds()
+            with suppress(TimeoutError):
+                await wait_for_signal(_SIGNAL, min(max(age_s / 2, _MIN_WAIT_S), _MAX_WAIT_S))
