@@ -11,7 +11,16 @@ from typing import Any, NamedTuple
 import msgspec
 
 from zmqagents.protocol.wire.ids import agent_type_of
-from zmqagents.runtime.durable.message import DEAD_QUEUE, PREFIX, DurableMessage, Kind, prefix_of, queue_of, split_key
+from zmqagents.runtime.durable.message import (
+    DEAD_QUEUE,
+    PREFIX,
+    DurableMessage,
+    Kind,
+    blocked_queue_of,
+    prefix_of,
+    queue_of,
+    split_key,
+)
 from zmqagents.runtime.durable.reminders.rows import ReminderRow
 from zmqagents.runtime.durable.scheduler import backlogs
 from zmqagents.runtime.durable.steps.records import journals_of
@@ -178,5 +187,5 @@ def _key_prefix(prefix: str) -> str:
 
 
 def _is_reminder(record: StoredRecord) -> bool:
-    is_pending = record.key.startswith(PREFIX) and record.queue.startswith(queue_of(""))
+    is_pending = record.key.startswith(PREFIX) and record.queue.startswith((queue_of(""), blocked_queue_of("")))
     return is_pending and split_key(record.key)[1] == Kind.REMINDER.value

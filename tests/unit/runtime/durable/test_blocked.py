@@ -12,7 +12,7 @@ from tests.unit.runtime.durable.books import BOOK, NOTES, Note, SerialBook
 from tests.unit.runtime.durable.test_events import booked, stored
 from tests.unit.runtime.durable.workers import started
 from zmqagents import ZmqAgentRuntime, persistent
-from zmqagents.admin.durable import export_records, import_records, parse_record
+from zmqagents.admin.durable import export_records, import_records, parse_record, reminders_of
 from zmqagents.runtime.durable.message import queue_of
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
@@ -137,13 +137,14 @@ async def test_blocked_work_and_announcements_survive_export_and_import(deploy, 
     for number, kind in enumerate(KINDS):
         await send(host, kind, Refund(number))
         await eventually(lambda: len(blocked(data)) == number + 1)  # noqa: B023
+    assert [row.type_name async for row in reminders_of(MemoryRecordStore(data), "")] == ["Refund"]  # exported apart
     copy = RecordData()
     exported = [parse_record(one) async for one in export_records(MemoryRecordStore(data), "")]
     await import_records(MemoryRecordStore(copy), exported)
     await send(await deploy(SerialBook, copy), "job", Refund(3))
-    await eventually(lambda: len(blocked(copy)) == 4)
+    await eventually(lambda: len(blocked(copy)) == 3)
     await deploy(NewBook, copy)
-    await eventually(lambda: sorted(booked(copy)) == [0, 1, 2, 3])
+    await eventually(lambda: sorted(booked(copy)) == [0, 1, 3])
 
 
 async def test_event_waits_for_a_subscriber_without_a_store(wired, deploy, data):
