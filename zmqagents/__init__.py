@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     )
     from zmqagents.runtime.activations.persistence import persistent
     from zmqagents.runtime.activations.placement import idempotent, placement
+    from zmqagents.runtime.calls.schemas import MessageSchemas, streams
     from zmqagents.runtime.calls.streaming import Stream, send_part
     from zmqagents.runtime.context import call_timeout
     from zmqagents.runtime.durable.jobs.handle import Job
@@ -61,6 +62,7 @@ _MODULES = (
     "runtime.context",
     "runtime.serialization",
     "runtime.calls.streaming",
+    "runtime.calls.schemas",
     "runtime.events.dead_letters",
     "runtime.activations.persistence",
     "runtime.activations.placement",
@@ -103,6 +105,7 @@ __all__ = [
     "JobStep",
     "JobWait",
     "JsonSerializer",
+    "MessageSchemas",
     "MessageTooLargeError",
     "MsgpackSerializer",
     "PeerInfo",
@@ -131,6 +134,7 @@ __all__ = [
     "placement",
     "send_part",
     "step",
+    "streams",
     "wait_for_signal",
 ]
 

@@ -6,7 +6,7 @@ import ipaddress
 import re
 from typing import NamedTuple
 
-from zmqagents._secrets import may_be_secret, quoted
+from zmqagents._secrets import has_credentials, masked, may_be_secret, quoted
 from zmqagents.errors import ConfigError
 
 MAX_HOST_CHARS = 253  # RFC 1035 section 3.1: 255 octets on the wire are 253 characters of text
@@ -135,3 +135,22 @@ def _is_name(host: str) -> bool:
         return False
     labels = plain.removesuffix(".").split(".")
     return len(plain) <= MAX_HOST_CHARS and all(_LABEL.fullmatch(label) for label in labels)
+
+
+def is_loopback(host: str) -> bool:
+    """Whether only this machine reaches the address. Of names, only ``localhost`` is sure to be one."""
+    address = ip_or_none(host)
+    return host.lower() == "localhost" if address is None else address.is_loopback
+
+
+def split_bind(bind: str, example: str) -> tuple[str, int]:
+    """Host and port of a server's ``--bind``; an IPv6 address loses its brackets. Raises ConfigError."""
+    host, _, port = bind.rpartition(":")
+    if host.startswith("[") and host.endswith("]"):
+        host = host[1:-1]
+    elif ":" in host or "/" in host or has_credentials(host):
+        host = ""
+    if not host or not (port.isascii() and port.isdigit() and len(port) <= 5 and int(port) <= 65_535):
+        ipv6 = f"[::1]:{example.rpartition(':')[2]}"
+        raise ConfigError(f"--bind {masked(bind)}: write HOST:PORT, such as {example} or {ipv6}")
+    return host, int(port)

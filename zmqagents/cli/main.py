@@ -18,7 +18,8 @@ from typer.core import TyperGroup
 from zmqagents._secrets import without_arguments
 from zmqagents._version import __version__
 from zmqagents.cli import jobs, state
-from zmqagents.cli.options import AgentArgument, AsJson, Cluster, KeyFile, MessageType, Verbose
+from zmqagents.cli.options import AgentArgument, AsJson, Cluster, KeyFile, MessageType, Verbose, takes_options
+from zmqagents.cli.serve import ServeOptions, serve_agents
 from zmqagents.cli.session import run
 from zmqagents.cli.target import Target, takes_target
 from zmqagents.errors import ConfigError
@@ -117,6 +118,12 @@ Examples:
   zmqagents doctor --json | jq '.findings[] | select(.status != "ok")'
 """
 
+_SERVE_EXAMPLES = """\b
+Examples:
+  zmqagents serve --agent shop --conversation support
+  zmqagents serve --conversation support --bind 0.0.0.0:8000 --authenticate shop.auth:user_of
+  echo "ann $(openssl rand -hex 16)" > tokens && zmqagents serve --agent shop --token-file tokens
+"""
 _GATEWAY_EXAMPLES = """\b
 Examples:
   zmqagents gateway
@@ -443,6 +450,18 @@ def gateway(
         answer_timeout_s=answer_timeout,
         max_workers=max_workers,
     )
+
+
+@app.command("serve", epilog=_SERVE_EXAMPLES)
+@takes_target
+@takes_options("options", ServeOptions)
+def serve_http(*, options: ServeOptions, target: Target, verbose: Verbose = False) -> None:
+    """Serve agents over HTTP: as JSON, by A2A and by AG-UI.
+
+    It holds no state, so you can run several. It runs until Ctrl-C or SIGTERM. Needs the extra http, or a2a, which
+    includes it: pip install 'zmqagents[a2a]'
+    """
+    serve_agents(options, target, verbose=verbose)
 
 
 @app.command(epilog=_MCP_EXAMPLES)

@@ -7,10 +7,11 @@ import grpc
 from zmqagents._logging import get_logger
 from zmqagents._secrets import masked, may_be_secret
 from zmqagents.config import Settings
+from zmqagents.endpoints import is_loopback
 from zmqagents.errors import ConfigError
 from zmqagents.gateway.runtime import OpaqueRuntime
 from zmqagents.gateway.service import ENVELOPE_BYTES, Service
-from zmqagents.gateway.settings import GatewaySettings, is_loopback
+from zmqagents.gateway.settings import GatewaySettings
 
 logger = get_logger("zmqagents.gateway")
 

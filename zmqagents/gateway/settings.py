@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from zmqagents._input import decode_text
-from zmqagents._secrets import has_credentials, masked
+from zmqagents._secrets import masked
 from zmqagents.config import check_number
-from zmqagents.endpoints import ip_or_none
+from zmqagents.endpoints import is_loopback, split_bind
 from zmqagents.errors import ConfigError
 
 DEFAULT_BIND = "127.0.0.1:50051"
@@ -19,7 +19,6 @@ TOKEN_VARIABLE = "ZMQAGENTS_GATEWAY_TOKEN"  # noqa: S105 - its name
 
 _MIN_TOKEN_CHARS = 16  # too many combinations to guess
 _TOKEN = re.compile("[!-~]+")  # ASCII without spaces and control characters
-_MAX_PORT = 65_535
 _MAX_PEM_BYTES = 16 << 20  # thousands of certificates; a device or pipe may never end
 
 
@@ -64,26 +63,13 @@ class GatewaySettings:
     @property
     def address(self) -> tuple[str, int]:
         """Host, an IPv6 address without its brackets, and port."""
-        host, _, port = self.bind.rpartition(":")
-        if host.startswith("[") and host.endswith("]"):
-            host = host[1:-1]
-        elif ":" in host or "/" in host or has_credentials(host):
-            host = ""
-        if not host or not (port.isascii() and port.isdigit() and int(port) <= _MAX_PORT):
-            raise ConfigError(f"--bind {masked(self.bind)}: write HOST:PORT, such as {DEFAULT_BIND} or [::1]:50051")
-        return host, int(port)
+        return split_bind(self.bind, DEFAULT_BIND)
 
     def certificate(self) -> tuple[bytes, bytes] | None:
         """The private key and the certificate chain; None without TLS. Raises ConfigError if they can't be read."""
         if self.cert is None or self.tls_key is None:
             return None
         return _read("--tls-key", self.tls_key), _read("--cert", self.cert)
-
-
-def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches the address. Of names, only ``localhost`` is sure to be one."""
-    address = ip_or_none(host)
-    return host.lower() == "localhost" if address is None else address.is_loopback
 
 
 def _read(option: str, path: str) -> bytes:

@@ -40,6 +40,7 @@ from zmqagents.runtime import validation
 from zmqagents.runtime.activations.placement import hosted_type
 from zmqagents.runtime.autogen_compat import extend_serializer_lookup, report_teams
 from zmqagents.runtime.calls.routes import WARN_AFTER_S
+from zmqagents.runtime.calls.schemas import MessageSchemas
 from zmqagents.runtime.calls.streaming import Stream
 from zmqagents.runtime.context import check_timeout, running_handler
 from zmqagents.runtime.durable.jobs.client import JobClient
@@ -258,12 +259,23 @@ class ZmqAgentRuntime(AgentRuntime):
         await (await self._jobs()).submit(message, recipient, job.id, sender, options)
         return job
 
-    def job(self, agent: AgentId, job_id: str) -> Job:
-        """A handle to a job that any process has submitted."""
-        return Job(self._jobs, agent, job_id)
+    def job(self, agent: AgentId, job_id: str, *, raw: bool = False) -> Job:
+        """Return a handle to a job that any process has submitted.
+
+        Args:
+            agent: The job's agent.
+            job_id: Its id.
+            raw: Its result and parts arrive as ``UnknownPayload``, for a caller without their classes.
+        """
+        return Job(self._jobs, agent, job_id, raw=raw)
 
     def jobs(
-        self, agent: AgentId, *, state: str | Collection[str] | None = None, after: str | None = None
+        self,
+        agent: AgentId,
+        *,
+        state: str | Collection[str] | None = None,
+        after: str | None = None,
+        prefix: bool = False,
     ) -> AsyncIterator[Job]:
         """Iterate over the agent's stored jobs, newest first.
 
@@ -271,11 +283,12 @@ class ZmqAgentRuntime(AgentRuntime):
             agent: The agent whose jobs are listed.
             state: Only jobs in this state, or in one of these.
             after: The ``cursor`` of a job from an earlier listing, to continue with the next older one.
+            prefix: Also list the jobs of the type's agents whose keys start with this agent's key.
 
         Raises:
             StateError: The agent's hosts have no store, or the store failed.
         """
-        return list_jobs(self._jobs, agent, state, after)
+        return list_jobs(self._jobs, agent, state, after, prefix=prefix)
 
     async def _jobs(self) -> JobClient:
         return (await self._durable()).jobs
@@ -417,6 +430,21 @@ class ZmqAgentRuntime(AgentRuntime):
     async def agent_metadata(self, agent: AgentId) -> AgentMetadata:
         """The agent's metadata, from whatever process it lives in."""
         return cast("AgentMetadata", await self._operate(agent, Operation.METADATA))
+
+    async def message_schemas(self, type: str | AgentType) -> dict[str, MessageSchemas]:
+        """Return the JSON Schemas of the messages that a type's present hosts handle in calls, by type name.
+
+        Where releases differ, that of the latest started host applies. If no host knows the type's class, or they all
+        run release 0.2.0, the agent ``default`` is activated.
+
+        Raises:
+            UndeliverableException: No process hosts the type.
+        """
+        agent_type = validation.as_agent_type(type).type
+        await self._lifecycle.wait_until_joined()
+        running = self._lifecycle.require_running()
+        running.record.refresh()
+        return await running.agent_operations.schemas.schemas_of(agent_type)
 
     async def agent_save_state(self, agent: AgentId) -> Mapping[str, Any]:
         """The agent's state, from any process. Remote state must consist of JSON or standard Python values."""

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
+from zmqagents.endpoints import is_loopback
 from zmqagents.errors import ConfigError
-from zmqagents.gateway.settings import GatewaySettings, is_loopback
+from zmqagents.gateway.settings import GatewaySettings
 
 TOKEN = "0123456789abcdef"
 

@@ -9,7 +9,7 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, event, message_handler, rpc
 from google.protobuf.struct_pb2 import Struct
 
-from zmqagents.runtime.calls.schemas import message_schemas
+from zmqagents.runtime.calls.schemas import handler_schemas
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 
@@ -47,7 +47,7 @@ class Shop(RoutedAgent):
 
 @pytest.fixture(scope="module")
 def schemas() -> dict[str, dict[str, Any]]:
-    return message_schemas(Shop, PayloadRegistry())
+    return {name: one.message for name, one in handler_schemas(Shop, PayloadRegistry()).items()}
 
 
 def test_messages_of_calls_have_a_schema_and_those_of_events_and_protobuf_have_none(

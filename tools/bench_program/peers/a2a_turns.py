@@ -21,7 +21,7 @@ from .base import LOCALHOST, Adapter, Address, Caller, Server
 from .turns import NAME, Repeater, ask
 
 
-class Executor(AgentExecutor):  # type: ignore[misc]  # the extra's types are not checked
+class Executor(AgentExecutor):
     """Calls the agent."""
 
     def __init__(self) -> None:

@@ -6,13 +6,14 @@ from collections.abc import Sequence
 
 from zmqagents._extras import importing_extra
 from zmqagents.cli.target import Target
+from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 
 async def serve(target: Target, agents: Sequence[str], *, timeout_s: float, wait_s: float) -> None:
     """Serve until the standard input ends. Raises ImportError if the SDK is missing."""
     with importing_extra("mcp"):
-        from zmqagents.cli.mcp.catalog import SchemaClient, ToolCatalog  # noqa: PLC0415 - an extra
+        from zmqagents.cli.mcp.catalog import ToolCatalog  # noqa: PLC0415 - an extra
         from zmqagents.cli.mcp.server import ToolServer  # noqa: PLC0415
 
-    async with SchemaClient(**target.guest_settings()) as runtime:
+    async with ZmqAgentRuntime(**target.guest_settings()) as runtime:
         await ToolServer(ToolCatalog(runtime, agents, timeout_s=timeout_s, wait_s=wait_s)).run()

@@ -6,7 +6,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from time import monotonic
-from typing import Any, cast
+from typing import Any
 
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents._text import printable
@@ -15,7 +15,6 @@ from zmqagents.cli.mcp.results import error_result, result_of
 from zmqagents.cli.mcp.tools import Tool, tool_name
 from zmqagents.cli.output import print_note
 from zmqagents.cli.peers import settled_peers
-from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime.peer_info import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
@@ -28,18 +27,10 @@ class UnknownToolError(LookupError):
     """No agent offers the tool. To MCP this is a protocol error, not a failed tool call."""
 
 
-class SchemaClient(ZmqAgentRuntime):
-    """A runtime that knows no message class, and asks for their schemas instead."""
-
-    async def message_schemas(self, agent: str) -> dict[str, dict[str, Any]]:
-        """The JSON Schemas of the messages that ``type/key`` accepts, by type name."""
-        return cast("dict[str, dict[str, Any]]", await self._operate(parse_agent(agent), Operation.MESSAGES) or {})
-
-
 class ToolCatalog:
     """Lists and calls tools. Results are in the protocol's JSON form."""
 
-    def __init__(self, runtime: SchemaClient, agents: Sequence[str], *, timeout_s: float, wait_s: float) -> None:
+    def __init__(self, runtime: ZmqAgentRuntime, agents: Sequence[str], *, timeout_s: float, wait_s: float) -> None:
         self._runtime = runtime
         self._only = set(agents)
         self._timeout_s = timeout_s
@@ -127,13 +118,14 @@ class ToolCatalog:
     async def _describe(self, agent: str) -> tuple[str, dict[str, dict[str, Any]]] | None:
         """The agent's description and schemas; None, with the reason on the standard error, if that fails."""
         try:
-            schemas = await asyncio.wait_for(self._runtime.message_schemas(agent), DESCRIBE_TIMEOUT_S)
-            metadata = await asyncio.wait_for(self._runtime.agent_metadata(parse_agent(agent)), DESCRIBE_TIMEOUT_S)
+            identity = parse_agent(agent)
+            metadata = await asyncio.wait_for(self._runtime.agent_metadata(identity), DESCRIBE_TIMEOUT_S)
+            schemas = await asyncio.wait_for(self._runtime.message_schemas(identity.type), DESCRIBE_TIMEOUT_S)
         except BaseException as error:  # noqa: BLE001 - creating the agent may raise anything
             raise_if_interrupted(error)
             print_note(printable(f"could not list the tools of {agent}: {type(error).__name__}: {error}"))
             return None
-        return metadata["description"], schemas
+        return metadata["description"], {name: one.message for name, one in schemas.items()}
 
 
 def _agents(peers: Iterable[PeerInfo]) -> dict[str, str]:

@@ -125,6 +125,7 @@ class Operation(IntEnum):
     JOB_MESSAGE = 51
     JOB_STEPS = 52
     INSPECT = 56
+    DESCRIBE = 65
 
 
 class WireStruct(Struct, frozen=True, array_like=True, gc=False):

@@ -14,7 +14,7 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.releases import ReleaseMonitor
 from zmqagents.runtime.calls.client import RpcClient
-from zmqagents.runtime.calls.schemas import message_schemas
+from zmqagents.runtime.calls.schemas import SchemaDirectory, handler_schemas
 from zmqagents.runtime.context import current_chain
 from zmqagents.runtime.flow_control import check_size
 from zmqagents.runtime.limits.pool import RedirectedError
@@ -52,6 +52,9 @@ class AgentOperations:
         self._catalog = catalog
         self._payloads = payloads
         self._releases = releases
+        self.schemas = SchemaDirectory(
+            driver.node, operations, catalog, payloads, partial(self.ask, Operation.MESSAGES)
+        )
         operations.services.update({code: Service(partial(self._perform, code)) for code in _SERVED})
 
     async def ask(self, operation: Operation, key: AgentKey, state: Any = None) -> Any:
@@ -80,17 +83,19 @@ class AgentOperations:
 
     async def _operate(self, operation: Operation, key: AgentKey, state: Any) -> Any:
         try:
-            return await self._catalog.operate(operation, key, state)
+            result = await self._catalog.operate(operation, key, state)
         except StateVersionError as error:
             if self._releases.redirects(key, error):
                 raise RedirectedError from error
             raise
+        if operation is Operation.MESSAGES:
+            schemas = handler_schemas(type(self._catalog.instances[key]), self._payloads)
+            return {name: one.message for name, one in schemas.items()}
+        return result
 
     async def _perform(self, operation: Operation, key: AgentKey, argument: bytes) -> bytes:
         state = decode_state(argument) if operation is Operation.LOAD_STATE else None
         result = await self._operate(operation, key, state)
-        if operation is Operation.MESSAGES:
-            result = message_schemas(type(self._catalog.instances[key]), self._payloads)
         if result is None:
             return b""
         try:

@@ -275,6 +275,9 @@ class RpcClient:
             context, call.message, None, carrier, call.cause, None, call.deadline_s, False, call.losses > 0
         )
         try:
+            if type(call.message) is UnknownPayload:  # as in another process, if its class is known here
+                decoded = self._payloads.decode(*self._payloads.encode(call.message, {}))
+                delivery.message = call.message if type(decoded) is UnknownPayload else decoded
             outcome = await self._dispatcher.dispatch(handler, delivery)
         finally:
             handler.end()

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import nullcontext, suppress
 from typing import Any, Literal, TypeVar, get_args, overload
 
-from autogen_core import AgentId
+from autogen_core import AgentId, UnknownPayload
 
 from zmqagents._text import check_text
 from zmqagents.errors import CallTimeoutError, JobCancelledError, JobFailedError, StateStoreError, StoreError
@@ -28,12 +28,12 @@ from zmqagents.runtime.durable.jobs.queries import (
 from zmqagents.runtime.durable.jobs.server import CANCEL_JOB, JOB_STATUS, POLL_S, RETRY_JOB, JobReport, JobRequest
 from zmqagents.runtime.durable.jobs.status import JobPart, JobStatus, JobStep, status_of, time_of
 from zmqagents.runtime.durable.jobs.steps import check_name
-from zmqagents.runtime.durable.message import DurableMessage, JobState, Kind, key_of
+from zmqagents.runtime.durable.message import DurableMessage, JobState, Kind, Payload, key_of
 from zmqagents.runtime.durable.parts import JOB_PARTS, NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
 from zmqagents.runtime.durable.scheduler.attempt import current_attempt, current_steps
 from zmqagents.runtime.durable.scheduler.outages import as_final
 from zmqagents.runtime.durable.steps.records import Signal
-from zmqagents.runtime.identities import agent_key
+from zmqagents.runtime.identities import agent_id, agent_key
 from zmqagents.runtime.limits.turns import job_marker
 from zmqagents.runtime.operations import UNREACHABLE, OperationSpec
 
@@ -58,11 +58,14 @@ class Job:
         agent: AgentId,
         job_id: str,
         listed: DurableMessage | None = None,
+        *,
+        raw: bool = False,
     ) -> None:
         validation.check("job_id", job_id, str, "a string, such as 'report-17'")
         if not job_id:
             raise ValueError("job_id is empty: write a string, such as 'report-17'")
         self._connect = connect
+        self._is_raw = raw
         self._key = check_text("the agent id", agent_key(agent))
         self.agent = agent
         self.id = check_text("the job id", job_id)
@@ -155,7 +158,7 @@ class Job:
         if report.job.state == "cancelled":
             raise JobCancelledError(f"{report.job.label} was cancelled")
         if report.result is not None:
-            return client.codec.decode(report.result, response=True)
+            return self._decode(client, report.result)
         if report.exception is not None:
             raise as_final(client.codec.decode_error(report.exception))
         raise JobFailedError(f"{report.job.label} is a dead letter: {report.job.error}")
@@ -185,9 +188,12 @@ class Job:
                 return
             for number, payload in enumerate(batch.parts, batch.first):
                 base = number - number % NUMBERS_PER_ATTEMPT
-                message = client.codec.decode(payload, response=True)
+                message = self._decode(client, payload)
                 yield JobPart(number, message, 0 < after < base, number - max(after, base) - 1)
                 after = number
+
+    def _decode(self, client: JobClient, payload: Payload) -> Any:
+        return UnknownPayload(*payload) if self._is_raw else client.codec.decode(payload, response=True)
 
     async def _next_parts(
         self, client: JobClient, runner: bytes, after: int, reported_starts: int | None
@@ -241,11 +247,16 @@ class Job:
 
 
 async def list_jobs(
-    connect: Callable[[], Awaitable[JobClient]], agent: AgentId, state: str | Collection[str] | None, after: str | None
+    connect: Callable[[], Awaitable[JobClient]],
+    agent: AgentId,
+    state: str | Collection[str] | None,
+    after: str | None,
+    *,
+    prefix: bool,
 ) -> AsyncIterator[Job]:
     """See ``ZmqAgentRuntime.jobs``."""
     key = check_text("the agent id", agent_key(agent))
-    request = ListRequest(key, FIRST_LISTED, _states_of(state), None if after is None else _rank_of(after))
+    request = ListRequest(key, FIRST_LISTED, _states_of(state), None if after is None else _rank_of(after), prefix)
     client = await connect()
     while True:
         try:
@@ -253,10 +264,10 @@ async def list_jobs(
         except StoreError as error:
             raise StateStoreError(f"could not list the jobs of {key!r}: {error}") from error
         for job in listing.items:
-            yield Job(connect, agent, job.id, job)
+            yield Job(connect, agent_id(job.agent), job.id, job)
         if not listing.has_more:
             return
-        request = ListRequest(key, 10 * len(listing.items), request.states, rank_of(listing.items[-1]))
+        request = ListRequest(key, 10 * len(listing.items), request.states, rank_of(listing.items[-1]), prefix)
 
 
 def _states_of(state: Any) -> tuple[JobState, ...] | None:

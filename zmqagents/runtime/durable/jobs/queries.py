@@ -16,7 +16,7 @@ from zmqagents.errors import ZmqAgentsError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.durable.codec import Codec
-from zmqagents.runtime.durable.message import DurableMessage, JobState, Kind, Payload, decode_body, key_of
+from zmqagents.runtime.durable.message import DurableMessage, JobState, Kind, Payload, decode_body, key_of, prefix_of
 from zmqagents.runtime.durable.scheduler.executor import CHECK_SIGNALS
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.steps.records import Signal, not_found, read_history, store_signal
@@ -54,6 +54,8 @@ class ListRequest(Struct, omit_defaults=True):
     states: tuple[JobState, ...] | None = None
     before: tuple[int, str] | None = None
     """The ``created_us`` and the id of the last job that the caller has."""
+    prefix: bool = False
+    """Whether to list the jobs of all agents whose ids start with ``agent``."""
 
 
 class StepReport(Struct):
@@ -131,11 +133,14 @@ class JobQueries:
         """Reads the headers of all of the agent's jobs: an index by time would cost every job another write."""
         limit, states, before = min(request.limit, MAX_LISTED), request.states, request.before
         newest: list[DurableMessage] = []
-        async for page in self._records().with_prefix(key_of(request.agent, Kind.JOB, "")):
+        start = prefix_of(request.agent)[:-1] if request.prefix else key_of(request.agent, Kind.JOB, "")
+        async for page in self._records().with_prefix(start):
             newest += (
                 job
                 for job in page
-                if (states is None or job.status in states) and (before is None or rank_of(job) < before)
+                if job.kind is Kind.JOB
+                and (states is None or job.status in states)
+                and (before is None or rank_of(job) < before)
             )
             if len(newest) > 2 * limit:
                 newest = heapq.nlargest(limit + 1, newest, key=rank_of)

@@ -1,0 +1,45 @@
+"""AG-UI's own client, in Node.js."""
+
+import asyncio
+import contextlib
+import os
+import subprocess
+from pathlib import Path
+
+from tests.cache import cached
+from tests.integration.processes import Program
+from tests.requirements import require_tool
+
+VERSION = "1.0.5"
+
+
+def install(folder):
+    folder.mkdir()
+    options = ["--prefix", folder, "--no-package-lock", "--ignore-scripts", "--no-audit", "--no-fund", "--silent"]
+    subprocess.run([require_tool("npm"), "install", *options, f"@ag-ui/client@{VERSION}"], check=True)
+
+
+@contextlib.asynccontextmanager
+async def ag_ui_client():
+    """``ask("run", ...)`` starts a run; with ``open`` in a new client, as after a reload."""
+    node, packages = require_tool("node"), cached(f"ag-ui-client-{VERSION}", install) / "node_modules"
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    script = Path(__file__).with_name("ag_ui_client.cjs")
+    process = await asyncio.create_subprocess_exec(
+        node, script, env={**os.environ, "NODE_PATH": str(packages)}, **pipes
+    )
+    program = Program("@ag-ui/client", process)
+    try:
+        yield program
+    finally:
+        await program.end()
+
+
+def texts(report):
+    return [message.get("content") for message in report["messages"]]
+
+
+async def shown(page, *expected):
+    """Waits until the client has exactly these messages."""
+    while texts(await page.report("changed")) != list(expected):
+        pass

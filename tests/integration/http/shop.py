@@ -1,0 +1,138 @@
+"""The agents that are served: a shop with calls and jobs, and a scripted conversation."""
+
+# ruff: noqa: ASYNC240
+
+import asyncio
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from autogen_core import MessageContext, RoutedAgent, rpc
+from pydantic import BaseModel, Field, field_validator
+
+from tests.integration.conversations.plain import PlainAdapter, PlainAgent
+from zmqagents import concurrency, send_part, streams, wait_for_signal
+from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnResponse, ask, host
+
+SECRET = "/srv/secret/config.yaml"
+
+
+@dataclass
+class Address:
+    city: str
+
+
+@dataclass
+class Order:
+    article: str
+    count: int = 1
+    address: Address | None = None
+    tags: list[int] = field(default_factory=list)
+
+
+class Receipt(BaseModel):
+    order_number: int = Field(alias="orderNumber")
+    key: str
+
+
+class Coupon(BaseModel):
+    code: str
+
+    @field_validator("code")
+    @classmethod
+    def _is_current(cls, code):
+        if code == "expired":
+            raise ValueError("this coupon has expired")
+        return code
+
+
+@dataclass
+class Refund:
+    order: int
+
+
+@dataclass
+class Progress:
+    step: int
+
+
+@dataclass
+class Crash:
+    pass
+
+
+class Shop(RoutedAgent):
+    def __init__(self):
+        super().__init__("Sells tea")
+        self.orders = 0
+
+    @rpc
+    async def on_order(self, message: Order, ctx: MessageContext) -> Receipt:
+        """Order an article."""
+        self.orders += 1
+        return Receipt(orderNumber=self.orders, key=self.id.key)
+
+    @rpc
+    async def on_coupon(self, message: Coupon, ctx: MessageContext) -> str:
+        return message.code
+
+    @streams(Progress)
+    @rpc
+    async def on_refund(self, message: Refund, ctx: MessageContext) -> bool:
+        await send_part(Progress(1))
+        await send_part(Progress(2))
+        return message.order != 7 or await wait_for_signal("approval")
+
+
+@concurrency(per_process=1, max_queued=1)
+class Faulty(RoutedAgent):
+    def __init__(self):
+        super().__init__("Fails or hangs")
+
+    @rpc
+    async def on_crash(self, message: Crash, ctx: MessageContext) -> None:
+        raise FileNotFoundError(SECRET)
+
+    @rpc
+    async def on_hang(self, message: str, ctx: MessageContext) -> None:
+        await asyncio.Event().wait()
+
+
+async def respond(turn):
+    """The first word of the message is the script."""
+    command, _, argument = turn.input.text.partition(" ")
+    if command == "refund":
+        await turn.emit(ToolCall("c1", "refund", {"order": 7}))
+        text = "Refunded." if await ask("Refund order 7?", kind="approval", tool="refund") else "Declined."
+        await turn.emit(ToolResult("c1", "refund", text))
+        return text
+    if command == "ask":
+        return f"Hello, {await ask('Your name?')}."
+    if command == "attachments":
+        return TurnResponse("Here.", output=turn.input.data, files=turn.input.files)
+    if command == "tool":
+        await turn.emit(TextDelta("Let me check."))
+        await turn.emit(ToolCall("c1", "read"))
+        await turn.emit(ToolResult("c1", "read", SECRET, is_error=True))
+    if command == "crash":
+        await turn.emit(TextDelta("Well"))
+        raise FileNotFoundError(SECRET)
+    if command == "flood":
+        for _ in range(int(argument)):
+            await turn.emit(TextDelta("x" * 100_000))
+        return "Flooded."
+    if command == "wait" and not Path(argument).exists():  # the argument is a file that the test creates
+        await turn.emit(TextDelta("Thinking"))
+        while not Path(argument).exists():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    turns = len(turn.state or ()) + 1
+    for text in ("Turn ", str(turns)):
+        await turn.emit(TextDelta(text))
+    return f"Turn {turns}"
+
+
+async def setup(runtime):
+    await Shop.register(runtime, "shop", Shop)
+    await Shop.register(runtime, "unlisted", Shop)
+    await Faulty.register(runtime, "faulty", Faulty)
+    for name in ("support", "private"):
+        await host(runtime, PlainAgent(respond, name), adapter=PlainAdapter)

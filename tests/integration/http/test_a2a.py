@@ -1,0 +1,151 @@
+"""A2A, through the SDK's client."""
+
+import contextlib
+
+import pytest
+from a2a.client import ClientConfig, ClientFactory
+from a2a.types import a2a_pb2 as pb
+from a2a.utils import errors
+from google.protobuf.json_format import MessageToDict, ParseDict
+
+from tests.integration.http.a2a_clients import STATE, TaskTracker, connect, message
+from tests.integration.http.servers import BOB
+from tests.integration.http.shop import SECRET
+from zmqagents.http import turns
+
+
+@pytest.fixture(params=["JSONRPC", "HTTP+JSON"])
+async def agent(request, client):
+    return await connect(client, request.param)
+
+
+@pytest.fixture
+async def rpc(client):
+    return await connect(client)
+
+
+async def send(agent, *parts, **fields):
+    """The task as its stream has left it."""
+    return await TaskTracker().read(agent.send_message(message(*parts, **fields)))
+
+
+async def test_context_is_a_conversation_and_a_task_streams_its_turn(agent, client):
+    first = await send(agent, "Hello")
+    assert (first.states, first.chunks) == (
+        ["SUBMITTED", "WORKING", "COMPLETED"],
+        ["Turn ", "1", ""],
+    )
+    second = await send(agent, "Again", context_id=first.context_id)
+    task = await agent.get_task(pb.GetTaskRequest(id=second.id))
+    assert (second.text, task.artifacts[0].parts[0].text, task.history[0].parts[0].text) == (
+        "Turn 2",
+        "Turn 2",
+        "Again",
+    )
+    assert len((await client.get(f"/conversations/support/{first.context_id}")).json()["history"]) == 4
+    with pytest.raises(errors.TaskNotCancelableError):
+        await agent.cancel_task(pb.CancelTaskRequest(id=first.id))
+    with pytest.raises(errors.UnsupportedOperationError):
+        await send(agent, "More", task_id=first.id)
+    with pytest.raises(errors.TaskNotFoundError):
+        await agent.get_task(pb.GetTaskRequest(id="unknown"))
+
+
+async def test_open_request_is_input_required_and_its_answer_continues_the_task(rpc):
+    task = await send(rpc, "refund")
+    text, data = task.status.message.parts
+    [request] = MessageToDict(data.data)["requests"]
+    assert (task.states[-1], text.text, request["kind"]) == ("INPUT_REQUIRED", "Refund order 7?", "approval")
+    for fields in ({"task_id": task.id}, {"context_id": task.context_id}):
+        with pytest.raises(errors.InvalidParamsError):
+            await send(rpc, "perhaps", **fields)
+    async with contextlib.aclosing(rpc.subscribe(pb.SubscribeToTaskRequest(id=task.id))) as subscription:
+        subscriber = TaskTracker()
+        subscriber.apply(await anext(subscription))
+        for _ in range(2):  # the second is a retry
+            done = await send(rpc, "Yes", task_id=task.id, message_id="answer")
+            assert (done.id, done.states[-1], done.text) == (task.id, "COMPLETED", "Refunded.")
+        await subscriber.read(subscription)
+    assert (subscriber.states[0], subscriber.states[-1], subscriber.text) == (
+        "INPUT_REQUIRED",
+        "COMPLETED",
+        "Refunded.",
+    )
+    history = (await rpc.get_task(pb.GetTaskRequest(id=task.id))).history
+    assert [one.role for one in history] == [pb.Role.ROLE_USER, pb.Role.ROLE_AGENT, pb.Role.ROLE_USER]
+
+
+async def test_cancelling_ends_a_running_task_and_one_that_needs_input(rpc, gate):
+    async with contextlib.aclosing(rpc.send_message(message(f"wait {gate}", context_id="c"))) as events:
+        running = await TaskTracker().read(events, until="Thinking")
+        assert (await rpc.cancel_task(pb.CancelTaskRequest(id=running.id))).status.state == STATE["CANCELED"]
+        await running.read(events)
+    assert (running.states[-1], running.text) == ("CANCELED", "")
+    asking = await send(rpc, "ask", context_id="c")
+    assert (await rpc.cancel_task(pb.CancelTaskRequest(id=asking.id))).status.state == STATE["CANCELED"]
+    assert (await send(rpc, "Hello", context_id="c")).text == "Turn 1"
+
+
+async def test_blocking_send_carries_files_and_data_both_ways(client):
+    blocking = await ClientFactory(ClientConfig(streaming=False, httpx_client=client)).create_from_url(
+        str(client.base_url)
+    )
+    parts = [
+        pb.Part(raw=b"\xff", media_type="image/png", filename="a.png"),
+        pb.Part(url="https://example.com/", media_type="text/html"),
+        ParseDict({"data": {"n": [1]}, "mediaType": "application/json"}, pb.Part()),
+    ]
+    [response] = [one async for one in blocking.send_message(message("attachments", *parts))]
+    assert list(response.task.artifacts[0].parts) == [pb.Part(text="Here."), *parts]
+    as_message = ParseDict({"data": {"a2a": "message"}}, pb.Part())
+    [response] = [one async for one in blocking.send_message(message("attachments", as_message))]
+    assert list(response.message.parts) == [pb.Part(text="Here.")]
+
+
+async def test_artifact_ends_as_the_response_and_a_failure_reveals_nothing(rpc):
+    assert (await send(rpc, "tool")).text == "Turn 1"
+    failed = await send(rpc, "crash")
+    assert (failed.states[-1], failed.text) == ("FAILED", "")
+    assert SECRET not in str(failed.status) + str(await rpc.get_task(pb.GetTaskRequest(id=failed.id)))
+
+
+async def test_repeated_message_is_one_task_and_a_reused_id_is_refused(rpc):
+    same = {"context_id": "c", "message_id": "m1"}
+    first, again = await send(rpc, "Hello", **same), await send(rpc, "Hello", **same)
+    assert (again.id, again.text) == (first.id, "Turn 1")
+    with pytest.raises(errors.InvalidParamsError, match="another message"):
+        await send(rpc, "Other", **same)
+
+
+async def test_listing_spans_the_contexts_of_its_own_user(rpc, client):
+    made = [await send(rpc, text, context_id=c) for text, c in [("Hi", "a"), ("crash", "a"), ("Hi", "b"), ("ask", "b")]]
+
+    async def listed(**filters):
+        response = await rpc.list_tasks(pb.ListTasksRequest(**filters))
+        return [task.id for task in response.tasks], response.next_page_token
+
+    ids = [task.id for task in reversed(made)]
+    first, token = await listed(page_size=3)
+    assert (first, await listed(page_token=token)) == (ids[:3], (ids[3:], ""))
+    assert await listed(context_id="a") == (ids[2:], "")
+    assert await listed(status=STATE["INPUT_REQUIRED"]) == (ids[:1], "")
+    client.headers.update(BOB)
+    assert await listed() == await listed(context_id="a") == ([], "")
+    for attempt in (
+        rpc.get_task(pb.GetTaskRequest(id=ids[0])),
+        rpc.cancel_task(pb.CancelTaskRequest(id=ids[0])),
+        TaskTracker().read(rpc.subscribe(pb.SubscribeToTaskRequest(id=ids[0]))),
+        send(rpc, "Bob", task_id=ids[0]),
+    ):
+        with pytest.raises(errors.TaskNotFoundError):
+            await attempt
+
+
+async def test_full_queue_is_a_429_in_the_form_of_each_transport(client, monkeypatch):
+    monkeypatch.setattr(turns, "MAX_UNFINISHED_TURNS", 0)
+    params, version = MessageToDict(message("Hello")), {"a2a-version": "1.0"}
+    call = {"jsonrpc": "2.0", "id": 5, "method": "SendStreamingMessage", "params": params}
+    for path, body, code in [("", call, -32603), ("/message:send", params, 429)]:
+        response = await client.post(f"/a2a/support{path}", json=body, headers=version)
+        assert (response.status_code, response.headers["retry-after"]) == (429, "1")
+        assert (response.json()["error"]["code"], response.json().get("id")) == (code, body.get("id"))

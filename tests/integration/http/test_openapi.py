@@ -1,0 +1,63 @@
+"""The OpenAPI document, read by us and by Schemathesis."""
+
+import asyncio
+import subprocess
+import sys
+from importlib.util import find_spec
+
+import pytest
+
+from tests.integration.clusters import within
+from tests.timeouts import DEADLINE_S
+
+CHECKS = (
+    "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,"
+    "response_schema_conformance,negative_data_rejection,ignored_auth,unsupported_method"
+)
+
+
+async def test_document_has_the_schemas_of_messages_responses_and_parts(client, worker):
+    document = (await client.get("/openapi.json")).json()
+    schemas, call = document["components"]["schemas"], document["paths"]["/agents/shop/{key}/calls/Order"]["post"]
+
+    def resolved(schema):
+        return schemas[schema["$ref"].removeprefix("#/components/schemas/")]
+
+    order = resolved(call["requestBody"]["content"]["application/json"]["schema"])
+    assert (call["summary"], order["required"]) == ("Order an article.", ["article"])
+    assert resolved(order["properties"]["address"]["anyOf"][0])["required"] == ["city"]
+    assert resolved(call["responses"]["200"]["content"]["application/json"]["schema"])["required"] == [
+        "order_number",
+        "key",
+    ]
+    assert schemas["shop.Refund.part.Progress"]["properties"]["step"]["type"] == "integer"
+    assert "shop.Refund.part.Progress" in str(document["paths"]["/agents/shop/{key}/jobs/{job}/events"])
+    assert await worker.save_state() == {}, "describing a type activates no agent"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.version_info < (3, 11) and not find_spec("schemathesis"), reason="needs Python 3.11")
+@pytest.mark.parametrize("examples", [5, pytest.param(100, marks=pytest.mark.soak)])
+async def test_schemathesis_finds_no_deviation_from_the_document(serve, tmp_path, examples):
+    client = await serve(agents=["shop"])
+    options = {
+        "--header": "Authorization: Bearer ann",
+        "--checks": CHECKS,
+        "--seed": 42,
+        "--max-examples": examples,
+        "--phases": "coverage,fuzzing" if examples < 100 else "coverage,fuzzing,stateful",
+        "--generation-database": "none",
+        "--request-timeout": DEADLINE_S,
+        "--exclude-operation-id": "shop.Refund",  # it may wait for a signal
+    }
+    arguments = [str(word) for option in options.items() for word in option]
+    command = [sys.executable, "-m", "schemathesis.cli", "run", f"{client.base_url}/openapi.json", *arguments]
+    process = await asyncio.create_subprocess_exec(*command, cwd=tmp_path, stdout=subprocess.PIPE)
+    try:
+        output = (await within(process.communicate(), 4 * DEADLINE_S))[0].decode()
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    assert process.returncode == 0, output
+    assert "Tested: 13" in output

@@ -1,0 +1,136 @@
+"""``zmqagents serve``: the HTTP app of ``zmqagents.http``, until a signal ends it."""
+
+# ruff: noqa: PLC0415 - as in main.py
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from zmqagents._extras import importing_extra
+from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
+from zmqagents._secrets import masked
+from zmqagents.cli.output import print_note
+from zmqagents.cli.session import FAILED, USAGE_ERROR
+from zmqagents.cli.target import Target
+from zmqagents.endpoints import ip_or_none, is_loopback, split_bind
+from zmqagents.errors import ConfigError, ZmqAgentsError
+
+DEFAULT_BIND = "127.0.0.1:8000"
+BACKLOG = 2_048  # all streams reconnect at once when a replica stops
+
+
+@dataclass(frozen=True, kw_only=True)
+class ServeOptions:
+    """What is served, where, and to whom."""
+
+    agent: Annotated[
+        list[str] | None, typer.Option("--agent", metavar="TYPE", help="Serve this type's calls and jobs; repeatable.")
+    ] = None
+    conversation: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="Serve the agent that is hosted as NAME; repeatable.")
+    ] = None
+    bind: Annotated[str, typer.Option(metavar="HOST:PORT", help="Where to listen; port 0 selects a free one.")] = (
+        DEFAULT_BIND
+    )
+    authenticate: Annotated[
+        str | None, typer.Option(metavar="MODULE:FUNCTION", help="Takes a request, and returns a user id or None.")
+    ] = None
+    token_file: Annotated[
+        str | None, typer.Option(metavar="PATH", help="Accept these bearer tokens: one USER TOKEN per line.")
+    ] = None
+    app_dir: Annotated[
+        Path, typer.Option(metavar="PATH", exists=True, file_okay=False, help="Where to import MODULE from.")
+    ] = Path()
+    allowed_host: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="A host name under which clients reach it; repeatable.")
+    ] = None
+    allowed_origin: Annotated[
+        list[str] | None, typer.Option(metavar="URL", help="Allow requests from this site's pages; repeatable.")
+    ] = None
+    max_body: Annotated[int, typer.Option(metavar="MIB", min=1, max=1024, help="Largest request body.")] = 4
+    max_requests: Annotated[int, typer.Option(metavar="N", min=1, help="Open requests and streams.")] = 10_000
+    timeout: Annotated[float, typer.Option(metavar="S", min=0.001, help="Seconds to wait for a response.")] = 300.0
+    attempts: Annotated[
+        int, typer.Option(metavar="N", min=1, max=1_000, help="How often a job or turn may raise before it fails.")
+    ] = 1
+
+
+def serve_agents(options: ServeOptions, target: Target, *, verbose: bool) -> None:
+    """Run until SIGINT or SIGTERM. Raises typer.Exit if it can't."""
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    if verbose:
+        logging.getLogger("zmqagents").setLevel(logging.INFO)
+    try:
+        asyncio.run(_serve(options, target, verbose=verbose))
+    except (ZmqAgentsError, ImportError) as error:
+        print_note(str(error))
+        raise typer.Exit(USAGE_ERROR if isinstance(error, ConfigError) else FAILED) from None
+
+
+async def _serve(options: ServeOptions, target: Target, *, verbose: bool) -> None:
+    host, port = split_bind(options.bind, DEFAULT_BIND)
+    if not is_loopback(host) and options.authenticate is None and options.token_file is None:
+        raise ConfigError(
+            f"--bind {masked(options.bind)}: whoever can connect could use your agents, so beyond loopback the server"
+            f" needs --authenticate MODULE:FUNCTION or --token-file PATH; or write --bind 127.0.0.1:{port}"
+        )
+    if not options.agent and not options.conversation:
+        raise ConfigError("nothing to serve: write --agent TYPE or --conversation NAME")
+    with importing_extra("http"):
+        from zmqagents.http import create_app
+        from zmqagents.http.server import serve
+    from zmqagents import Retry, ZmqAgentRuntime
+
+    settings = target.guest_settings()
+    del settings["state"]  # with ZMQAGENTS_STATE, jobs are accepted while their type has no host
+    runtime = ZmqAgentRuntime(**settings)
+    app = create_app(
+        runtime,
+        agents=options.agent or (),
+        conversations=options.conversation or (),
+        authenticate=_authenticate(options),
+        allowed_hosts=[*(options.allowed_host or ()), *(() if ip_or_none(host) else (host,))],
+        allowed_origins=options.allowed_origin or (),
+        max_body_bytes=options.max_body << 20,
+        max_requests=options.max_requests,
+        timeout_s=options.timeout,
+        retry=Retry(options.attempts) if options.attempts > 1 else None,
+    )
+    stop_requested = asyncio.Event()
+    with _listen(host, port) as listener, signals_handled(EXIT_SIGNALS, lambda _: stop_requested.set()):
+        async with runtime:
+            typer.echo(f"http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}")
+            print_note(f"serving cluster {runtime.config.cluster!r}; see /openapi.json; Ctrl-C stops the server")
+            await serve(app, listener, stop_requested, access_log=verbose)
+
+
+def _authenticate(options: ServeOptions) -> Any:
+    from zmqagents.http import TokenFile
+    from zmqagents.runner.loading import load
+
+    if options.authenticate is None:
+        return None if options.token_file is None else TokenFile(options.token_file)
+    if options.token_file is not None:
+        raise ConfigError("write either --authenticate or --token-file, not both")
+    sys.path.insert(0, str(options.app_dir.resolve()))
+    return load(options.authenticate)
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    try:
+        family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        both = host == "::" and socket.has_dualstack_ipv6()
+        listener = socket.create_server(address[:2], family=family, backlog=BACKLOG, dualstack_ipv6=both)
+    except (OSError, UnicodeError) as error:
+        reason = str(getattr(error, "strerror", "it is not a host name")).partition(" (")[0]
+        raise ZmqAgentsError(f"can't listen on {masked(host)}, port {port}: {reason}. Choose another --bind") from None
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # asyncio sets it only on sockets that it creates
+    return listener

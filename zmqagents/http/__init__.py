@@ -1,0 +1,16 @@
+"""Serves agents and conversations to any language: JSON routes with an OpenAPI document, A2A and AG-UI.
+
+::
+
+    app = create_app(runtime, agents=["shop"], conversations=["support"], authenticate=user_of)
+
+The app holds no state, so any replica serves any request.
+"""
+
+from zmqagents._extras import importing_extra
+
+with importing_extra("http"):
+    from zmqagents.http.access import TokenFile, user_key
+    from zmqagents.http.app import create_app
+
+__all__ = ["TokenFile", "create_app", "user_key"]

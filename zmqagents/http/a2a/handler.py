@@ -1,0 +1,316 @@
+"""A2A's operations on conversations."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing, contextmanager, suppress
+from typing import Any, NoReturn, TypeAlias
+
+from a2a.server.context import ServerCallContext
+from a2a.server.request_handlers.request_handler import RequestHandler, validate_request_params
+from a2a.types import a2a_pb2 as pb
+from a2a.utils import errors as a2a_errors
+from a2a.utils.constants import DEFAULT_LIST_TASKS_PAGE_SIZE
+from a2a.utils.task import (
+    ListTasksCursor,
+    apply_history_length,
+    decode_list_tasks_cursor,
+    encode_list_tasks_cursor,
+    validate_history_length,
+    validate_page_size,
+)
+from autogen_core import AgentId
+from starlette.requests import Request
+
+from zmqagents.conversations import Conversation, TextDelta, TurnInput, TurnResponse
+from zmqagents.conversations.messages import dump
+from zmqagents.conversations.turn import digest_of
+from zmqagents.http.a2a.parts import answers_of, input_of_message, response_parts
+from zmqagents.http.a2a.tasks import TaskId, TaskView, UnrecordedTurn, read_task, read_tasks, read_turn
+from zmqagents.http.access import MAX_ID_CHARS, USER, check_id, user_key
+from zmqagents.http.jobs import UNFINISHED, follow
+from zmqagents.http.problems import ProblemError, problem_of
+from zmqagents.http.turns import ConversationService, TextDigest, part_of
+from zmqagents.runtime.durable.jobs.handle import Job, JobPart
+
+Event: TypeAlias = pb.Task | pb.TaskStatusUpdateEvent | pb.TaskArtifactUpdateEvent
+
+REQUEST = "request"
+"""The member of the call context's state that holds Starlette's request."""
+PROBLEM = "zmqagents.problem"
+"""The member of the ASGI scope that holds an error for which A2A has no code, such as a full queue."""
+
+AS_MESSAGE = {"a2a": "message"}
+"""The output by which an agent asks for a Message in place of a completed Task."""
+
+MAX_LISTED_CONTEXTS = 100  # each one is activated to read its history
+FIRST_POLL_S, MAX_POLL_S = 0.1, 2.0  # of a subscriber whose task waits for input
+_DIGEST_CHARS = 12
+
+
+def a2a_error(problem: ProblemError) -> a2a_errors.A2AError:
+    """The nearest of A2A's errors."""
+    special = {
+        "not-found": a2a_errors.TaskNotFoundError,
+        "unsupported-media-type": a2a_errors.ContentTypeNotSupportedError,
+    }
+    if problem.code in special:
+        return special[problem.code](problem.detail)
+    if problem.status in (409, 422):
+        return a2a_errors.InvalidParamsError(problem.detail)
+    is_clients_fault = problem.status < 500 and problem.code != "queue-full"
+    return (a2a_errors.InvalidRequestError if is_clients_fault else a2a_errors.InternalError)(problem.detail)
+
+
+@contextmanager
+def _sanitized(context: ServerCallContext) -> Iterator[Request]:
+    """The SDK would send the text of any other exception to the client."""
+    request: Request = context.state[REQUEST]
+    try:
+        yield request
+    except a2a_errors.A2AError:
+        raise
+    except Exception as error:  # noqa: BLE001 - logged by problem_of
+        problem = problem_of(error)
+        if problem.headers():
+            request.scope[PROBLEM] = problem
+        raise a2a_error(problem) from None
+
+
+class ConversationHandler(RequestHandler):
+    """Serves all listed names; the request's path has the name. Client and server may leave at any time."""
+
+    def __init__(self, service: ConversationService) -> None:
+        self._service = service
+
+    @validate_request_params
+    async def on_message_send(self, params: pb.SendMessageRequest, context: ServerCallContext) -> pb.Task | pb.Message:
+        """Waits until the task has ended or needs input, but returns it unfinished after ``timeout_s``."""
+        with _sanitized(context) as request:
+            chat, view = await self._submit(request, params)
+            if view.active is not None and not params.configuration.return_immediately:
+                with suppress(Exception):  # a timeout, or the turn's failure: the task has it
+                    await view.active.result(self._service.settings.timeout_s)
+            view = await self._after_turn(chat, view)
+            *_, last = TurnResponse(), *view.responses().values()
+            if last.output == AS_MESSAGE and view.is_terminal:
+                parts = response_parts(TurnResponse(last.text, files=last.files)) or [pb.Part(text="")]
+                return pb.Message(
+                    role=pb.Role.ROLE_AGENT,
+                    parts=parts,
+                    message_id=f"{view.id.turn}:response",
+                    context_id=view.id.context,
+                )
+            return apply_history_length(view.task(), params.configuration)
+
+    @validate_request_params
+    async def on_message_send_stream(
+        self, params: pb.SendMessageRequest, context: ServerCallContext
+    ) -> AsyncGenerator[Event, None]:
+        """Streams until the task has ended or needs input."""
+        with _sanitized(context) as request:
+            chat, view = await self._submit(request, params)
+            yield apply_history_length(view.task(), params.configuration)
+            async with aclosing(self._updates(chat, view, through_input=False)) as updates:
+                async for update in updates:
+                    yield update
+
+    @validate_request_params
+    async def on_subscribe_to_task(
+        self, params: pb.SubscribeToTaskRequest, context: ServerCallContext
+    ) -> AsyncGenerator[Event, None]:
+        """Streams the running turn from its start, and goes on until the task has ended."""
+        with _sanitized(context) as request:
+            chat, view = await self._read(request, params.id)
+            if view.is_terminal:
+                raise a2a_errors.UnsupportedOperationError("the task has ended: use GetTask")
+            yield view.task()
+            async with aclosing(self._updates(chat, view, through_input=True)) as updates:
+                async for update in updates:
+                    yield update
+
+    @validate_request_params
+    async def on_get_task(self, params: pb.GetTaskRequest, context: ServerCallContext) -> pb.Task:
+        """Raises TaskNotFoundError, also for another user's task."""
+        validate_history_length(params)
+        with _sanitized(context) as request:
+            return apply_history_length((await self._read(request, params.id))[1].task(), params)
+
+    @validate_request_params
+    async def on_cancel_task(self, params: pb.CancelTaskRequest, context: ServerCallContext) -> pb.Task:
+        """Cancels the running turn, and dismisses the open requests."""
+        with _sanitized(context) as request:
+            chat, view = await self._read(request, params.id)
+            if view.active is not None:
+                await view.active.cancel()
+                view = await read_task(self._service, chat, view.id)
+            if view.requests:
+                await chat.dismiss()
+                view = await read_task(self._service, chat, view.id)
+            if view.status().state != pb.TaskState.TASK_STATE_CANCELED:
+                raise a2a_errors.TaskNotCancelableError
+            return view.task()
+
+    @validate_request_params
+    async def on_list_tasks(self, params: pb.ListTasksRequest, context: ServerCallContext) -> pb.ListTasksResponse:
+        """The user's tasks, the latest changed first."""
+        validate_history_length(params)
+        size = params.page_size if params.HasField("page_size") else DEFAULT_LIST_TASKS_PAGE_SIZE
+        validate_page_size(size)
+        cursor = decode_list_tasks_cursor(params.page_token) if params.page_token else None
+        if params.page_token and cursor is None:
+            raise a2a_errors.InvalidParamsError("pageToken is not from an earlier response")
+        with _sanitized(context) as request:
+            found: list[tuple[ListTasksCursor, TaskView]] = []
+            for context_id in [params.context_id] if params.context_id else await self._recent_contexts(request):
+                chat = self._service.open(request, context_id, "contextId")
+                for view in await read_tasks(self._service, chat, context_id):
+                    status = view.status()
+                    changed_ns = status.timestamp.ToNanoseconds()
+                    if (
+                        params.status in (0, status.state)
+                        and changed_ns >= params.status_timestamp_after.ToNanoseconds()
+                    ):
+                        found.append((ListTasksCursor(timestamp_ns=changed_ns, task_id=str(view.id)), view))
+            found.sort(key=lambda pair: pair[0].sort_key(), reverse=True)
+            remaining = [pair for pair in found if cursor is None or pair[0].sort_key() < cursor.sort_key()]
+            return pb.ListTasksResponse(
+                tasks=[apply_history_length(view.task(), params) for _, view in remaining[:size]],
+                next_page_token=encode_list_tasks_cursor(remaining[size - 1][0]) if len(remaining) > size else "",
+                page_size=size,
+                total_size=len(found),
+            )
+
+    async def _recent_contexts(self, request: Request) -> list[str]:
+        """A user's keys share a prefix, so the store's order of job keys is an index by user."""
+        agent_type = (await self._service.open(request, "any", "contextId").agent_id()).type
+        prefix, contexts = user_key(request.scope[USER], ""), {}
+        async with aclosing(self._service.runtime.jobs(AgentId(agent_type, prefix), prefix=True)) as jobs:  # type: ignore[type-var]
+            async for job in jobs:
+                with suppress(ProblemError):  # a Python caller's conversation, whose id no request can have
+                    contexts[check_id("contextId", job.agent.key.removeprefix(prefix))] = True
+                if len(contexts) == MAX_LISTED_CONTEXTS:
+                    break
+        return list(contexts)
+
+    async def _read(self, request: Request, task_id: str) -> tuple[Conversation, TaskView]:
+        parsed = TaskId.parse(task_id)
+        chat = self._service.open(request, parsed.context, "contextId")
+        return chat, await read_task(self._service, chat, parsed)
+
+    async def _submit(self, request: Request, params: pb.SendMessageRequest) -> tuple[Conversation, TaskView]:
+        message = params.message
+        validate_history_length(params.configuration)
+        if params.configuration.HasField("task_push_notification_config"):
+            raise a2a_errors.PushNotificationNotSupportedError
+        given, message_id = input_of_message(message), check_id("messageId", message.message_id)
+        if message.task_id:
+            chat, view = await self._read(request, message.task_id)
+            if message.context_id not in ("", view.id.context):
+                raise a2a_errors.InvalidParamsError("contextId is not that of the task")
+            return chat, await self._answer(chat, view, message_id, given)
+        task_id = TaskId(message.context_id or str(uuid.uuid4()), message_id)
+        chat = self._service.open(request, task_id.context, "contextId")
+        job = await self._service.submit(chat, message_id, given)
+        return chat, TaskView(task_id, current=UnrecordedTurn.submitted(job, given))
+
+    async def _answer(self, chat: Conversation, view: TaskView, message_id: str, given: TurnInput) -> TaskView:
+        """The turn's id stands for the task and the content too, so that exactly a repeated request finds it."""
+        digest = digest_of([view.id.turn, message_id, dump(given)])[:_DIGEST_CHARS]
+        turn_id = f"{message_id[: MAX_ID_CHARS - _DIGEST_CHARS - 1]}~{digest}"
+        if turn_id in view.responses() or (view.active is not None and view.active.id == turn_id):
+            return view
+        if view.is_terminal or view.active is not None:
+            raise a2a_errors.UnsupportedOperationError("the task needs no input: send the message without taskId")
+        answers = answers_of(given, view.requests)
+        view.current = UnrecordedTurn.submitted(await self._service.submit(chat, turn_id, answers), answers)
+        return view
+
+    async def _after_turn(self, chat: Conversation, view: TaskView) -> TaskView:
+        """The task once its current turn should have ended. Most tasks are one turn, which needs no history."""
+        if view.current is None:
+            return view
+        turn = await read_turn(view.current.job, view.current.given)
+        if turn.state in UNFINISHED or not (view.entries or (turn.response and turn.response.requests)):
+            return TaskView(view.id, view.entries, turn)
+        latest = await read_task(self._service, chat, view.id)
+        if turn.state == "failed" and latest.requests and latest.current is None:
+            latest.current = turn
+        return latest
+
+    async def _updates(self, chat: Conversation, view: TaskView, *, through_input: bool) -> AsyncGenerator[Event, None]:
+        pause_s = FIRST_POLL_S
+        while not view.is_terminal and (through_input or view.active is not None):
+            earlier, job = view, view.active
+            streamed: dict[str, ArtifactStream] = {}
+            if job is None:
+                await asyncio.sleep(pause_s)
+                pause_s, view = min(2 * pause_s, MAX_POLL_S), await read_task(self._service, chat, view.id)
+                if view == earlier:
+                    continue
+            else:
+                artifact = streamed[job.id] = ArtifactStream(view.id, job.id)
+                async with aclosing(artifact.events(job)) as events:
+                    async for event in events:
+                        yield event
+                pause_s, view = FIRST_POLL_S, await self._after_turn(chat, view)
+            responses = view.responses()
+            for turn_id in streamed | {one: None for one in responses if one not in earlier.responses()}:
+                for event in (streamed.get(turn_id) or ArtifactStream(view.id, turn_id)).finish(responses.get(turn_id)):
+                    yield event
+            yield pb.TaskStatusUpdateEvent(task_id=str(view.id), context_id=view.id.context, status=view.status())
+
+    async def _without_push(self, params: Any, context: ServerCallContext) -> NoReturn:  # noqa: ARG002
+        raise a2a_errors.PushNotificationNotSupportedError
+
+    on_create_task_push_notification_config = on_get_task_push_notification_config = _without_push
+    on_list_task_push_notification_configs = on_delete_task_push_notification_config = _without_push
+
+    async def on_get_extended_agent_card(self, params: Any, context: ServerCallContext) -> NoReturn:  # noqa: ARG002
+        """There is none."""
+        raise a2a_errors.UnsupportedOperationError("the agent has no extended card")
+
+
+class ArtifactStream:
+    """The text of one turn as updates of its artifact. An update without ``append`` replaces what came before."""
+
+    def __init__(self, task_id: TaskId, turn_id: str) -> None:
+        self._ids: dict[str, Any] = {"task_id": str(task_id), "context_id": task_id.context}
+        self._turn_id = turn_id
+        self._text = TextDigest()
+        self._exists = False
+
+    async def events(self, job: Job) -> AsyncGenerator[Event, None]:
+        """Until the turn has ended."""
+        is_working = False
+        async with aclosing(follow(job)) as items:
+            async for item in items:
+                if not isinstance(item, JobPart):
+                    continue
+                if not is_working:
+                    is_working, status = True, pb.TaskStatus(state=pb.TaskState.TASK_STATE_WORKING)
+                    status.timestamp.GetCurrentTime()
+                    yield pb.TaskStatusUpdateEvent(status=status, **self._ids)
+                part = part_of(item.message)
+                text = part.text if isinstance(part, TextDelta) else ""
+                is_retracted = item.restarted and self._exists
+                if is_retracted:
+                    self._text = TextDigest()
+                if text or is_retracted:
+                    yield self._update([pb.Part(text=text)], append=self._exists and not is_retracted)
+                    self._text.add(text)
+
+    def finish(self, response: TurnResponse | None) -> Iterator[Event]:
+        """Makes the artifact equal to the response; None retracts the text of a turn that was rolled back."""
+        response = response or TurnResponse()
+        parts = response_parts(response)
+        is_continued = bool(response.text) and self._text.matches(response.text)
+        if parts or self._exists:
+            remaining = parts[1:] if is_continued else parts
+            yield self._update(remaining or [pb.Part(text="")], append=is_continued, last_chunk=True)
+
+    def _update(self, parts: list[pb.Part], *, append: bool, last_chunk: bool = False) -> Event:
+        self._exists, artifact = True, pb.Artifact(artifact_id=self._turn_id, parts=parts)
+        return pb.TaskArtifactUpdateEvent(artifact=artifact, append=append, last_chunk=last_chunk, **self._ids)

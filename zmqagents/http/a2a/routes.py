@@ -1,0 +1,145 @@
+"""The routes under ``/a2a/{name}``: the agent card, JSON-RPC and HTTP+JSON."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from a2a.server.context import ServerCallContext
+from a2a.server.request_handlers.response_helpers import build_error_response
+from a2a.server.routes import ServerCallContextBuilder, create_jsonrpc_routes, create_rest_routes
+from a2a.utils.constants import A2A_JSON_MEDIA_TYPE
+from a2a.utils.error_handlers import build_rest_error_payload
+from sse_starlette import EventSourceResponse
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import BaseRoute, Route
+
+from zmqagents._version import __version__
+from zmqagents.conversations import Conversation
+from zmqagents.conversations.turn import digest_of
+from zmqagents.http.a2a.handler import PROBLEM, REQUEST, ConversationHandler, a2a_error
+from zmqagents.http.bodies import json_response
+from zmqagents.http.guard import CARD_PATH
+from zmqagents.http.jobs import PING_S, SEND_TIMEOUT_S
+from zmqagents.http.problems import ProblemError
+from zmqagents.http.routing import app_path, own_path, route
+from zmqagents.http.turns import ConversationService
+
+Endpoint = Callable[[Request], Awaitable[Response]]
+
+BASE = "/a2a/{name}"
+CARD_MAX_AGE_S = 60
+DESCRIBE_TIMEOUT_S = 2.0
+
+_PATH = re.compile(r"/a2a/[^/]+(/.+)?/?")
+_MEDIA_TYPES = ["text/plain", "application/json", "*/*"]
+
+
+class _ContextBuilder(ServerCallContextBuilder):
+    def build(self, request: Request) -> ServerCallContext:
+        return ServerCallContext(state={REQUEST: request, "headers": dict(request.headers)})
+
+
+class A2ARoutes:
+    """Serves the listed conversations by A2A."""
+
+    def __init__(self, service: ConversationService) -> None:
+        self._service = service
+        self._descriptions: dict[str, tuple[str, float]] = {}
+        """By name, with the time until which it is current."""
+
+    def routes(self) -> list[BaseRoute]:
+        """With a single name, its card is at the root too, where clients look for it."""
+        handler, contexts = ConversationHandler(self._service), _ContextBuilder()
+        transports = [
+            *create_jsonrpc_routes(handler, BASE, contexts),
+            *create_jsonrpc_routes(handler, BASE + "/", contexts),
+            *create_rest_routes(handler, contexts, path_prefix=BASE),
+        ]
+        card_paths = [BASE + CARD_PATH, *([CARD_PATH] if len(self._service.settings.conversations) == 1 else ())]
+        return [
+            *(route(path, GET=self._card) for path in card_paths),
+            *(
+                Route(one.path, self._adapted(one.endpoint), methods=one.methods)
+                for one in transports
+                if isinstance(one, Route)
+            ),
+        ]
+
+    def _adapted(self, endpoint: Endpoint) -> Endpoint:
+        async def serve(request: Request) -> Response:
+            self._service.name_of(request)
+            response = await endpoint(request)
+            if isinstance(response, EventSourceResponse):
+                response.ping_interval, response.send_timeout = PING_S, SEND_TIMEOUT_S
+                return response
+            if (problem := request.scope.get(PROBLEM)) is not None:
+                return refusal(request, problem, (await request.json()).get("id") if _is_json_rpc(request) else None)
+            if A2A_JSON_MEDIA_TYPE not in request.headers.get("accept", ""):  # release 1.0.0 lacks that media type
+                response.headers["content-type"] = "application/json"
+            return response
+
+        return serve
+
+    async def _card(self, request: Request) -> Response:
+        settings = self._service.settings
+        name = self._service.name_of(request) if "name" in request.path_params else next(iter(settings.conversations))
+        description = await self._description_of(name)
+        url = f"{request.url.scheme}://{request.url.netloc}{app_path(request, 'a2a', name)}"
+        card = {
+            "name": name,
+            "description": description,
+            "version": __version__,
+            "supportedInterfaces": [
+                {"url": url, "protocolBinding": binding, "protocolVersion": "1.0"}
+                for binding in ("JSONRPC", "HTTP+JSON")
+            ],
+            "capabilities": {"streaming": True, "pushNotifications": False},
+            "defaultInputModes": _MEDIA_TYPES,
+            "defaultOutputModes": _MEDIA_TYPES,
+            "skills": [{"id": name, "name": name, "description": description, "tags": ["conversation"]}],
+        }
+        if settings.authenticate is not None:
+            card["securitySchemes"] = {"bearer": {"httpAuthSecurityScheme": {"scheme": "Bearer"}}}
+            card["securityRequirements"] = [{"schemes": {"bearer": {}}}]
+        headers = {"etag": f'"{digest_of(card)}"', "cache-control": f"max-age={CARD_MAX_AGE_S}"}
+        if request.headers.get("if-none-match") == headers["etag"]:
+            return Response(status_code=304, headers=headers)
+        return json_response(card, headers=headers)
+
+    async def _description_of(self, name: str) -> str:
+        """Cached, since anybody may ask for a card. It is served without a host, too."""
+        runtime, now_s = self._service.runtime, asyncio.get_running_loop().time()
+        description, current_until_s = self._descriptions.get(name, (f"The agent {name}", now_s))
+        if current_until_s <= now_s:
+            self._descriptions[name] = description, now_s + DESCRIBE_TIMEOUT_S
+            with suppress(Exception):
+                agent = await Conversation(runtime, name, "default").agent_id()
+                await runtime.wait_for_agents(agent.type, timeout_s=0)
+                description = (await asyncio.wait_for(runtime.agent_metadata(agent), DESCRIBE_TIMEOUT_S))["description"]
+                self._descriptions[name] = description, now_s + CARD_MAX_AGE_S
+        return description
+
+
+def _is_json_rpc(request: Request) -> bool:
+    found = _PATH.fullmatch(own_path(request))
+    return found is not None and found[1] is None
+
+
+def refusal(request: Request, problem: ProblemError, request_id: str | int | None = None) -> Response:
+    """A problem in the form of the request's transport, with its own HTTP status; unchanged outside of A2A."""
+    path = own_path(request)
+    if not _PATH.fullmatch(path) or path.endswith(CARD_PATH) or problem.code == "not-found":
+        return problem.response()
+    error = a2a_error(problem)
+    if not _is_json_rpc(request):
+        document = build_rest_error_payload(error)
+        document["error"]["code"] = problem.status
+    elif problem.code == "invalid-json":
+        document = {"jsonrpc": "2.0", "id": None, "error": {"code": -32700, "message": problem.detail}}
+    else:
+        document = build_error_response(request_id, error)
+    return json_response(document, problem.status, problem.headers())

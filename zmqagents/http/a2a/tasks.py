@@ -1,0 +1,213 @@
+"""A2A's tasks, derived from a conversation: nothing is stored for them.
+
+A context is a conversation. A task is a turn with a message, together with the turns that answer its requests. Those
+follow it directly in the history, since a conversation with open requests takes nothing else. The task's id encodes the
+context and the first turn's id, so any replica can find it.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timezone
+from typing import NamedTuple
+
+from a2a.types.a2a_pb2 import Artifact, Message, Part, Role, Task, TaskState, TaskStatus
+from a2a.utils.errors import TaskNotFoundError
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from zmqagents.conversations import Conversation, HistoryEntry, InputRequest, TurnInput, TurnResponse
+from zmqagents.errors import JobNotFoundError
+from zmqagents.http.a2a.parts import input_parts, request_parts, response_parts
+from zmqagents.http.access import check_id
+from zmqagents.http.jobs import UNFINISHED, document_of
+from zmqagents.http.problems import ProblemError
+from zmqagents.http.turns import ConversationService, history_since, input_of, open_requests, response_of
+from zmqagents.runtime.durable.jobs.handle import Job
+
+_STATES = {
+    "queued": TaskState.TASK_STATE_SUBMITTED,
+    "running": TaskState.TASK_STATE_WORKING,
+    "waiting": TaskState.TASK_STATE_WORKING,
+    "succeeded": TaskState.TASK_STATE_COMPLETED,
+    "failed": TaskState.TASK_STATE_FAILED,
+    "cancelled": TaskState.TASK_STATE_CANCELED,
+}
+
+
+class TaskId(NamedTuple):
+    """Both are as the client knows them, without its user."""
+
+    context: str
+    turn: str
+
+    def __str__(self) -> str:
+        return base64.urlsafe_b64encode(f"{self.context}/{self.turn}".encode()).decode().rstrip("=")
+
+    @classmethod
+    def parse(cls, text: str) -> TaskId:
+        """Raises TaskNotFoundError."""
+        try:
+            context, _, turn = base64.urlsafe_b64decode(text + "==").decode().partition("/")
+            parsed = cls(check_id("context", context), check_id("turn", turn))
+        except (ValueError, ProblemError):
+            raise TaskNotFoundError from None
+        if str(parsed) != text:
+            raise TaskNotFoundError
+        return parsed
+
+
+@dataclass
+class UnrecordedTurn:
+    """A turn that is not in the history: it is unfinished, has failed or was cancelled, or has left it."""
+
+    job: Job
+    given: TurnInput
+    state: str
+    updated: datetime
+    response: TurnResponse | None = None
+    error: str = ""
+
+    @classmethod
+    def submitted(cls, job: Job, given: TurnInput) -> UnrecordedTurn:
+        """As it was stored, so that a stream has the same events however quickly the turn ends."""
+        return cls(job, given, "queued", datetime.now(timezone.utc))
+
+
+@dataclass
+class TaskView:
+    """One task at one moment."""
+
+    id: TaskId
+    entries: list[HistoryEntry] = field(default_factory=list)
+    """Of its finished turns."""
+    current: UnrecordedTurn | None = None
+
+    @property
+    def requests(self) -> tuple[InputRequest, ...]:
+        """Those of its last finished turn, unless they were dismissed."""
+        return open_requests(self.entries)
+
+    @property
+    def active(self) -> Job | None:
+        """Its unfinished turn."""
+        return self.current.job if self.current is not None and self.current.state in UNFINISHED else None
+
+    @property
+    def is_terminal(self) -> bool:
+        """Whether it will never change again."""
+        return self.active is None and not self.requests
+
+    def responses(self) -> dict[str, TurnResponse]:
+        """By turn id."""
+        found = {one.turn_id: TurnResponse(one.text, one.data, one.files) for one in self.entries[1::2]}
+        if self.current is not None and self.current.response is not None:
+            found[self.current.job.id] = self.current.response
+        return found
+
+    def status(self) -> TaskStatus:
+        """A failed answer is rolled back, so the task needs input again."""
+        current, message = self.current, None
+        if self.requests and self.active is None:
+            state, last = TaskState.TASK_STATE_INPUT_REQUIRED, self.entries[-1]
+            failure = [Part(text=f"The answer had no effect: {current.error}")] if current and current.error else []
+            message = self.message(f"{last.turn_id}:requests", Role.ROLE_AGENT, failure + request_parts(last.requests))
+        elif current is not None:
+            is_resuming = current.state == "queued" and bool(self.entries)
+            state = TaskState.TASK_STATE_WORKING if is_resuming else _STATES[current.state]
+            if current.state == "failed":
+                message = self.message(f"{current.job.id}:error", Role.ROLE_AGENT, [Part(text=current.error)])
+        else:
+            state = _STATES["cancelled" if self.entries[-1].cancelled else "succeeded"]
+        timestamp = Timestamp()
+        timestamp.FromDatetime(self.entries[-1].finished if current is None else current.updated)
+        return TaskStatus(state=state, message=message, timestamp=timestamp)
+
+    def task(self) -> Task:
+        """Each turn's response is an artifact, with the turn's id."""
+        history = [
+            self.message(one.turn_id, Role.ROLE_USER, input_parts(one))
+            if one.role == "user"
+            else self.message(f"{one.turn_id}:requests", Role.ROLE_AGENT, request_parts(one.requests))
+            for one in self.entries
+            if one.role == "user" or one.requests
+        ]
+        if self.current is not None:
+            history.append(self.message(self.current.job.id, Role.ROLE_USER, input_parts(self.current.given)))
+        artifacts = [
+            Artifact(artifact_id=turn_id, parts=parts)
+            for turn_id, response in self.responses().items()
+            if (parts := response_parts(response))
+        ]
+        return Task(
+            id=str(self.id), context_id=self.id.context, status=self.status(), artifacts=artifacts, history=history
+        )
+
+    def message(self, message_id: str, role: Role, parts: Iterable[Part]) -> Message:
+        """One that belongs to this task."""
+        return Message(message_id=message_id, role=role, parts=parts, task_id=str(self.id), context_id=self.id.context)
+
+
+async def read_task(service: ConversationService, chat: Conversation, task_id: TaskId) -> TaskView:
+    """Raises TaskNotFoundError."""
+    unfinished = await service.jobs_of(chat)  # first, so that a turn which ends now is in at least one of the two
+    entries = await history_since(chat, task_id.turn)
+    if not entries:
+        try:
+            current = await read_turn(await chat.turn(task_id.turn).job())
+        except JobNotFoundError:
+            raise TaskNotFoundError from None
+        entries = await history_since(chat, task_id.turn) if current.state == "succeeded" else []
+        if not entries and current.given.answers is None:
+            return TaskView(task_id, current=current)
+    if not entries or entries[0].answers is not None:
+        raise TaskNotFoundError
+    view = _finished_tasks(task_id.context, entries)[0]
+    await _add_answer(view, unfinished)
+    return view
+
+
+async def read_tasks(service: ConversationService, chat: Conversation, context: str) -> list[TaskView]:
+    """All tasks of a context."""
+    jobs = await service.jobs_of(chat, (*UNFINISHED, "failed", "cancelled"))
+    history = await chat.history()
+    views, finished = _finished_tasks(context, history), {entry.turn_id for entry in history}
+    if views:
+        await _add_answer(
+            views[-1], [job for job in jobs if job.listed_status and job.listed_status.state in UNFINISHED]
+        )
+    for job in jobs:
+        if job.id not in finished and (current := await read_turn(job)).given.answers is None:
+            views.append(TaskView(TaskId(context, job.id), current=current))
+    return views
+
+
+async def read_turn(job: Job, given: TurnInput | None = None) -> UnrecordedTurn:
+    """Raises JobNotFoundError."""
+    document = await document_of(job, response_of)
+    error = document.error["detail"] if document.error else ""
+    given = given or await input_of(job)
+    return UnrecordedTurn(job, given, document.state, document.updated, document.response or None, error)
+
+
+def _finished_tasks(context: str, entries: Sequence[HistoryEntry]) -> list[TaskView]:
+    views: list[TaskView] = []
+    for entry in entries:
+        if entry.role == "user" and entry.answers is None:
+            views.append(TaskView(TaskId(context, entry.turn_id)))
+        if views:  # else the task's first turn has left the history
+            views[-1].entries.append(entry)
+    return views
+
+
+async def _add_answer(view: TaskView, unfinished: list[Job]) -> None:
+    """If a turn is answering the task's open requests."""
+    ids = {request.id for request in view.requests}
+    for job in unfinished if ids else ():
+        given = await input_of(job)
+        if job.listed_status is not None and (given.answers or {}).keys() == ids:
+            view.current = UnrecordedTurn(
+                job, given, job.listed_status.state, job.listed_status.updated or job.listed_status.submitted
+            )
+            return

@@ -1,0 +1,192 @@
+"""The routes under ``/agents``: calls, jobs and signals."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Iterator
+from contextlib import aclosing, contextmanager
+from typing import Any, get_args
+from urllib.parse import quote
+
+import msgspec
+from autogen_core import AgentId, UnknownPayload
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from zmqagents._text import closest_first
+from zmqagents.errors import CallTimeoutError, JobError, SerializationError
+from zmqagents.http.access import USER, check_id, user_key
+from zmqagents.http.bodies import invalid_field, json_response, read_json
+from zmqagents.http.catalog import MessageCatalog
+from zmqagents.http.jobs import UNFINISHED, JobDocument, State, document_of, job_events, summary_of
+from zmqagents.http.problems import ProblemError, call_problem, job_problem
+from zmqagents.http.routing import app_path, route
+from zmqagents.http.settings import AppSettings
+from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.serialization import content_types
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.serialization.tagged.document import simplified
+
+TYPE_HEADER = "Message-Type"
+DEFAULT_PAGE, MAX_PAGE = 50, 1_000
+CURSOR_PATTERN = r"^[0-9]{1,18}-[\s\S]{1,1024}$"
+
+_UNREADABLE = re.compile(r"a payload of type '(.*?)' \(.*?\) can't be read: (.*?)(?: \(on .*\))?", re.DOTALL)
+_RESPOND_ASYNC = re.compile(r"(^|,)\s*respond-async\s*($|[,;])", re.IGNORECASE)
+
+
+class AgentRoutes:
+    """Serves the listed agent types."""
+
+    def __init__(self, runtime: ZmqAgentRuntime, settings: AppSettings, catalog: MessageCatalog) -> None:
+        self._runtime = runtime
+        self._settings = settings
+        self._catalog = catalog
+        self._payloads = PayloadRegistry()
+
+    def routes(self) -> list[Route]:
+        """Generic ones, since a type's messages change with its hosts."""
+        agent = "/agents/{type}/{key}"
+        return [
+            route(agent + "/calls/{message}", POST=self._call),
+            route(agent + "/jobs", GET=self._list),
+            route(agent + "/jobs/{job}", GET=self._status, DELETE=self._cancel),
+            route(agent + "/jobs/{job}/events", GET=self._events),
+            route(agent + "/jobs/{job}/signals/{signal}", POST=self._signal),
+        ]
+
+    def _agent(self, request: Request) -> AgentId:
+        if (agent_type := request.path_params["type"]) not in self._settings.agents:
+            raise ProblemError("not-found", "no agent of this type is served")
+        return AgentId(agent_type, user_key(request.scope[USER], check_id("key", request.path_params["key"])))
+
+    def _job(self, request: Request) -> Job:
+        return self._runtime.job(self._agent(request), check_id("job", request.path_params["job"]), raw=True)
+
+    async def _call(self, request: Request) -> Response:
+        agent, name, key = self._agent(request), request.path_params["message"], _idempotency_key(request)
+        messages = await self._catalog.messages_of(agent.type)
+        if name not in messages:
+            known = closest_first(name, frozenset(messages)) or "none"
+            raise ProblemError("not-found", f"the agent handles no such message; it handles: {known}")
+        messages[name].validate(await read_json(request))
+        message = UnknownPayload(name, content_types.JSON, await request.body())
+        is_async = any(map(_RESPOND_ASYNC.search, request.headers.getlist("prefer")))
+        if key is None and not is_async:
+            try:
+                with _validated_by_host(name):
+                    response = await self._runtime.send_message(message, agent, timeout_s=self._settings.timeout_s)
+            except Exception as error:  # noqa: BLE001 - whatever the handler has raised
+                raise call_problem(error) from None
+            return self._response(response, {})
+        retry, retention_s = self._settings.retry, self._settings.retention_s
+        with _validated_by_host(name):
+            job_id = (await self._runtime.submit(message, agent, job_id=key, retry=retry, retention_s=retention_s)).id
+        job = self._runtime.job(agent, job_id, raw=True)
+        location = app_path(request, "agents", agent.type, request.path_params["key"], "jobs", job.id)
+        if not is_async:
+            return await self._result(job, location)
+        headers = {"location": location, "preference-applied": "respond-async"}
+        return json_response(await document_of(job, self._json_of), 202, headers)
+
+    async def _result(self, job: Job, location: str) -> Response:
+        """A call with an Idempotency-Key is a job, which any replica can deduplicate, also for a stateless agent."""
+        try:
+            return self._response(await job.result(self._settings.timeout_s), {"content-location": location})
+        except Exception as error:
+            if (await job.status()).state not in (*UNFINISHED, "succeeded"):
+                raise job_problem(error) from None
+            if not isinstance(error, CallTimeoutError):
+                raise
+            detail = "the job has not finished yet: repeat the request, or follow the job"
+            raise ProblemError("timeout", detail, instance=location) from None
+
+    def _response(self, response: Any, headers: dict[str, str]) -> Response:
+        name, body = self._encode(response)
+        return Response(body, headers={TYPE_HEADER: quote(name), **headers}, media_type=content_types.JSON)
+
+    def _encode(self, value: Any) -> tuple[str, bytes]:
+        """Type name and JSON, the same whether or not this process has the class. Other content becomes Base64."""
+        name, content_type, payload = self._payloads.encode(value, {})
+        content_type, body = simplified(content_type, bytes(payload))
+        return name, body if content_type == content_types.JSON else b'"%b"' % base64.b64encode(body)
+
+    def _json_of(self, value: Any) -> msgspec.Raw:
+        return _single_line(self._encode(value)[1])
+
+    def _part(self, part: Any) -> tuple[str, Any]:
+        name, body = self._encode(part)
+        return "part", {"type": name, "value": _single_line(body)}
+
+    async def _list(self, request: Request) -> Response:
+        agent, query = self._agent(request), request.query_params
+        states, limit = query.getlist("state"), query.get("limit", str(DEFAULT_PAGE))
+        if not set(states) <= set(get_args(State)):
+            raise invalid_field("state", f"write one of {', '.join(get_args(State))}")
+        if not (re.fullmatch("[0-9]{1,4}", limit) and 1 <= int(limit) <= MAX_PAGE):
+            raise invalid_field("limit", f"write a number from 1 to {MAX_PAGE}")
+        after = query.get("after")
+        if after is not None and not re.fullmatch(CURSOR_PATTERN, after):
+            raise invalid_field("after", "write the value of `next` in the previous page")
+        page: list[JobDocument] = []
+        cursor, has_more = None, False
+        async with aclosing(self._runtime.jobs(agent, state=states or None, after=after)) as jobs:  # type: ignore[type-var]
+            async for job in jobs:
+                if has_more := len(page) == int(limit):
+                    break
+                page.append(summary_of(job.id, job.listed_status or await job.status()))
+                cursor = job.cursor
+        return json_response({"jobs": page, "next": cursor if has_more else None})
+
+    async def _status(self, request: Request) -> Response:
+        return json_response(await document_of(self._job(request), self._json_of))
+
+    async def _cancel(self, request: Request) -> Response:
+        job = self._job(request)
+        if not await job.cancel():
+            raise ProblemError("job-finished", "the job has finished")
+        return json_response(await document_of(job, self._json_of))
+
+    async def _events(self, request: Request) -> Response:
+        job = self._job(request)
+        return await job_events(request, job, self._part, lambda: document_of(job, self._json_of))
+
+    async def _signal(self, request: Request) -> Response:
+        job, name = self._job(request), check_id("signal", request.path_params["signal"])
+        try:
+            await job.signal(name, await read_json(request), signal_id=_idempotency_key(request))
+        except JobError as error:
+            if type(error) is not JobError:
+                raise
+            raise ProblemError("too-many-signals", "the job has reached its limit of signals") from None
+        return Response(status_code=204)
+
+
+def _idempotency_key(request: Request) -> str | None:
+    key = request.headers.get("idempotency-key")
+    if key is None:
+        return None
+    is_quoted = len(key) > 2 and key[0] == key[-1] == '"'  # as the header's specification has it
+    return check_id("Idempotency-Key", key[1:-1] if is_quoted else key)
+
+
+@contextmanager
+def _validated_by_host(type_name: str) -> Iterator[None]:
+    """A class may have validators that its schema can't express. Their reasons are meant for the sender."""
+    try:
+        yield
+    except SerializationError as error:
+        found = _UNREADABLE.fullmatch(str(error))
+        if found is None or found[1] != type_name:
+            raise
+        raise invalid_field("", found[2]) from None
+
+
+def _single_line(body: bytes) -> msgspec.Raw:
+    """A custom serializer may indent its JSON, and a line break would end an event's data."""
+    has_breaks = b"\n" in body or b"\r" in body
+    return msgspec.Raw(json.dumps(json.loads(body)).encode() if has_breaks else body)

@@ -1,0 +1,138 @@
+"""Assembles the ASGI app."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from importlib.util import find_spec
+
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
+from starlette.middleware.cors import CORSMiddleware
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import BaseRoute, Route
+
+from zmqagents._extras import importing_extra, install_hint
+from zmqagents.errors import RuntimeNotStartedError
+from zmqagents.http.ag_ui import AgUiRoutes
+from zmqagents.http.agents import TYPE_HEADER, AgentRoutes
+from zmqagents.http.bodies import json_response
+from zmqagents.http.catalog import MessageCatalog
+from zmqagents.http.conversations import ConversationRoutes
+from zmqagents.http.guard import HEALTH_PATH, Refuse, RequestGuard
+from zmqagents.http.openapi import openapi_route
+from zmqagents.http.problems import ProblemError
+from zmqagents.http.routing import route
+from zmqagents.http.settings import AppSettings, Authenticate
+from zmqagents.http.turns import ConversationService
+from zmqagents.runtime.durable.jobs.options import Retry
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+
+def create_app(
+    runtime: ZmqAgentRuntime,
+    *,
+    agents: Collection[str] = (),
+    conversations: Collection[str] = (),
+    authenticate: Authenticate | None = None,
+    allowed_hosts: Collection[str] = (),
+    allowed_origins: Collection[str] = (),
+    max_body_bytes: int = 4 << 20,
+    max_requests: int = 10_000,
+    timeout_s: float = 300.0,
+    retry: Retry | None = None,
+    retention_s: float = 86_400.0,
+) -> Starlette:
+    """Return an ASGI app that serves these agents, alone or mounted in another app.
+
+    Args:
+        runtime: Reaches the agents. Start and stop it yourself, in the event loop that serves the app.
+        agents: The agent types whose calls and jobs are served.
+        conversations: The names, as passed to ``host``, that are served as JSON, by AG-UI and, with the extra ``a2a``,
+            by A2A.
+        authenticate: Takes a Starlette request, and returns the user's id, or None to refuse it. It may be ``async``.
+            Without it, only clients on this machine are served, and they share all agents.
+        allowed_hosts: Names that the Host header may have besides ``localhost`` and IP addresses. ``*`` may stand for
+            a subdomain, or for any name.
+        allowed_origins: The origins of other sites' pages that may send requests (CORS).
+        max_body_bytes: The largest request body.
+        max_requests: How many requests and streams may be open at once; further ones get a 503.
+        timeout_s: How long a request waits for an agent's response.
+        retry: Which exceptions of jobs and turns are retried; by default none.
+        retention_s: How long finished jobs are retained, and with them idempotency keys.
+
+    Raises:
+        ConfigError: An argument is invalid.
+    """
+    settings = AppSettings(
+        agents=agents,
+        conversations=conversations,
+        authenticate=authenticate,
+        allowed_hosts=allowed_hosts,
+        allowed_origins=allowed_origins,
+        max_body_bytes=max_body_bytes,
+        max_requests=max_requests,
+        timeout_s=timeout_s,
+        retry=retry,
+        retention_s=retention_s,
+    )
+    catalog, service = MessageCatalog(runtime), ConversationService(runtime, settings)
+
+    async def health(_: Request) -> Response:
+        try:
+            runtime.peers()
+        except RuntimeNotStartedError:
+            raise ProblemError("unavailable", "the runtime is not running") from None
+        return json_response({"status": "ok"})
+
+    a2a_routes, refuse = _a2a(service) if conversations else ([], _refuse)
+    routes = [
+        route(HEALTH_PATH, GET=health),
+        openapi_route(settings, catalog),
+        *AgentRoutes(runtime, settings, catalog).routes(),
+        *ConversationRoutes(service).routes(),
+        *AgUiRoutes(service).routes(),
+        *a2a_routes,
+    ]
+    middleware = [*([_cors(allowed_origins)] if allowed_origins else ()), Middleware(RequestGuard, settings, refuse)]
+    app = Starlette(routes=routes, middleware=middleware, exception_handlers={HTTPException: _routing_problem})
+    app.router.redirect_slashes = False
+    return app
+
+
+def _cors(allowed_origins: Collection[str]) -> Middleware:
+    return Middleware(
+        CORSMiddleware,
+        allow_origins=list(allowed_origins),
+        allow_methods=["GET", "POST", "PUT", "DELETE"],
+        allow_headers=["*"],
+        allow_credentials="*" not in allowed_origins,
+        expose_headers=["Location", "Content-Location", "Preference-Applied", "Retry-After", TYPE_HEADER],
+    )
+
+
+async def _routing_problem(_: Request, error: Exception) -> Response:
+    allowed = (error.headers or {}).get("Allow") if isinstance(error, HTTPException) else None
+    if allowed is None:
+        return ProblemError("not-found", "there is no such route; see /openapi.json").response()
+    response = ProblemError("method-not-allowed", f"this route takes {allowed}").response()
+    response.headers["allow"] = allowed
+    return response
+
+
+def _refuse(_: Request, problem: ProblemError) -> Response:
+    return problem.response()
+
+
+def _a2a(service: ConversationService) -> tuple[list[BaseRoute], Refuse]:
+    if find_spec("a2a") is None:
+
+        async def missing(_: Request) -> Response:
+            raise ProblemError("not-implemented", f"the server lacks the A2A SDK; {install_hint('a2a')}")
+
+        return [Route("/a2a/{path:path}", missing, methods=["GET", "POST"])], _refuse
+    with importing_extra("a2a"):
+        from zmqagents.http.a2a.routes import A2ARoutes, refusal  # noqa: PLC0415 - an extra of its own
+
+    return A2ARoutes(service).routes(), refusal

@@ -1,0 +1,92 @@
+"""The messages of the served agent types, which change as hosts come and go."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from functools import cached_property
+from typing import Any
+
+from jsonschema_rs import Draft202012Validator, ValidationError
+
+from zmqagents._tasks import create_task
+from zmqagents.http.bodies import invalid_field
+from zmqagents.http.problems import ProblemError
+from zmqagents.runtime.calls.schemas import MessageSchemas, Schema, TypeSchemas
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+STALE_AFTER_S = 1.0  # how long a busy new host delays requests; then the earlier schemas serve
+DESCRIBE_TIMEOUT_S = 15.0
+
+
+class ServedMessage:
+    """A message whose unknown fields are errors. A host would skip them, and with them a misspelled option."""
+
+    def __init__(self, schemas: MessageSchemas) -> None:
+        definitions = {name: _closed(one) for name, one in schemas.message.get("$defs", {}).items()}
+        message = _closed(schemas.message) | ({"$defs": definitions} if definitions else {})
+        self.schemas = replace(schemas, message=message)
+
+    @cached_property
+    def _validator(self) -> Draft202012Validator:
+        try:
+            return Draft202012Validator(self.schemas.message, mask="the value", offline=True)
+        except ValidationError:  # a hand-written schema; the host validates in any case
+            return Draft202012Validator({})
+
+    def validate(self, message: Any) -> None:
+        """Raises ProblemError, which names the invalid field."""
+        try:
+            self._validator.validate(message)
+        except ValidationError as error:
+            cause = _most_specific(error)
+            named = [*getattr(cause.kind, "unexpected", ())[:1], *filter(None, [getattr(cause.kind, "property", "")])]
+            path = "".join(f"[{one}]" if isinstance(one, int) else f".{one}" for one in (*cause.instance_path, *named))
+            raise invalid_field(path.removeprefix("."), cause.message) from None
+
+
+def _closed(schema: Schema) -> Schema:
+    return (
+        {**schema, "additionalProperties": schema.get("additionalProperties", False)}
+        if "properties" in schema
+        else schema
+    )
+
+
+def _most_specific(error: Any) -> Any:
+    """For a union, such as an optional object: the error of the alternative that matched furthest."""
+    causes = [_most_specific(cause) for alternative in getattr(error.kind, "context", ()) for cause in alternative]
+    return max(causes, key=lambda one: (len(one.instance_path), not hasattr(one.kind, "types")), default=error)
+
+
+class MessageCatalog:
+    """Retains a type's last schemas while it has no host, so that a server with a store still accepts jobs."""
+
+    def __init__(self, runtime: ZmqAgentRuntime) -> None:
+        self._runtime = runtime
+        self._known: dict[str, tuple[TypeSchemas, dict[str, ServedMessage]]] = {}
+        self._refreshing: dict[str, tuple[asyncio.Task[Exception | None], float]] = {}
+
+    async def messages_of(self, agent_type: str) -> dict[str, ServedMessage]:
+        """By type name. Raises what ``message_schemas`` does, unless the type was described before."""
+        now_s = asyncio.get_running_loop().time()
+        if agent_type not in self._refreshing:
+            self._refreshing[agent_type] = create_task(self._refresh(agent_type)), now_s + STALE_AFTER_S
+        task, stale_at_s = self._refreshing[agent_type]
+        await asyncio.wait([task], timeout=max(stale_at_s - now_s, 0) if agent_type in self._known else None)
+        if agent_type not in self._known:
+            raise task.result() or ProblemError("unavailable", "the agent is unavailable")
+        return self._known[agent_type][1]
+
+    async def _refresh(self, agent_type: str) -> Exception | None:
+        try:
+            schemas = await asyncio.wait_for(self._runtime.message_schemas(agent_type), DESCRIBE_TIMEOUT_S)
+            if agent_type not in self._known or self._known[agent_type][0] != schemas:
+                self._known[agent_type] = schemas, {name: ServedMessage(one) for name, one in schemas.items()}
+        except asyncio.TimeoutError:
+            return None
+        except Exception as error:  # noqa: BLE001 - raised by the requests that need the schemas
+            return error
+        finally:
+            del self._refreshing[agent_type]
+        return None

@@ -1,0 +1,165 @@
+"""The routes under ``/conversations``."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from msgspec import UNSET, Struct, UnsetType
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from zmqagents.conversations import (
+    Conversation,
+    File,
+    HistoryEntry,
+    InputRequest,
+    TextDelta,
+    ToolCall,
+    ToolResult,
+    TurnInput,
+    TurnResponse,
+)
+from zmqagents.errors import JobNotFoundError
+from zmqagents.http.access import check_id
+from zmqagents.http.bodies import invalid_field, json_response, read_struct
+from zmqagents.http.jobs import JobDocument, document_of, job_events
+from zmqagents.http.problems import ProblemError
+from zmqagents.http.routing import app_path, route
+from zmqagents.http.turns import ConversationService, history_since, input_of, open_requests, part_of, response_of
+
+PART_EVENTS = {TextDelta: "text", ToolCall: "tool_call", ToolResult: "tool_result"}
+
+
+class Attachment(Struct, forbid_unknown_fields=True):
+    """A file: either its content in Base64, or its URL."""
+
+    media_type: str
+    content: bytes | None = None
+    url: str | None = None
+    name: str | None = None
+
+    def __post_init__(self) -> None:
+        if (self.content is None) == (self.url is None):
+            raise ValueError("a file has either `content` or `url`")
+
+
+class TurnBody(Struct, forbid_unknown_fields=True):
+    """Either a message, with any of text, files and data, or the answers to all open requests, by their ids."""
+
+    text: str | UnsetType = UNSET
+    files: list[Attachment] | UnsetType = UNSET
+    data: Any = UNSET
+    answers: dict[str, Any] | UnsetType = UNSET
+
+    def as_input(self) -> TurnInput:
+        """Raises ProblemError."""
+        if self.answers is UNSET:
+            files = tuple(File(one.media_type, one.content, one.url, one.name) for one in self.files or ())
+            return TurnInput(self.text or "", files, None if self.data is UNSET else self.data)
+        if any(value is not UNSET for value in (self.text, self.files, self.data)):
+            raise invalid_field("answers", "a turn has either a message or answers, not both")
+        return TurnInput(answers=self.answers)
+
+
+class ActiveTurn(Struct):
+    """The oldest unfinished turn."""
+
+    id: str
+    input: TurnInput
+
+
+class ConversationDocument(Struct):
+    """The finished turns, the requests that wait for answers, and the turn to follow."""
+
+    history: list[HistoryEntry]
+    requests: list[InputRequest]
+    active_turn: ActiveTurn | None
+
+
+class ConversationRoutes:
+    """Serves the listed conversations as JSON."""
+
+    def __init__(self, service: ConversationService) -> None:
+        self._service = service
+
+    def routes(self) -> list[Route]:
+        """All of them."""
+        chat = "/conversations/{name}/{id}"
+        return [
+            route(chat, GET=self._read, DELETE=self._delete),
+            route(chat + "/turns/{turn}", PUT=self._submit, GET=self._status, DELETE=self._cancel),
+            route(chat + "/turns/{turn}/events", GET=self._events),
+        ]
+
+    def _open(self, request: Request) -> Conversation:
+        return self._service.open(request, request.path_params["id"], "id")
+
+    def _open_turn(self, request: Request) -> tuple[Conversation, str]:
+        return self._open(request), check_id("turn", request.path_params["turn"])
+
+    async def _read(self, request: Request) -> Response:
+        chat = self._open(request)
+        jobs = await self._service.jobs_of(chat)  # first, so that a turn which ends now is in at least one of the two
+        history = await chat.history()
+        finished = {entry.turn_id for entry in history}
+        job = next((job for job in jobs if job.id not in finished), None)
+        active = None if job is None else ActiveTurn(job.id, await input_of(job))
+        return json_response(ConversationDocument(history, list(open_requests(history)), active))
+
+    async def _delete(self, request: Request) -> Response:
+        await self._open(request).delete()
+        return Response(status_code=204)
+
+    async def _submit(self, request: Request) -> Response:
+        chat, turn_id = self._open_turn(request)
+        job = await self._service.submit(chat, turn_id, (await read_struct(request, TurnBody)).as_input())
+        location = app_path(request, "conversations", chat.name, request.path_params["id"], "turns", turn_id)
+        return json_response(await document_of(job, response_of), 202, {"location": location})
+
+    async def _status(self, request: Request) -> Response:
+        return json_response(await _turn_document(*self._open_turn(request)))
+
+    async def _cancel(self, request: Request) -> Response:
+        chat, turn_id = self._open_turn(request)
+        try:
+            is_cancelled = await chat.turn(turn_id).cancel()
+        except JobNotFoundError:  # requests stay open for longer than jobs are retained
+            if not (entries := await history_since(chat, turn_id)):
+                raise
+            is_cancelled = len(entries) == 2 and await chat.dismiss()
+        document = await _turn_document(chat, turn_id)
+        if not is_cancelled and document.state != "cancelled":
+            raise ProblemError("job-finished", "the turn has finished")
+        return json_response(document)
+
+    async def _events(self, request: Request) -> Response:
+        chat, turn_id = self._open_turn(request)
+        job = await chat.turn(turn_id).job()
+        return await job_events(request, job, _part_event, lambda: _turn_document(chat, turn_id))
+
+
+def _part_event(message: Any) -> tuple[str, Any]:
+    part = part_of(message)
+    return PART_EVENTS[type(part)], part
+
+
+async def _turn_document(chat: Conversation, turn_id: str) -> JobDocument:
+    """The history has turns whose jobs have expired, and knows whether a turn's requests were dismissed."""
+    document = None
+    with suppress(JobNotFoundError):
+        document = await document_of(await chat.turn(turn_id).job(), response_of)
+        if document.state != "succeeded" or not document.response.requests:
+            return document
+    entries = await history_since(chat, turn_id)
+    if entries:
+        last = entries[1]
+        response = TurnResponse(last.text, last.data, last.files, last.requests)
+        document = document or JobDocument(turn_id, "succeeded", 1, last.finished, last.finished, [], response)
+        if last.cancelled:
+            document.state, document.response = "cancelled", UNSET
+            document.error = ProblemError("cancelled", "its requests were dismissed").document()
+    if document is None:
+        raise JobNotFoundError(turn_id)
+    return document

@@ -1,0 +1,146 @@
+"""A job as a JSON document and as server-sent events: what the routes of agents and of conversations share."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
+from datetime import datetime
+from typing import Any, Literal
+
+import msgspec
+from msgspec import UNSET, Struct, UnsetType
+from sse_starlette import EventSourceResponse
+from starlette.requests import Request
+from starlette.responses import Response
+
+from zmqagents.errors import RuntimeNotStartedError
+from zmqagents.http.bodies import invalid_field
+from zmqagents.http.problems import ProblemError, job_problem
+from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
+
+logger = logging.getLogger("zmqagents.http")
+
+PING_S = 3  # below the read timeouts of common clients, the shortest of which is 5 s
+SEND_TIMEOUT_S = 60.0  # a reader who takes nothing for so long is disconnected, and may resume
+LAST_EVENT_ID = "done"
+EVENT_ID_PATTERN = f"^([0-9]{{1,18}}|{LAST_EVENT_ID})?$"
+UNFINISHED = ("queued", "running", "waiting")
+
+State = Literal["queued", "running", "waiting", "succeeded", "failed", "cancelled"]
+
+
+class WaitDocument(Struct):
+    """Something that a job waits for."""
+
+    kind: Literal["signal", "sleep", "job"]
+    name: str | None
+    """None for a job, which may belong to an agent that is not served."""
+    deadline: datetime | None
+
+
+class JobDocument(Struct):
+    """A job or a turn. It has a response if it has succeeded, and an error if it has failed or was cancelled."""
+
+    id: str
+    state: State
+    attempts: int
+    submitted: datetime
+    updated: datetime
+    waiting_for: list[WaitDocument]
+    response: Any = UNSET
+    error: dict[str, Any] | UnsetType = UNSET
+
+
+def summary_of(job_id: str, status: JobStatus) -> JobDocument:
+    """The document without the outcome."""
+    waits = [
+        WaitDocument(one.kind, None if one.kind == "job" else one.name, one.deadline) for one in status.waiting_for
+    ]
+    return JobDocument(
+        job_id, status.state, status.attempts, status.submitted, status.updated or status.submitted, waits
+    )
+
+
+async def document_of(job: Job, read: Callable[[Any], Any]) -> JobDocument:
+    """The job with its outcome. ``read`` converts its result."""
+    document = summary_of(job.id, await job.status())
+    if document.state not in UNFINISHED:
+        try:
+            document.response = read(await job.result(0))
+        except Exception as error:
+            if document.state == "succeeded":  # so the lookup has failed
+                raise
+            document.error = job_problem(error).document()
+    return document
+
+
+async def follow(job: Job, after: int = 0) -> AsyncGenerator[JobPart | JobStatus, None]:
+    """The job's parts and statuses until it has finished, in whatever way. Raises only if it can't be followed."""
+    try:
+        async with aclosing(job.parts(after, with_status=True)) as items:  # type: ignore[type-var]  # a generator
+            async for item in items:
+                yield item
+    except Exception:
+        if (await job.status()).state in UNFINISHED:
+            raise
+
+
+def event(name: str, data: Any, event_id: int | str | None = None) -> bytes:
+    """A named server-sent event with JSON data."""
+    head = f"event: {name}\n" if event_id is None else f"id: {event_id}\nevent: {name}\n"
+    return b"%bdata: %b\n\n" % (head.encode(), msgspec.json.encode(data))
+
+
+async def job_events(
+    request: Request,
+    job: Job,
+    encode_part: Callable[[Any], tuple[str, Any]],
+    finish: Callable[[], Awaitable[JobDocument]],
+) -> Response:
+    """The stream of a job, from the request's Last-Event-ID on. ``encode_part`` gives an event's name and data."""
+    last_id = request.headers.get("last-event-id") or "0"
+    if last_id != LAST_EVENT_ID and not (last_id.isascii() and last_id.isdigit() and len(last_id) <= 18):
+        raise invalid_field("Last-Event-ID", "send the id of the last event that you have received")
+    first = await finish()
+    if last_id == LAST_EVENT_ID:
+        return Response(status_code=204)  # stops an EventSource from reconnecting
+
+    async def events() -> AsyncGenerator[bytes, None]:
+        try:
+            async with aclosing(follow(job, int(last_id))) as items:
+                async for item in items:
+                    if isinstance(item, JobStatus):
+                        yield event("status", summary_of(job.id, item))
+                        continue
+                    if item.restarted:
+                        yield event("restart", {})
+                    if item.missed:
+                        yield event("gap", {"missed": item.missed})
+                    yield event(*encode_part(item.message), item.number)
+        except LookupError:
+            if first.state in UNFINISHED:  # else it is a turn that has outlived its job
+                raise
+        yield event("done", await finish() if first.state in UNFINISHED else first, LAST_EVENT_ID)
+
+    return event_stream(events())
+
+
+def event_stream(events: AsyncGenerator[bytes, None]) -> Response:
+    """A response with keep-alives. It pulls one event at a time, so a slow reader holds no more than a batch of parts.
+
+    If ``events`` raises, the stream ends without its last event, and the client reconnects.
+    """
+
+    async def guarded() -> AsyncIterator[bytes]:
+        try:
+            async with aclosing(events):
+                async for one in events:
+                    yield one
+        except (RuntimeNotStartedError, LookupError, ProblemError):  # the server is stopping, or the job was deleted
+            pass
+        except Exception:
+            logger.exception("an event stream has failed")
+
+    # AG-UI's client can't read the default separator, CRLF.
+    return EventSourceResponse(guarded(), ping=PING_S, sep="\n", send_timeout=SEND_TIMEOUT_S)

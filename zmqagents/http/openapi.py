@@ -1,0 +1,241 @@
+"""The OpenAPI document of the JSON routes. A2A and AG-UI have specifications of their own."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any, get_args
+from urllib.parse import quote
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from zmqagents._version import __version__
+from zmqagents.conversations import TurnResponse
+from zmqagents.http.access import ID_PATTERN, MAX_ID_CHARS
+from zmqagents.http.agents import CURSOR_PATTERN, DEFAULT_PAGE, MAX_PAGE, TYPE_HEADER
+from zmqagents.http.bodies import json_response
+from zmqagents.http.catalog import MessageCatalog, ServedMessage
+from zmqagents.http.conversations import PART_EVENTS, ConversationDocument, TurnBody
+from zmqagents.http.jobs import EVENT_ID_PATTERN, JobDocument, State
+from zmqagents.http.problems import MEDIA_TYPE, STATUSES
+from zmqagents.http.routing import app_path, route
+from zmqagents.http.settings import AppSettings
+from zmqagents.runtime.calls.schemas import Schema
+
+_COMPONENTS = "#/components/schemas/"
+_TEXT = {"type": "string"}
+_ID = {**_TEXT, "minLength": 1, "maxLength": MAX_ID_CHARS, "pattern": ID_PATTERN}
+_PROBLEM = {
+    "description": "An RFC 9457 problem document.",
+    "type": "object",
+    "required": ["title", "status", "code", "detail"],
+    "properties": {
+        "title": _TEXT,
+        "status": {"type": "integer"},
+        "code": {**_TEXT, "description": f"Such as {', '.join(STATUSES)}."},
+        "detail": _TEXT,
+        "field": {**_TEXT, "description": "The invalid field or parameter."},
+        "exception": {**_TEXT, "description": "The class of the exception."},
+        "executed": {"type": "boolean", "description": "Whether the handler ran; absent if that is unknown."},
+        "instance": {**_TEXT, "description": "The path of the job."},
+    },
+}
+
+
+def openapi_route(settings: AppSettings, catalog: MessageCatalog) -> Route:
+    """It describes the hosts of the moment. A type that has had none yet has no calls."""
+
+    async def serve(request: Request) -> Response:
+        document = OpenApiDocument()
+        described = await asyncio.gather(*map(catalog.messages_of, settings.agents), return_exceptions=True)
+        for agent_type, messages in zip(settings.agents, described, strict=True):
+            document.add_agent(agent_type, messages if isinstance(messages, dict) else {})
+        for name in settings.conversations:
+            document.add_conversation(name)
+        return json_response(document.build(app_path(request), is_protected=settings.authenticate is not None))
+
+    return route("/openapi.json", GET=serve)
+
+
+class OpenApiDocument:
+    """Collects paths and schemas."""
+
+    def __init__(self) -> None:
+        own = [JobDocument, TurnBody, ConversationDocument, TurnResponse, *PART_EVENTS]
+        _, self._schemas = msgspec.json.schema_components(own, ref_template=_COMPONENTS + "{name}")
+        self._schemas["Problem"] = _PROBLEM
+        self._schemas["JobDocument"]["properties"]["error"] = _ref("Problem")
+        self._paths: dict[str, dict[str, Any]] = {}
+
+    def build(self, root: str, *, is_protected: bool) -> dict[str, Any]:
+        """The document of an app that is mounted at ``root``."""
+        problem = {"description": "An error.", "content": {MEDIA_TYPE: {"schema": _ref("Problem")}}}
+        components: dict[str, Any] = {"schemas": self._schemas, "responses": {"Problem": problem}}
+        document = {"openapi": "3.1.0", "info": {"title": "Agents", "version": __version__}}
+        if is_protected:
+            components["securitySchemes"] = {"bearer": {"type": "http", "scheme": "bearer"}}
+        security: list[Any] = [{"bearer": []}] if is_protected else []
+        servers = [{"url": root or "/"}]
+        return {**document, "servers": servers, "security": security, "paths": self._paths, "components": components}
+
+    def add_agent(self, agent_type: str, messages: Mapping[str, ServedMessage]) -> None:
+        """The calls and jobs of one type."""
+        base, all_responses, all_parts = f"/agents/{quote(agent_type)}/{{key}}", [], []
+        for name, served in sorted(messages.items()):
+            one, prefix = served.schemas, f"{agent_type}.{name}"
+            responses = [self._add(f"{prefix}.response.{k}", v) for k, v in (one.responses or {}).items()] or [{}]
+            parts = [
+                _object(type={"const": kind}, value=self._add(f"{prefix}.part.{kind}", schema))
+                for kind, schema in (one.parts or {}).items()
+            ]
+            all_responses += responses
+            all_parts += parts or [_object(type=_TEXT, value={})]
+            ok = _json("The handler's response.", _any_of(responses)) | {"headers": {TYPE_HEADER: {"schema": _TEXT}}}
+            self._operation(
+                f"POST {base}/calls/{quote(name)}",
+                prefix,
+                one.message.get("description", f"Send a {name}."),
+                {"200": ok, "202": _accepted(_job(_any_of(responses)))},
+                parameters=[
+                    _parameter("header", "Idempotency-Key", _ID, "Runs the call once, as a job with this id."),
+                    _parameter("header", "Prefer", _TEXT, "With `respond-async`, the call is submitted as a job."),
+                ],
+                body=self._add(prefix, one.message),
+            )
+        job, name = _job(_any_of(all_responses)), f"{agent_type}.jobs"
+        page = _object(jobs={"type": "array", "items": _ref("JobDocument")}, next={"type": ["string", "null"]})
+        filters = [
+            _parameter("query", "state", {"type": "array", "items": {"enum": get_args(State)}}, "Only these states."),
+            _parameter("query", "after", {**_TEXT, "pattern": CURSOR_PATTERN}, "`next` of the previous page."),
+            _parameter(
+                "query", "limit", {"type": "integer", "minimum": 1, "maximum": MAX_PAGE}, f"{DEFAULT_PAGE} by default."
+            ),
+        ]
+        listed = {"200": _json("The jobs, without their outcomes.", page)}
+        self._operation(f"GET {base}/jobs", f"{name}.list", "List jobs, newest first.", listed, parameters=filters)
+        self._add_job(f"{base}/jobs/{{job}}", name, "job", job, {"part": _any_of(all_parts)})
+        self._operation(
+            f"POST {base}/jobs/{{job}}/signals/{{signal}}",
+            f"{name}.signal",
+            "Send a signal with any JSON value.",
+            {"204": {"description": "The signal is stored."}},
+            parameters=[_parameter("header", "Idempotency-Key", _ID, "Makes a repeat harmless.")],
+            body={},
+        )
+
+    def add_conversation(self, name: str) -> None:
+        """The conversations with one hosted agent."""
+        base, turn = f"/conversations/{quote(name)}/{{id}}", _job(_ref("TurnResponse"))
+        read = {"200": _json("The conversation; empty if it is new.", _ref("ConversationDocument"))}
+        self._operation(f"GET {base}", f"{name}.conversation.get", "Read a conversation.", read)
+        deleted = {"204": {"description": "It no longer exists."}}
+        self._operation(f"DELETE {base}", f"{name}.conversation.delete", "Delete a conversation.", deleted)
+        path, accepted = f"{base}/turns/{{turn}}", {"202": _accepted(turn)}
+        self._operation(f"PUT {path}", f"{name}.turns.submit", "Submit a turn, once.", accepted, body=_ref("TurnBody"))
+        self._add_job(path, f"{name}.turns", "turn", turn, {kind: _ref(c.__name__) for c, kind in PART_EVENTS.items()})
+
+    def _add_job(self, path: str, name: str, noun: str, job: Schema, parts: Mapping[str, Schema]) -> None:
+        found = {"200": _json(f"The {noun}.", job)}
+        self._operation(f"GET {path}", f"{name}.get", f"Read a {noun}.", found)
+        self._operation(f"DELETE {path}", f"{name}.cancel", f"Cancel a {noun}.", found)
+        own = {"restart": _object(), "gap": _object(missed={"type": "integer"}), "status": job, "done": job}
+        events = [
+            _object(
+                event={"const": kind}, data={**_TEXT, "contentMediaType": "application/json", "contentSchema": data}
+            )
+            for kind, data in {**parts, **own}.items()
+        ]
+        stream = {
+            "description": "The schema is that of one event.",
+            "content": {"text/event-stream": {"schema": _any_of(events)}},
+        }
+        self._operation(
+            f"GET {path}/events",
+            f"{name}.events",
+            f"Follow a {noun} until the event `done`.",
+            {"200": stream, "204": {"description": "The client has the last event."}},
+            parameters=[
+                _parameter("header", "Last-Event-ID", {**_TEXT, "pattern": EVENT_ID_PATTERN}, "Resumes after it.")
+            ],
+        )
+
+    def _operation(
+        self,
+        line: str,
+        name: str,
+        description: str,
+        responses: dict[str, Any],
+        *,
+        parameters: Iterable[dict[str, Any]] = (),
+        body: Schema | None = None,
+    ) -> None:
+        method, path = line.split()
+        in_path = [{"in": "path", "name": one, "required": True, "schema": _ID} for one in re.findall("{(.*?)}", path)]
+        operation = {
+            "operationId": name,
+            "summary": description.partition("\n")[0],
+            "description": description,
+            "parameters": [*in_path, *parameters],
+            "responses": responses | {status: {"$ref": "#/components/responses/Problem"} for status in ("4XX", "5XX")},
+        }
+        if body is not None:
+            operation["requestBody"] = {"required": True, "content": {"application/json": {"schema": body}}}
+        self._paths.setdefault(path, {})[method.lower()] = operation
+
+    def _add(self, name: str, schema: Schema) -> Schema:
+        """A reference to the schema. Tools resolve no ``$defs``, and those of two messages may share a name."""
+        name = _component_name(name)
+        schema = _relocated(schema, name)
+        self._schemas |= {f"{name}.{_component_name(key)}": one for key, one in schema.pop("$defs", {}).items()}
+        self._schemas[name] = schema
+        return _ref(name)
+
+
+def _component_name(name: str) -> str:
+    return re.sub(r"[^A-Za-z0-9._-]", lambda found: f"-{ord(found[0]):x}", name)
+
+
+def _relocated(value: Any, prefix: str) -> Any:
+    """Also rewrites the references in a discriminator's mapping."""
+    if isinstance(value, dict):
+        return {key: _relocated(item, prefix) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_relocated(item, prefix) for item in value]
+    if isinstance(value, str) and value.startswith("#/$defs/"):
+        return f"{_COMPONENTS}{prefix}.{_component_name(value.removeprefix('#/$defs/'))}"
+    return value
+
+
+def _ref(name: str) -> Schema:
+    return {"$ref": _COMPONENTS + name}
+
+
+def _object(**properties: Schema) -> Schema:
+    return {"type": "object", "properties": properties, "required": list(properties)}
+
+
+def _any_of(schemas: list[Schema]) -> Schema:
+    unique = [schema for index, schema in enumerate(schemas) if schema not in schemas[:index]]
+    if not unique or {} in unique:
+        return {}
+    return unique[0] if len(unique) == 1 else {"anyOf": unique}
+
+
+def _job(response: Schema) -> Schema:
+    return {"allOf": [_ref("JobDocument"), {"type": "object", "properties": {"response": response}}]}
+
+
+def _json(description: str, schema: Schema) -> dict[str, Any]:
+    return {"description": description, "content": {"application/json": {"schema": schema}}}
+
+
+def _accepted(job: Schema) -> dict[str, Any]:
+    return _json("It is stored.", job) | {"headers": {"Location": {"required": True, "schema": _TEXT}}}
+
+
+def _parameter(place: str, name: str, schema: Schema, description: str) -> dict[str, Any]:
+    return {"in": place, "name": name, "description": description, "schema": schema}

@@ -1,0 +1,138 @@
+"""Errors as RFC 9457 problem documents.
+
+The texts of exceptions name hosts, clusters and paths, so they go to the log. A client gets a text from this package.
+"""
+
+from __future__ import annotations
+
+import logging
+from http import HTTPStatus
+from typing import Any
+
+from autogen_core.exceptions import CantHandleException, MessageDroppedException, UndeliverableException
+from starlette.responses import JSONResponse, Response
+
+from zmqagents import errors
+from zmqagents._text import printable
+
+logger = logging.getLogger("zmqagents.http")
+
+MEDIA_TYPE = "application/problem+json"
+RETRY_AFTER_S = 1
+
+STATUSES = {
+    "invalid-json": 400,
+    "unauthenticated": 401,
+    "forbidden": 403,
+    "not-found": 404,
+    "method-not-allowed": 405,
+    "request-timeout": 408,
+    "id-reused": 409,
+    "input-required": 409,
+    "invalid-answer": 409,
+    "job-finished": 409,
+    "too-many-signals": 409,
+    "cancelled": 409,
+    "too-large": 413,
+    "unsupported-media-type": 415,
+    "unknown-host": 421,
+    "invalid-request": 422,
+    "queue-full": 429,
+    "failed": 500,
+    "not-implemented": 501,
+    "interrupted": 502,
+    "unavailable": 503,
+    "timeout": 504,
+}
+"""By the ``code`` of a problem."""
+
+_UNAVAILABLE = (
+    UndeliverableException,
+    errors.RuntimeNotStartedError,
+    errors.PolicyConflictError,
+    errors.StateError,
+    errors.StoreError,
+)
+_MEANINGS: tuple[tuple[Any, str, str], ...] = (
+    (errors.JobNotFoundError, "not-found", "there is no such job or turn; it may have expired"),
+    (errors.JobConflictError, "id-reused", "this id was used for another message"),
+    (errors.JobFinishedError, "job-finished", "the job has finished"),
+    (errors.JobCancelledError, "cancelled", "it was cancelled"),
+    (errors.InputRequiredError, "input-required", "the conversation waits for the answers to its open requests"),
+    (errors.InvalidAnswerError, "invalid-answer", "answer exactly the open requests, and approvals with true or false"),
+    (errors.MessageTooLargeError, "too-large", "the message is over the cluster's size limit"),
+    (errors.BackpressureError, "queue-full", "the agent's queue is full"),
+    (MessageDroppedException, "forbidden", "the message was rejected"),
+    (CantHandleException, "invalid-request", "the agent doesn't handle this message"),
+    (errors.CallTimeoutError, "timeout", "the agent did not respond in time"),
+    (errors.PeerLost, "interrupted", "the agent's process was lost"),
+    (_UNAVAILABLE, "unavailable", "the agent is unavailable"),
+)
+_JOB_OUTCOMES = (
+    errors.JobCancelledError,
+    errors.InputRequiredError,
+    errors.InvalidAnswerError,
+    errors.JobConflictError,
+)
+_WITHOUT_JOBS = ("has no store for jobs", "can't run jobs", "upgrade it to zmqagents")
+
+
+class ProblemError(Exception):
+    """An error that is safe to show to the client. ``members`` extend the document."""
+
+    def __init__(self, code: str, detail: str, **members: Any) -> None:
+        super().__init__(detail)
+        self.code = code
+        self.status = STATUSES[code]
+        self.detail = printable(detail)
+        self.members = members
+
+    def document(self) -> dict[str, Any]:
+        """Its ``type`` is the default, ``about:blank``, so the title is that of the status."""
+        title = HTTPStatus(self.status).phrase
+        return {"title": title, "status": self.status, "code": self.code, "detail": self.detail, **self.members}
+
+    def headers(self) -> dict[str, str]:
+        """Those that the status calls for."""
+        if self.status == HTTPStatus.UNAUTHORIZED:
+            return {"www-authenticate": "Bearer"}
+        return {"retry-after": str(RETRY_AFTER_S)} if self.code in ("queue-full", "unavailable") else {}
+
+    def response(self) -> Response:
+        """The document with its status and headers."""
+        return JSONResponse(self.document(), self.status, self.headers(), MEDIA_TYPE)
+
+
+def problem_of(error: BaseException) -> ProblemError:
+    """What to report for an exception that has ended a request. The server's own failures are logged."""
+    if isinstance(error, ProblemError):
+        return error
+    if type(error) is errors.StateError and any(text in str(error) for text in _WITHOUT_JOBS):
+        logger.error("%s", error)
+        return ProblemError("not-implemented", "this needs a state store, and hosts of zmqagents 0.3.0 or later")
+    for classes, code, detail in _MEANINGS:
+        if isinstance(error, classes):
+            if STATUSES[code] >= HTTPStatus.INTERNAL_SERVER_ERROR:
+                logger.warning("responding with %d: %s", STATUSES[code], error)
+            executed = getattr(error, "executed", None)
+            return ProblemError(code, detail, **({} if executed is None else {"executed": executed}))
+    logger.error("a request has failed", exc_info=error)
+    return _failure(error)
+
+
+def call_problem(error: BaseException) -> ProblemError:
+    """As ``problem_of``, for a call. An error about a job is its handler's own."""
+    if isinstance(error, errors.JobError):
+        logger.error("a handler has failed", exc_info=error)
+        return _failure(error)
+    return problem_of(error)
+
+
+def job_problem(error: BaseException) -> ProblemError:
+    """What to report for a job that has ended with this exception. Repeating the request won't change it."""
+    return problem_of(error) if isinstance(error, _JOB_OUTCOMES) else _failure(error)
+
+
+def _failure(error: BaseException) -> ProblemError:
+    name = error.type_name if isinstance(error, errors.RemoteCallError) else type(error).__name__
+    return ProblemError("failed", "it failed; the operator can see why", exception=name.rpartition(".")[2])

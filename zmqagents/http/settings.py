@@ -1,0 +1,62 @@
+"""The validated arguments of ``create_app``."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from starlette.requests import Request
+
+from zmqagents._secrets import quoted
+from zmqagents.config import check_number
+from zmqagents.errors import ConfigError
+from zmqagents.runtime.durable.jobs.options import Retry
+
+Authenticate: TypeAlias = Callable[[Request], str | Awaitable[str | None] | None]
+
+_FORMS = {
+    "agents": (r"[\w.-]+", "the types of agents, such as ['shop']"),
+    "conversations": (r"[^/{}\x00-\x1f]+", "the names that were passed to host(), such as ['support']"),
+    "allowed_hosts": (r"\*|(\*\.)?[\w.-]+", "host names without a port, such as ['api.example.com']"),
+    "allowed_origins": (r"\*|https?://[^/\s@]+", "origins without a path, such as ['https://app.example.com']"),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class AppSettings:
+    """See ``create_app``. Raises ConfigError."""
+
+    agents: Collection[str]
+    conversations: Collection[str]
+    authenticate: Authenticate | None
+    allowed_hosts: Collection[str]
+    allowed_origins: Collection[str]
+    max_body_bytes: int
+    max_requests: int
+    timeout_s: float
+    retry: Retry | None
+    retention_s: float
+
+    def __post_init__(self) -> None:
+        for name, (form, advice) in _FORMS.items():
+            values = getattr(self, name)
+            if isinstance(values, str) or not isinstance(values, Collection):
+                raise ConfigError(f"{name}={quoted(values)}: write a list of {advice}")
+            for value in values:
+                if not (isinstance(value, str) and re.fullmatch(form, value)):
+                    raise ConfigError(f"{name} has {quoted(value)}: write {advice}")
+        if not self.agents and not self.conversations:
+            raise ConfigError("nothing to serve: list at least one agent type or conversation name")
+        if self.authenticate is not None and not callable(self.authenticate):
+            raise ConfigError("authenticate: write a function that takes a request and returns a user id or None")
+        if "*" in self.allowed_origins and self.authenticate is None:
+            raise ConfigError("the origin '*' needs authentication, or any web page could call your agents")
+        if self.retry is not None and not isinstance(self.retry, Retry):
+            raise ConfigError(f"retry={self.retry!r:.80}: write Retry(attempts=3), or leave it out")
+        for name in ("max_body_bytes", "max_requests"):
+            check_number(name, getattr(self, name), 1, math.inf, "write a whole number above 0", whole=True)
+        for name in ("timeout_s", "retention_s"):
+            check_number(name, getattr(self, name), 0.001, 1e10, "write a number of seconds above 0")

@@ -1,0 +1,143 @@
+"""Conversations as the JSON routes, A2A and AG-UI use them."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Any
+from urllib.parse import urlsplit
+
+from starlette.requests import Request
+
+from zmqagents.conversations import (
+    Conversation,
+    File,
+    HistoryEntry,
+    InputRequest,
+    TextDelta,
+    ToolResult,
+    TurnInput,
+    TurnResponse,
+)
+from zmqagents.conversations.messages import ConversationPart, ConversationResponse, TurnPart, load
+from zmqagents.http.access import USER, check_id, user_key
+from zmqagents.http.bodies import invalid_field
+from zmqagents.http.jobs import UNFINISHED
+from zmqagents.http.problems import ProblemError
+from zmqagents.http.settings import AppSettings
+from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+MAX_UNFINISHED_TURNS = 16  # of one conversation; nobody types that far ahead
+FIRST_SEARCHED_TURNS = 8  # clients mostly ask for recent ones
+
+
+class ConversationService:
+    """The listed conversations, as their users may reach them."""
+
+    def __init__(self, runtime: ZmqAgentRuntime, settings: AppSettings) -> None:
+        self.runtime = runtime
+        self.settings = settings
+
+    def name_of(self, request: Request) -> str:
+        """The name in the request's path. Raises ProblemError unless it is listed."""
+        name: str = request.path_params["name"]
+        if name not in self.settings.conversations:
+            raise ProblemError("not-found", "no conversations of this name are served")
+        return name
+
+    def open(self, request: Request, conversation_id: str, field: str) -> Conversation:
+        """The user's conversation. ``field`` names the id in an error."""
+        name = self.name_of(request)
+        return Conversation(self.runtime, name, user_key(request.scope[USER], check_id(field, conversation_id)))
+
+    async def jobs_of(self, chat: Conversation, states: tuple[str, ...] | None = UNFINISHED) -> list[Job]:
+        """Its turns in these states, oldest first."""
+        return [job async for job in self.runtime.jobs(await chat.agent_id(), state=states)][::-1]
+
+    async def submit(self, chat: Conversation, turn_id: str, given: TurnInput) -> Job:
+        """Store a turn, once per id. Raises ProblemError, or what ``Conversation.submit`` does."""
+        if given.answers is None and not (given.text or given.files or given.data is not None):
+            raise invalid_field("", "the message is empty")
+        _check_urls(given.files)
+        unfinished = [job.id for job in await self.jobs_of(chat)]
+        if len(unfinished) >= MAX_UNFINISHED_TURNS and turn_id not in unfinished:
+            raise ProblemError("queue-full", f"the conversation has {MAX_UNFINISHED_TURNS} unfinished turns")
+        turn = await chat.submit(
+            given.text,
+            files=given.files,
+            data=given.data,
+            answers=given.answers,
+            turn_id=turn_id,
+            retry=self.settings.retry,
+            retention_s=self.settings.retention_s,
+        )
+        return await turn.job()
+
+
+class TextDigest:
+    """Tells whether the streamed text is the response's, without retaining it."""
+
+    def __init__(self) -> None:
+        self._digest = hashlib.blake2b()
+        self.is_empty = True
+
+    def add(self, text: str) -> None:
+        """Append the next characters."""
+        self._digest.update(text.encode(errors="replace"))
+        self.is_empty = self.is_empty and not text
+
+    def matches(self, text: str) -> bool:
+        """Whether exactly this text was added."""
+        return self._digest.digest() == hashlib.blake2b(text.encode(errors="replace")).digest()
+
+
+def open_requests(history: Sequence[HistoryEntry]) -> tuple[InputRequest, ...]:
+    """As ``Conversation.pending``, but of the same moment as the history."""
+    return history[-1].requests if history and not history[-1].cancelled else ()
+
+
+def _check_urls(files: Iterable[File]) -> None:
+    """Frameworks and model providers fetch them, and some know schemes such as ``file`` and ``s3``."""
+    for file in files:
+        try:
+            is_allowed = file.url is None or urlsplit(file.url).scheme in ("http", "https")
+        except ValueError:
+            is_allowed = False
+        if not is_allowed:
+            raise invalid_field("files", "the URL of a file must start with https:// or http://")
+
+
+async def history_since(chat: Conversation, turn_id: str) -> list[HistoryEntry]:
+    """The history from that turn on; empty if it has not succeeded, or has left the history."""
+    turns = FIRST_SEARCHED_TURNS
+    while True:
+        entries = await chat.history(turns)
+        for index, entry in enumerate(entries):
+            if entry.turn_id == turn_id:
+                return entries[index:]
+        if len(entries) < 2 * turns:
+            return []
+        turns *= FIRST_SEARCHED_TURNS
+
+
+async def input_of(job: Job) -> TurnInput:
+    """What started a turn. Python callers may also submit a plain text, or a framework's own message."""
+    message: Any = await job.message()
+    return TurnInput(message) if isinstance(message, str) else load(TurnInput, getattr(message, "input", {}))
+
+
+def response_of(result: Any) -> TurnResponse:
+    """The result of a turn's job."""
+    if isinstance(result, ConversationResponse):
+        return result.read()
+    return TurnResponse(result if isinstance(result, str) else "")
+
+
+def part_of(message: Any) -> TurnPart:
+    """What clients may see of a part. A failed tool's result is an exception's text, or even its traceback."""
+    if not isinstance(message, ConversationPart):
+        return TextDelta(message if isinstance(message, str) else "")
+    part = message.read()
+    return replace(part, result="the tool has failed") if isinstance(part, ToolResult) and part.is_error else part
