@@ -198,10 +198,16 @@ _deadline_s: ContextVar[float | None] = ContextVar("zmqagents_deadline_s", defau
 
 @contextmanager
 def call_timeout(timeout_s: float) -> Iterator[None]:
-    """Calls made inside this block have to end within ``timeout_s`` seconds from its start.
+    """Set a deadline for all calls inside this block. Late calls raise CallTimeoutError.
 
-    If not, they raise CallTimeoutError. An earlier deadline from outside, such as that of the call being handled,
-    stays in force. Raises ValueError if ``timeout_s`` is not above 0, TypeError if it is not a number.
+    An earlier deadline, such as that of the call being handled, stays in force.
+
+    Args:
+        timeout_s: The time from the start of the block.
+
+    Raises:
+        ValueError: ``timeout_s`` is not positive.
+        TypeError: It is not a number.
     """
     check_timeout(timeout_s)
     if timeout_s <= 0:

@@ -31,9 +31,9 @@ from zmqagents.runtime.wiring import Services
 
 logger = logging.getLogger("zmqagents")
 
-ENDING_S = 0.25  # for agents to move if the event loop ends and nobody has called ``stop``
-HANDOFF_PATIENCE_S = 5.0  # after drain_timeout_s, for the next idle agent to migrate, or the last frames to arrive
-LAST_MOVES_S = 1.0  # for agents whose handlers were cancelled to move: they still have a state
+LOOP_END_DRAIN_S = 0.25  # for agents to migrate if the event loop ends without ``stop``
+HANDOFF_GRACE_S = 5.0  # after drain_timeout_s, for the next idle agent to migrate, or the last frames to arrive
+LAST_MIGRATIONS_S = 1.0  # for agents whose handlers were cancelled: they still have a state to hand off
 QUICK_STOP_S = 1.0  # for the handlers of a notebook cell that runs again: its user is waiting
 
 
@@ -43,13 +43,13 @@ class _Starting(Awaitable[None]):
     def __init__(self, task: asyncio.Task[None]) -> None:
         self._task = task
         self._awaited = False
-        task.add_done_callback(self._log_if_nobody_waits)
+        task.add_done_callback(self._log_unless_awaited)
 
     def __await__(self) -> Generator[None, None, None]:
         self._awaited = True
         return asyncio.shield(self._task).__await__()
 
-    def _log_if_nobody_waits(self, task: asyncio.Task[None]) -> None:
+    def _log_unless_awaited(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None and not self._awaited:
             logger.error("the runtime could not be started: %s", error, exc_info=error)
@@ -68,7 +68,7 @@ class Lifecycle:
         self._starting: asyncio.Task[None] | None = None
         self._stopping: asyncio.Task[None] | None = None
         self._later: asyncio.Task[None] | None = None
-        """A stop that a handler has asked for; kept so that it isn't garbage-collected."""
+        """A stop that a handler has requested; referenced so that it isn't garbage-collected."""
         self._stopped = asyncio.Event()
         self._background: BaseException | None = None
         self._failure: BaseException | None = None
@@ -79,15 +79,15 @@ class Lifecycle:
         self._watch: asyncio.Task[None] | None = None
         self._has_warned_of_waiting = False
         self._delivery_s = 0.0
-        """What was sent has at least so long to arrive when this stops."""
+        """The minimum time that sent messages get to arrive during a stop."""
         self.running: Services | None = None
         """Set as soon as the sockets are open."""
         self.joined: Services | None = None
         """Set as soon as messages may be sent."""
         self.dead_letters: DeadLetters | None = None
-        """Those since the last start."""
+        """The dead letters since the last start."""
         self.stats: StatsCollector | None = None
-        """Those since the last start."""
+        """The statistics since the last start."""
         self._page: PrometheusPage | None = None
         self.process_id = this_process.id
         self._thread_id = get_ident()
@@ -115,7 +115,7 @@ class Lifecycle:
 
     @property
     def inherited(self) -> bool:
-        """Whether it was started in the parent process, before a fork. It goes on running there."""
+        """Whether it was started in the parent process, before a fork. It keeps running there."""
         return self._starting is not None and self.process_id != this_process.id
 
     def require_started(self) -> None:
@@ -126,7 +126,7 @@ class Lifecycle:
             raise RuntimeNotStartedError(f"Runtime is not started{reason}") from self._failure
 
     def require_running(self) -> Services:
-        """The running parts. Raises RuntimeNotStartedError if there are none."""
+        """The running services. Raises RuntimeNotStartedError if there are none."""
         self.check_process()
         if self.running is None:
             raise RuntimeNotStartedError("the runtime is not started: call runtime.start() first")
@@ -136,7 +136,7 @@ class Lifecycle:
         """Raises ForkedProcessError in a child that was forked after the start."""
         if self.inherited:
             raise ForkedProcessError(
-                "this runtime was started in another process, before a fork: make a new one in this process"
+                "this runtime was started in another process, before a fork: create a new one in this process"
             )
 
     def check_caller(self) -> None:
@@ -154,18 +154,18 @@ class Lifecycle:
                 " asyncio.run_coroutine_threadsafe(runtime.send_message(...), loop).result() with that loop"
             )
 
-    def check_start_can_come(self, *, is_call: bool) -> None:
-        """Raises RuntimeNotStartedError if no start can come: the last one has failed, or ``close`` was called.
+    def check_startable(self, *, is_call: bool) -> None:
+        """Raises RuntimeNotStartedError if the last start has failed, or ``close`` was called.
 
-        After ``stop``, events wait for the next start, as in AutoGen's own runtime. A call would keep its caller
-        waiting, who is hardly the one to start the runtime again.
+        After ``stop``, events wait for the next start, as in AutoGen's own runtime. A call raises instead, as it
+        would block the code that could start the runtime again.
         """
         if self._starting is not None and not self._has_left:
             return
         if self._failure is not None:
             raise RuntimeNotStartedError(f"the runtime could not be started: {self._failure}") from self._failure
         if self._closed:
-            raise RuntimeNotStartedError("the runtime is closed: make a new one, or start this one again")
+            raise RuntimeNotStartedError("the runtime is closed: create a new one, or start this one again")
         if is_call and self._has_left:
             raise RuntimeNotStartedError("the runtime is stopped: call runtime.start() again before you call an agent")
         if not self._has_warned_of_waiting:
@@ -194,12 +194,12 @@ class Lifecycle:
     # -- start -------------------------------------------------------------------------------------------------
 
     def start(self) -> Awaitable[None]:
-        """Begin to join the cluster. Raises RuntimeError if it is started already."""
+        """Start to join the cluster. Raises RuntimeError if it is started already."""
         self.check_process()
         if self._starting is not None:
             raise RuntimeError("Runtime is already started")
         require_native_threads()
-        if self.process_id != this_process.id:  # made before a fork: the parent or other children may use its label
+        if self.process_id != this_process.id:  # created before a fork: the parent or other children may use its label
             self.config = self._given.labelled()
         self.process_id, self._thread_id = this_process.id, get_ident()
         enter(self)
@@ -348,7 +348,7 @@ class Lifecycle:
         caller = None if running is None else caller_of(running.node.agents.chains)
         if running is None or caller is None:
             return False
-        running.tasks.spare(caller)
+        running.tasks.exempt(caller)
         return True
 
     async def stop_quickly(self, drain_s: float = QUICK_STOP_S, delivery_s: float = 0.0) -> None:
@@ -395,11 +395,11 @@ class Lifecycle:
     async def _watch_loop(self, running: Services) -> None:
         """Stop if all tasks are cancelled, as ``asyncio.run`` does at its end, and nobody has called ``stop``."""
         try:
-            await running.tasks.sentry
+            await running.tasks.sentinel
         except asyncio.CancelledError:
             if self.joined is running and self._stopping is None and not self.inherited:
                 self._warn_of_loop_end()
-                await self.stop_quickly(ENDING_S)
+                await self.stop_quickly(LOOP_END_DRAIN_S)
             raise
 
     def _loop_closed(self) -> None:
@@ -429,21 +429,21 @@ class Lifecycle:
         running.durable.close()
         node, agents, timeout_s = running.node, running.node.agents, self.config.drain_timeout_s
         driver, deadline_s = running.driver, running.driver.now_s + timeout_s
-        patience_s = min(timeout_s, HANDOFF_PATIENCE_S)
+        grace_s = min(timeout_s, HANDOFF_GRACE_S)
 
         def is_drained() -> bool:
             return not (running.is_working() or self.startup_queue.busy or node.is_receiving) and agents.is_empty
 
         if not await driver.wait_until(is_drained, timeout_s) and not running.is_working():
-            await running.finish_handoff(patience_s)  # no handler has to be cancelled, so events keep flowing
+            await running.finish_handoff(grace_s)  # no handler has to be cancelled, so events keep flowing
         agents.refuse_events()
         await self.startup_queue.close(stopped)
         if running.is_working():
             logger.warning("%s still ran after drain_timeout_s=%g and were cancelled", running.work(), timeout_s)
             await running.durable.executor.interrupt_all()
             await running.tasks.cancel_all()
-            await driver.wait_until(lambda: not agents.is_migrating, min(timeout_s, LAST_MOVES_S))
-            await running.finish_handoff(patience_s)
+            await driver.wait_until(lambda: not agents.is_migrating, min(timeout_s, LAST_MIGRATIONS_S))
+            await running.finish_handoff(grace_s)
         if running.handoff.packers:
             logger.warning(
                 "%d calls of save_state() still ran after drain_timeout_s=%g and were cancelled",
@@ -457,7 +457,7 @@ class Lifecycle:
         _abandon_calls(running)
         running.handoff.log_lost_states()
         running.subscriptions.log_lost()
-        await running.cluster.leave(max(deadline_s - driver.now_s, patience_s, self._delivery_s))
+        await running.cluster.leave(max(deadline_s - driver.now_s, grace_s, self._delivery_s))
         _abandon_calls(running)  # calls that were made while this process left
         await running.durable.events.close()
 

@@ -165,7 +165,7 @@ class Sender:
 
     async def _call_queued(self, call: Call) -> Any:
         """Send a call when its turn comes; returns the response, or raises what the call ended with."""
-        self._lifecycle.check_start_can_come(is_call=True)
+        self._lifecycle.check_startable(is_call=True)
         response: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         is_sent = False
 
@@ -239,7 +239,7 @@ class Sender:
         A durable event is awaited, and its errors are raised. So that it is in the outbox at the commit, the event of a
         persisted agent is awaited too.
         """
-        self._lifecycle.check_start_can_come(is_call=durable)
+        self._lifecycle.check_startable(is_call=durable)
         sent = self._sending()  # the event outlives this call
         ended, errors = asyncio.Event(), list[BaseException | None]()
         sent.callback(ended.set)

@@ -30,7 +30,7 @@ def is_cancelled(task: asyncio.Task[Any] | None) -> bool:
 
 
 class Tasks:
-    """Keeps the tasks of the runtime until they end, and calls ``ended`` after each."""
+    """Holds the tasks of the runtime until they end, and calls ``ended`` after each."""
 
     def __init__(self, ended: Callable[[], None]) -> None:
         self.context = copy_context()
@@ -39,10 +39,10 @@ class Tasks:
         self._running: dict[asyncio.Task[Any], None] = {}  # in the order of their start
         self._ended = ended
         self._cut_off = False
-        self.sentry: asyncio.Future[None] = self._loop.create_future()
+        self.sentinel: asyncio.Future[None] = self._loop.create_future()
         """One task of the runtime awaits this. It is cancelled with all other tasks when the event loop ends,
         and done when the runtime has stopped."""
-        self._spared: set[asyncio.Task[Any]] = set()
+        self._exempt: set[asyncio.Task[Any]] = set()
         self._callback_context = Context()
 
     def __len__(self) -> int:
@@ -84,18 +84,18 @@ class Tasks:
         return asyncio.current_task(self._loop)  # type: ignore[return-value]  # only tasks ask
 
     def close(self) -> None:
-        """The runtime has stopped. Running tasks go on."""
-        if not self.sentry.done():
-            self.sentry.set_result(None)
+        """The runtime has stopped. Running tasks continue."""
+        if not self.sentinel.done():
+            self.sentinel.set_result(None)
 
     @property
     def cut_off(self) -> bool:
         """Whether the runtime no longer waits for its handlers: one that is cancelled now has been interrupted."""
-        return self._cut_off or self.sentry.cancelled() or not self._loop.is_running()
+        return self._cut_off or self.sentinel.cancelled() or not self._loop.is_running()
 
-    def spare(self, task: asyncio.Task[Any]) -> None:
+    def exempt(self, task: asyncio.Task[Any]) -> None:
         """Exempt a task from ``cancel_all``."""
-        self._spared.add(task)
+        self._exempt.add(task)
 
     def error_of(self, task: asyncio.Task[Any]) -> BaseException | None:
         """The exception of a finished task, or None. Never a CancelledError: the caller has cancelled nothing."""
@@ -153,7 +153,7 @@ class Tasks:
     async def cancel_all(self) -> None:
         """Cancel all running tasks that are not exempt, and wait for their end."""
         self._cut_off = True
-        tasks = [task for task in self._running if task not in self._spared]
+        tasks = [task for task in self._running if task not in self._exempt]
         for task in tasks:
             task.cancel()
             task.add_done_callback(self.end)  # one that has not started can't call it

@@ -178,12 +178,12 @@ class Services:
             exceptions=registry.exceptions,
         )
         deadlocks = DeadlockDetector(self.node, self.turns, self.operations)
-        self.tasks.sentry.add_done_callback(lambda _: deadlocks.close())
+        self.tasks.sentinel.add_done_callback(lambda _: deadlocks.close())
         leases = SlotLeases(self.node, self.turns, self.operations)
-        self.tasks.sentry.add_done_callback(lambda _: leases.close())
+        self.tasks.sentinel.add_done_callback(lambda _: leases.close())
         store = registry.store if registry.store is not None and registry.store.has_records else None
         self._rates = RateLimiter(self.node, self.turns, self.operations, store)
-        self.tasks.sentry.add_done_callback(lambda _: self._rates.close())
+        self.tasks.sentinel.add_done_callback(lambda _: self._rates.close())
 
     def _wire_durable(self) -> None:
         config, registry, operations = self._config, self._registry, self.operations

@@ -18,7 +18,7 @@ async def tasks():
 async def test_all_tasks_are_cancelled_except_the_exempt_ones(tasks):
     done = asyncio.Event()
     spared, other = tasks.spawn(done.wait()), tasks.spawn(done.wait())
-    tasks.spare(spared)
+    tasks.exempt(spared)
     await tasks.cancel_all()
     assert (other.cancelled(), spared.done(), len(tasks)) == (True, False, 1)
     done.set()
