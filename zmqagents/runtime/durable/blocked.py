@@ -7,32 +7,43 @@ Releasing only makes it due again. Its next attempt runs it, blocks it again, or
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import NodeId, agent_type_of
 from zmqagents.protocol.wire.records import HostedType
 from zmqagents.runtime.durable.message import DurableMessage, blocked_queue_of
-from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.storage import PAGE, MessageStore
 from zmqagents.state.records import MAX_NUMBER
 
 RESCAN_S = 5.0  # after a change of hosts, until all have heard of it and have written what they blocked before
+MAX_HOLD_S = 10.0  # for which a home starts nothing of a type while it releases; then isolation outranks order
 
 
 class BlockedWork:
-    """The blocked messages of the types for which this process is responsible."""
+    """The blocked messages in the store. ``announce`` schedules one that was released."""
 
-    def __init__(self, node: Node, store: MessageStore, scheduler: Scheduler) -> None:
+    def __init__(
+        self, node: Node, store: MessageStore, announce: Callable[[MessageStore, DurableMessage], Awaitable[None]]
+    ) -> None:
         self._node = node
         self._store = store
-        self._scheduler = scheduler
+        self._announce = announce
         self._hosts: dict[str, dict[NodeId, HostedType]] = {}
         """By type: its hosts at the last scan."""
         self._rescans_s: dict[str, float] = {}
 
+    async def release_own(self, agent_type: str, is_ours: Callable[[DurableMessage], bool]) -> None:
+        """A home does this before it reads the type's queue, or later jobs would overtake. Raises StoreError."""
+        loop = asyncio.get_running_loop()
+        until_s = loop.time() + MAX_HOLD_S
+        async for page in self._store.in_queue(blocked_queue_of(agent_type)):
+            await self._release([message for message in page if is_ours(message) and self._may_run(message)])
+            if loop.time() > until_s:
+                break
+
     async def release_runnable(self, agent_types: Collection[str]) -> None:
-        """Scan the queues of the types whose hosts have changed. Raises StoreError."""
+        """Release what the homes have missed, in the types whose hosts have changed. Raises StoreError."""
         now_s = asyncio.get_running_loop().time()
         hosts = {name: dict(self._node.directory.claimants(name)) for name in agent_types}
         changed = {name for name in agent_types if self._hosts.get(name) != hosts[name]}
@@ -75,4 +86,4 @@ class BlockedWork:
             swaps = await asyncio.gather(*(self._store.swap(*change) for change in changes[start : start + PAGE]))
             for applied, latest in swaps:
                 if applied and latest is not None:
-                    await self._scheduler.announce(self._store, latest)
+                    await self._announce(self._store, latest)

@@ -121,6 +121,20 @@ async def test_blocked_work_is_a_dead_letter_after_the_retention(deploy, data, k
     assert ["event_retention_s" in letter.reason for letter in letters] == [True]
 
 
+async def test_blocked_jobs_run_before_newer_ones(wired, deploy, data, monkeypatch):
+    await within((await deploy(versioned(2))).send_message(Note(0), BOOK))
+    old = await deploy(versioned(1, None))
+    for number in (1, 2):
+        await send(old, "job", Note(number))
+    await eventually(lambda: len(blocked(data)) == 2)
+    monkeypatch.setattr("zmqagents.runtime.durable.events.upkeep.SETTLE_S", 60)
+    new = await deploy(versioned(2))
+    for number in (3, 4):
+        await send(new, "job", Note(number))
+    await eventually(lambda: len(started) == 5)
+    assert started == list(range(5))
+
+
 async def test_blocked_job_shows_why_and_can_be_cancelled(deploy, data):
     await deploy(NewBook)
     job = await (await deploy(SerialBook)).submit(Refund(1), BOOK)

@@ -102,7 +102,7 @@ class EventUpkeep:
         self._scheduler = scheduler
         self._relay = relay
         self._announcements = announcements
-        self._blocked = BlockedWork(node, store, scheduler)
+        self._blocked = BlockedWork(node, store, scheduler.announce)
         self._retention_ms = announcements.retention_ms
         self._expired_ms = self._store.clock.now_ms()
         self._has_lost_member = False

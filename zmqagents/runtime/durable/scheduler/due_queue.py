@@ -58,6 +58,9 @@ class Owner(Protocol):
     def may_use_backlogs(self, agent_type: str) -> bool:
         """Whether all hosts of the type read them."""
 
+    def release_blocked(self, agent_type: str) -> Awaitable[None]:
+        """Return those of our blocked messages to the type's queue that a host can now handle."""
+
     def awaiting_store(self) -> int:
         """How many attempts are reading or writing their record."""
 
@@ -211,13 +214,14 @@ class DueQueue:
     # -- from the reader to an agent's queue -------------------------------------------------------------------
 
     async def prepare(self) -> None:
-        """See ``Sink``. Backlogs have to be known first, or later jobs in the type's queue would overtake them."""
+        """See ``Sink``. Blocked jobs and backlogs come first, or later jobs in the type's queue would overtake them."""
         for agent in list(self._agents.values()):
             if not self._owner.is_home(agent.key):
                 self._waiting.difference_update(one.key for one in agent.waiting)
                 agent.waiting, agent.backlog = [], None
                 self._requeue(agent)
         if self._backlogs is not None:
+            await self._owner.release_blocked(self.agent_type)
             async for key, due_ms in self._backlogs.heads(self.agent_type):
                 self.adopt_backlog(key, due_ms)
 

@@ -75,6 +75,8 @@ class Executor:
         self._tasks = tasks
         self._attempts: dict[str, tuple[Attempt, asyncio.Future[DurableMessage | None]]] = {}
         self._order = Lanes()
+        self._last_spawned: Attempt | None = None
+        """Set until the task of the latest attempt has started. Tasks start in the order of their creation."""
         self._closed = False
         operations.serve(RUN_MESSAGE, self._serve_run)
         operations.serve(INTERRUPT_JOB, self._cancel)
@@ -100,8 +102,10 @@ class Executor:
             if self._closed:
                 return message
             attempt = Attempt(self._services, storage, message, dispatch)
-            if not message.version:  # the caller's task was created for this new job, and has done nothing else
+            # The caller's task was created for a new job, and has done nothing else. But it must not overtake.
+            if not message.version and self._last_spawned is None:
                 return await self._run_here(attempt, storage, message)
+            self._last_spawned = attempt
             self._attempts[key] = attempt, self._tasks.spawn(self._run(attempt, storage, message), self._tasks.context)
         return await asyncio.shield(self._attempts[key][1])
 
@@ -117,6 +121,8 @@ class Executor:
             ended.set_result(latest)
 
     async def _run(self, attempt: Attempt, storage: Storage, asked: DurableMessage) -> DurableMessage | None:
+        if self._last_spawned is attempt:
+            self._last_spawned = None
         node = self._homes.node
         holds_agent = node.agents.enter_active(asked.agent)  # it must not move, also if the request is abandoned
         try:

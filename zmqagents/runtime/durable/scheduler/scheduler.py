@@ -23,6 +23,7 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import BACKLOGS
 from zmqagents.runtime.calls.client import RpcClient
+from zmqagents.runtime.durable.blocked import BlockedWork
 from zmqagents.runtime.durable.homes import Homes
 from zmqagents.runtime.durable.message import DurableMessage, Kind
 from zmqagents.runtime.durable.scheduler.attempt import Dispatch
@@ -90,6 +91,7 @@ class Scheduler:
         self.group_of = group_of
         self.awaiting_store = executor.awaiting_store
         self.backlogs = None if records is None else Backlogs(records)
+        self._blocked = None if records is None else BlockedWork(self._node, records, self.announce)
         self._hosts: dict[str, NodeId] = {}
         """By key: the process that has been asked for an attempt."""
         self._queues: dict[tuple[str, str], DueQueue] = {}
@@ -120,6 +122,11 @@ class Scheduler:
             backlogs = self.backlogs if storage.name == MessageStore.name else None
             queue = self._queues[storage.name, agent_type] = DueQueue(agent_type, storage, backlogs, self._tasks, self)
         return queue
+
+    async def release_blocked(self, agent_type: str) -> None:
+        """See ``Owner``."""
+        if self._blocked is not None:
+            await self._blocked.release_own(agent_type, self.is_ours)
 
     def queues(self) -> list[DueQueue]:
         """Those that have been read."""
