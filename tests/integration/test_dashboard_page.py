@@ -179,12 +179,14 @@ async def test_draining_lagging_withdrawn_and_split_hosts_are_reported(show):
     behind = ["browser (state version 1 of 2)"]
     processes = [
         process("a", "draining", behind=behind),
-        process("b", types=["browser"], behind=behind),
+        process("b", reported={"backlogs": [Backlog("browser", blocked=2)]}, types=["browser"], behind=behind),
         process("c", "withdrawn", {"store_reachable": False}, withdrawn=["browser"]),
         process("d", reported={"split_from": ["e"], "agents": {}}, types=["browser"]),
     ]
     page = await show([sample(0, *processes)])
+    await page.get_by_role("button", name="Show all").click()
     for text in (
+        "browser has 2 blocked messages",
         "a is draining: 0 handlers running, 1 agent left.",
         "a and b lag behind: browser (state version 1 of 2).",
         "c has lost the store: withdrawn from browser",

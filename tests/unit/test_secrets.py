@@ -92,7 +92,7 @@ def test_command_line_hides_a_secret(secret):
 
 @each_secret
 def test_forwarder_hides_a_secret(secret, capsys, monkeypatch):
-    monkeypatch.setattr(forwarder, "_log_as", lambda *_: None)
+    monkeypatch.setattr(forwarder, "_configure_logging", lambda *_: None)
     for option in ("--bind", "--health", "--max-peers", "--drain", "--log-level", "--key-file", "--key"):
         with contextlib.suppress(SystemExit):
             assert forwarder.main([f"{option}={secret}"], {}) == 2

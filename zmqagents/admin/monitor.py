@@ -98,6 +98,7 @@ class QueueSummary(Struct):
     refused: int
     jobs: int
     oldest_job_s: float
+    blocked: int = 0
 
 
 class ClusterSummary(Struct):
@@ -258,7 +259,9 @@ class ClusterMonitor:
 
     def _queues(self) -> list[QueueSummary]:
         names = {queue.to for samples in self._samples.values() for queue in samples.now.queues}
-        names.update(jobs.to for samples in self._samples.values() for jobs in samples.now.backlogs if jobs.depth)
+        names.update(
+            jobs.to for samples in self._samples.values() for jobs in samples.now.backlogs if jobs.depth or jobs.blocked
+        )
         return sorted(map(self._queue, names), key=lambda one: (-one.depth - one.jobs, one.type))
 
     def _queue(self, name: str) -> QueueSummary:
@@ -277,6 +280,7 @@ class ClusterMonitor:
             refused=sum(queue.refused for queue in queues),
             jobs=max((jobs.depth for jobs in backlogs), default=0),  # every host reports the same stored queue
             oldest_job_s=max((jobs.oldest_s for jobs in backlogs), default=0.0),
+            blocked=max((jobs.blocked for jobs in backlogs), default=0),
         )
 
     def _slowest(self) -> list[HandlerSummary]:

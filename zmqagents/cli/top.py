@@ -100,6 +100,11 @@ def _notes(summary: ClusterSummary) -> list[str]:
     return [
         *(f"{one.process} is split from {', '.join(one.split_from)}" for one in processes if one.split_from),
         *(f"{one.process} can't reach the store" for one in processes if not one.store_reachable),
+        *(
+            f"{one.type} has {counted(one.blocked, 'blocked message')} that no live host can handle"
+            for one in summary.queues
+            if one.blocked
+        ),
         *(describe_lags(one.process, one.behind) for one in processes if one.behind),
     ]
 

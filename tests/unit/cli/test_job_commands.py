@@ -10,13 +10,14 @@ from autogen_core import TopicId, TypeSubscription, UnknownPayload
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
-from tests.integration.clusters import new_cluster
+from tests.integration.clusters import eventually, new_cluster
 from tests.unit.runtime.durable.workers import WORKER, Work, Worker
 from zmqagents import JobFailedError
 from zmqagents.cli.main import app
 from zmqagents.runtime.durable import storage
 from zmqagents.runtime.durable.message import DurableMessage, Kind, key_of
 from zmqagents.runtime.durable.scheduler.backlogs import Backlogs
+from zmqagents.runtime.telemetry.stats import Asked
 from zmqagents.state import open_store
 
 
@@ -142,6 +143,21 @@ def test_backlog_is_listed_and_exported_as_ordinary_queued_jobs(tmp_path):
     asyncio.run(move_to_backlog())
     assert states("--status queued") == {"later": "queued"}
     assert run("state export") == before
+
+
+async def test_blocked_work_is_listed_and_counted(tmp_path):
+    store = open_store(f"sqlite://{tmp_path}/shop.db")
+    now_ms = store.now_ms()
+    for kind in (Kind.JOB, Kind.EVENT):
+        message = DurableMessage(kind, "worker/1", "new", "Refund", now_ms * 1_000, now_ms, body=b"")
+        await storage.MessageStore(store).put(message.blocked_by(None, now_ms, now_ms + 3_600_000))
+    await store.close()
+    [event] = (await asyncio.to_thread(document, "events list"))["events"]
+    assert event["waits_for"] == "a host that can handle it"
+    assert "new" in await asyncio.to_thread(states, "--status queued")
+    async with new_cluster() as cluster:
+        host = await cluster.host(Worker, state=f"sqlite://{tmp_path}/shop.db")
+        await eventually(lambda: [one.blocked for one in host._lifecycle.stats.take(Asked()).backlogs] == [2])
 
 
 def test_import_restores_what_forget_has_deleted(tmp_path):

@@ -22,6 +22,11 @@ def test_long_process_names_stay_distinct(pattern):
     assert len({line for line in screen(ClusterSummary(processes, [], [])) if " up " in line}) == 3
 
 
+def test_blocked_work_is_named_below_the_title():
+    queue = QueueSummary("support", 0, 0, 0, 0.0, 0.0, 0.0, 0, 0, 0.0, blocked=12)
+    assert screen(ClusterSummary([], [], [], [queue]))[1].startswith("support has 12 blocked messages")
+
+
 def test_queue_has_its_depth_waiting_times_and_jobs():
     queue = QueueSummary("support", 192, 8, 8, 31.0, 12.0, 29.0, 3, 40, 75.0)
     assert "support 8/8 192 31 s 12 s 29 s 3 40 75 s" in screen(ClusterSummary([], [], [], [queue]))

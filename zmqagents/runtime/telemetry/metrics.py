@@ -113,10 +113,12 @@ def _queues(queues: list[Queue]) -> list[Metric]:
 
 def _backlogs(backlogs: list[Backlog]) -> list[Metric]:
     depths = _by(AGENT, {backlog.to: backlog.depth for backlog in backlogs})
+    blocked = _by(AGENT, {backlog.to: backlog.blocked for backlog in backlogs})
     ages: dict[Attributes, float] = {((AGENT, backlog.to),): backlog.oldest_s for backlog in backlogs}
     return [
         _gauge("zmqagents.jobs.depth", "{job}", "Durable messages that are due or running, cluster-wide.", depths),
         _gauge("zmqagents.jobs.oldest_age", "s", "How long the oldest durable message has been due.", ages),
+        _gauge("zmqagents.jobs.blocked", "{job}", "Durable messages that no live host can handle.", blocked),
     ]
 
 

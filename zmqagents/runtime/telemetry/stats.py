@@ -110,6 +110,8 @@ class Backlog(Struct):
     depth: int = 0
     oldest_s: float = 0.0
     """How long the oldest of them has been due."""
+    blocked: int = 0
+    """How many more wait for a host that handles their class, or can load their agent's state."""
 
 
 class Peers(Struct):

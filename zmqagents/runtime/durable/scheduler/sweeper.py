@@ -1,6 +1,6 @@
 """The periodic work of a host: advancing the readers, applying operators' changes, purging and measuring.
 
-An idle host makes one query per sweep, whose cost doesn't depend on what is stored.
+An idle host makes one query per sweep, and a second one every sixth, whose cost doesn't depend on what is stored.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import agent_type_of
-from zmqagents.runtime.durable.message import DEAD_QUEUE, FINISHED_QUEUE, OWNED_QUEUE, queue_of
+from zmqagents.runtime.durable.message import DEAD_QUEUE, FINISHED_QUEUE, OWNED_QUEUE, blocked_queue_of, queue_of
 from zmqagents.runtime.durable.scheduler.backlogs import PREFIX, Backlogs, markers_of
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.executor import Executor
@@ -22,9 +22,11 @@ from zmqagents.runtime.durable.storage import NOTICE_MS, NOTICE_QUEUE, MessageSt
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.telemetry.stats import Backlog
+from zmqagents.state.records import MAX_NUMBER
 
 SWEEP_S = 5.0
 OVERDUE_MS = 30_000  # expired records are left to the leaders for so long; then any host purges them
+BLOCKED_EVERY_SWEEPS = 6  # between two counts of blocked messages while there are none
 COUNTED_PER_MS = 5  # records; paces the counting of long queues, which takes the store up to 3 s per million
 
 
@@ -46,6 +48,8 @@ class Sweeper:
         self._tasks = tasks
         self._types: list[str] = []
         self._depths: dict[str, _Depth] = {}
+        self._blocked: dict[str, int] = {}
+        self._count_blocked_at_ms = 0.0
         self._chores: dict[str, asyncio.Task[None]] = {}
 
     def start(self, agent_types: list[str]) -> None:
@@ -97,6 +101,8 @@ class Sweeper:
             else:
                 backlogs = None if marker is None else scheduler.backlogs
                 self._start_chore(queue_of(queue.agent_type), self._inspect(records, queue, backlogs))
+        if self._types and now_ms >= self._count_blocked_at_ms:
+            self._start_chore("blocked", self._count_blocked(records, self._types))
         if notice is not None:
             await self._read_notices(records, queues)
         expired_ms = min(filter(None, [finished, dead, owned, notice and notice + NOTICE_MS]), default=horizon_ms)
@@ -134,13 +140,21 @@ class Sweeper:
             oldest_due_ms = min((size.oldest_due_ms for size in sizes if size.oldest_due_ms is not None), default=None)
             self._depths[agent_type] = _Depth(length, oldest_due_ms, now_ms + length // COUNTED_PER_MS)
 
+    async def _count_blocked(self, records: MessageStore, agent_types: list[str]) -> None:
+        sizes = await records.store.queue_sizes([*map(blocked_queue_of, agent_types)], MAX_NUMBER)
+        self._blocked = {name: size.length for name, size in zip(agent_types, sizes, strict=True)}
+        total = sum(self._blocked.values())
+        pause_ms = total / COUNTED_PER_MS if total else BLOCKED_EVERY_SWEEPS * SWEEP_S * 1_000
+        self._count_blocked_at_ms = records.clock.now_ms() + pause_ms
+
     def backlogs(self) -> list[Backlog]:
-        """The due messages of the types hosted here, as last measured."""
+        """The due and the blocked messages of the types hosted here, as last measured."""
         found: dict[str, Backlog] = {}
         for agent_type in self._types if self._records is not None else ():
             backlog = found.setdefault(without_uuids(agent_type), Backlog(without_uuids(agent_type)))
             length, oldest_due_ms, _ = self._depths.get(agent_type, (0, None, 0))
             backlog.depth += length
+            backlog.blocked += self._blocked.get(agent_type, 0)
             if oldest_due_ms is not None and self._records is not None:
                 backlog.oldest_s = max(backlog.oldest_s, (self._records.clock.now_ms() - oldest_due_ms) / 1_000)
         return list(found.values())
