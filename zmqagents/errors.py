@@ -16,12 +16,15 @@
         │   ├── JobFinishedError     the job has finished, so it takes no signal; nothing was stored
         │   ├── JobCancelledError    the job was cancelled, and has no result
         │   └── JobFailedError       the job is a dead letter; the text says why
+        ├── InputRequiredError       the conversation waits for the answers to its open requests
+        ├── InvalidAnswerError       (also ValueError) the answers don't match those requests; nothing has changed
         ├── DeliveryError            a message failed
         │   ├── PeerLost             the target process went away; whether the handler ran is unknown
         │   ├── CallTimeoutError     (also TimeoutError) the deadline passed; whether the handler ran is unknown
         │   ├── BackpressureError    the peer's window stayed full; certainly not sent
         │   ├── DeadlockError        handlers waited for each other's turns; not executed
         │   ├── StateError           an agent's state was not loaded or persisted; says whether the handler ran
+        │   │   ├── StateStoreError    (also StoreError) the store failed during a request for a job or a reminder
         │   │   └── StateVersionError  no host can load the state's version, or ``migrate`` failed; not executed
         │   ├── PolicyConflictError  the target's hosts name different placement policies; nothing was sent
         │   └── RemoteCallError      the remote handler raised a class that this process doesn't know
@@ -91,10 +94,13 @@ class StoreError(ZmqAgentsError):
     """
 
     committed: bool | None = None
+    is_permanent: bool = False
+    """Whether the store works, and has rejected the request itself, for example because its row is damaged."""
 
-    def __init__(self, *args: object, committed: bool | None = None) -> None:
+    def __init__(self, *args: object, committed: bool | None = None, is_permanent: bool = False) -> None:
         super().__init__(*args)
         self.committed = committed
+        self.is_permanent = is_permanent
 
 
 class JobError(ZmqAgentsError):

@@ -291,7 +291,7 @@ class GroupCommit(Store, RecordStore):
             elif batch[0].is_divisible and not batch[0].future.done():
                 batch[0].future.set_exception(error)
             elif not (isinstance(error, LockedError) and self._retry_later(batch[0])):
-                self._fail(batch, str(error), committed=False)
+                self._fail(batch, str(error), committed=False, is_permanent=type(error) is RejectedError)
             return
         self.failures += 1
         if isinstance(error, ConfigError) and not self._identity:
@@ -339,11 +339,14 @@ class GroupCommit(Store, RecordStore):
             self._abandon(self._worker)
         self._worker = create_task(restart())
 
-    def _fail(self, requests: list[StoreRequest], reason: str, *, committed: bool | None) -> None:
+    def _fail(
+        self, requests: list[StoreRequest], reason: str, *, committed: bool | None, is_permanent: bool = False
+    ) -> None:
         """If a write is in doubt, the queued writes of its keys fail too, because it could be applied after them."""
         for request in requests:
             if not request.future.done():
-                request.future.set_exception(StoreError(f"{self.name}: {reason}", committed=committed))
+                error = StoreError(f"{self.name}: {reason}", committed=committed, is_permanent=is_permanent)
+                request.future.set_exception(error)
         if committed is None:
             doubtful = {key for request in requests if _is_write(request) for key in request.keys}
             after = [one for one in self._batches if _is_write(one) and not doubtful.isdisjoint(one.keys)]

@@ -36,6 +36,7 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, short
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.durable.message import DurableMessage, encode
 from zmqagents.runtime.member_record import has_withdrawn
+from zmqagents.runtime.serialization.exceptions import A_PEER, mark_unavailable
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord, Transaction, Write
@@ -193,7 +194,7 @@ class Liveness:
                 return
             if agent not in self._busy and self._now_s() >= until_s:
                 text = f"{agent} is busy in {_label(rival)}, which uses the same store but can't be reached from here"
-                raise StateError(text, executed=False)
+                raise mark_unavailable(StateError(text, executed=False), A_PEER)
             await asyncio.sleep(POLL_S)
 
     @property

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zmqagents.errors import PeerLost, StoreError
+from zmqagents.errors import PeerLost, StateError, StoreError
 from zmqagents.runtime.serialization.exceptions import THE_STORE, UNAVAILABLE
 
 LOST_PEER = "@lost"
@@ -14,11 +14,13 @@ def unavailable_in(error: BaseException) -> str | None:
 
     An exception that the handler has wrapped in another one is the handler's own.
     """
+    if isinstance(error, StateError) and isinstance(error.__cause__, (StoreError, PeerLost)):
+        return unavailable_in(error.__cause__)
     if UNAVAILABLE in vars(error):
         dependency = vars(error)[UNAVAILABLE]
         return dependency if isinstance(dependency, str) else None
     if isinstance(error, StoreError):
-        return THE_STORE
+        return None if error.is_permanent else THE_STORE
     if isinstance(error, PeerLost):
         return LOST_PEER
     members = getattr(error, "exceptions", None)  # of an exception group, as a TaskGroup raises

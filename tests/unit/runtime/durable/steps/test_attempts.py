@@ -10,6 +10,8 @@ from autogen_core import AgentId
 from msgspec.structs import replace
 
 from tests.integration.clusters import eventually, within
+from tests.twins.records import MemoryRecordStore
+from tests.unit.runtime.durable.books import NOTES, Book, Note
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, reach, script
 from tests.unit.runtime.durable.workers import Worker, gates
 from zmqagents import JobFailedError, step
@@ -17,6 +19,7 @@ from zmqagents.runtime.dispatch import quarantine
 from zmqagents.runtime.durable import message
 from zmqagents.runtime.durable.message import DurableMessage, Kind, Wait, decode_header
 from zmqagents.runtime.durable.scheduler import attempt
+from zmqagents.state.engine import RejectedError
 
 JOB = DurableMessage(Kind.JOB, "actor/1", "1", "str", created_us=1, due_ms=1)
 
@@ -116,8 +119,8 @@ async def test_child_on_its_parents_agent_does_not_stall_a_drain(start_host):
     assert (await job.result(), (await job.status()).attempts) == (repr("'done'"), 1)
 
 
-@pytest.mark.parametrize("needs", ["child", "call", "commit"])
-async def test_outage_of_the_store_costs_no_attempt_and_keeps_the_order(host, start_host, data, needs):
+@pytest.mark.parametrize("needs", ["child", "call", "event", "commit"])
+async def test_outage_of_the_store_costs_no_attempt_and_keeps_the_order(host, data, needs):
     async def noop(_):
         pass
 
@@ -130,16 +133,29 @@ async def test_outage_of_the_store_costs_no_attempt_and_keeps_the_order(host, st
             await agent.runtime.submit(script(noop), ACTOR, job_id="child")
         elif needs == "call":
             await agent.send_message(script(noop), ACTOR)
+        elif needs == "event":
+            await agent.runtime.publish_message(Note(1), NOTES, durable=True)
         agent.notes.append("first")
 
     async def second(agent):
         return agent.notes
 
+    await Book.register(host, "book", Book)
     jobs = [await host.submit(script(function), SOLOIST) for function in (first, second)]
     await eventually(lambda: calls["first"])
     gates["start"].set()
     assert [await job.result() for job in jobs] == ["None", "['first']"]
     assert ((await jobs[0].status()).attempts, calls["first"]) == (1, 2)
+
+
+async def test_row_that_the_store_rejects_is_no_outage(host, monkeypatch):
+    async def claim(*_):
+        raise RejectedError("the row is damaged")
+
+    monkeypatch.setattr(MemoryRecordStore, "claim", claim)
+    monkeypatch.setattr(message, "MAX_LOST_COMMITS", 2)
+    with pytest.raises(JobFailedError, match="the row is damaged"):
+        await (await host.submit(script(hang), ACTOR)).result()
 
 
 async def test_job_waits_for_a_lost_peer_and_a_known_type_without_a_host(start_host, kill, data):
