@@ -1,20 +1,19 @@
-"""Asks each of the poets, which are agents like any to it."""
+"""Has a conversation with each of the poets. It needs none of their frameworks."""
 
 from __future__ import annotations
 
 import asyncio
 
-from autogen_core import AgentId
-
 from zmqagents import ZmqAgentRuntime
+from zmqagents.conversations import Conversation
 
 
 async def main() -> None:
     async with ZmqAgentRuntime() as runtime:
         for name in ("langgraph", "pydantic_ai", "openai_agents"):
             await runtime.wait_for_agents(name, 1, 60)
-            answer = await runtime.send_message("Write a poem.", AgentId(name, "default"))
-            print(f"{name}: {answer}")
+            response = await Conversation(runtime, name, "ann").send("Write a poem.")
+            print(f"{name}: {response.text}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Hosts an agent that is a graph of LangGraph, until Ctrl-C."""
+"""Hosts a graph of LangGraph, until Ctrl-C."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import Any
 from langchain_core.language_models import FakeListChatModel
 from langgraph.graph import START, MessagesState, StateGraph
 
-from examples.other_frameworks.poet import host
+from zmqagents import ZmqAgentRuntime
+from zmqagents.conversations import host
 
 model = FakeListChatModel(responses=["Roses are red."])  # put your model here
 
@@ -20,10 +21,13 @@ async def write(state: MessagesState) -> dict[str, Any]:
 graph = StateGraph(MessagesState).add_node(write).add_edge(START, "write").compile()
 
 
-async def answer(wish: str) -> str:
-    state = await graph.ainvoke({"messages": [("user", wish)]})
-    return str(state["messages"][-1].content)
+async def main() -> None:
+    runtime = ZmqAgentRuntime()
+    await host(runtime, graph, name="langgraph")
+    await runtime.start()
+    print("langgraph: started")
+    await runtime.wait_until_stopped()
 
 
 if __name__ == "__main__":
-    asyncio.run(host("langgraph", answer))
+    asyncio.run(main())

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import asyncio
 
-from agents import Agent, Runner, set_tracing_disabled
+from agents import Agent, set_tracing_disabled
 from agents.testing import ScriptedModel, assistant_message
 
-from examples.other_frameworks.poet import host
+from examples.other_frameworks.openai_adapter import OpenAIAgentsAdapter
+from zmqagents import ZmqAgentRuntime
+from zmqagents.conversations import host
 
 model = ScriptedModel([[assistant_message("Sugar is sweet.")]] * 10)  # put your model here
 agent = Agent("poet", model=model)
 set_tracing_disabled(disabled=True)  # traces would go to OpenAI, and need a key
 
 
-async def answer(wish: str) -> str:
-    return str((await Runner.run(agent, wish)).final_output)
+async def main() -> None:
+    runtime = ZmqAgentRuntime()
+    await host(runtime, agent, name="openai_agents", adapter=OpenAIAgentsAdapter)
+    await runtime.start()
+    print("openai_agents: started")
+    await runtime.wait_until_stopped()
 
 
 if __name__ == "__main__":
-    asyncio.run(host("openai_agents", answer))
+    asyncio.run(main())

@@ -7,14 +7,19 @@ import asyncio
 from pydantic_ai import Agent
 from pydantic_ai.models.test import TestModel
 
-from examples.other_frameworks.poet import host
+from zmqagents import ZmqAgentRuntime
+from zmqagents.conversations import host
 
 agent = Agent(TestModel(custom_output_text="Violets are blue."))  # put your model here
 
 
-async def answer(wish: str) -> str:
-    return str((await agent.run(wish)).output)
+async def main() -> None:
+    runtime = ZmqAgentRuntime()
+    await host(runtime, agent, name="pydantic_ai")
+    await runtime.start()
+    print("pydantic_ai: started")
+    await runtime.wait_until_stopped()
 
 
 if __name__ == "__main__":
-    asyncio.run(host("pydantic_ai", answer))
+    asyncio.run(main())

@@ -1,0 +1,311 @@
+"""What a conversation guarantees, in every framework. The agents run in other processes; see script.py."""
+
+import asyncio
+import re
+import sys
+import uuid
+
+import psutil
+import pytest
+import pytest_asyncio
+
+from tests.integration.clusters import eventually, new_cluster, within
+from tests.integration.conversations.conformance.script import Log, call, plan
+from tests.integration.processes import programs
+from zmqagents import JobCancelledError, Retry
+from zmqagents.conversations import Conversation, InputRequiredError, TextDelta, ToolCall, ToolResult
+
+pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
+
+FRAMEWORKS = ["agentchat", "agent_framework", "langgraph", "openai_agents", "pydantic_ai"]
+
+
+class Deployment:
+    """A host of the agents with a store, and a caller in this process."""
+
+    def __init__(self, forker, cluster, folder):
+        self._forker, self._cluster, self._folder = forker, cluster, folder
+        self._pid = self.caller = None
+
+    async def start(self, *, has_mcp=False):
+        self.caller = self.caller or await self._cluster.host()
+        settings = {"cluster": self._cluster.name, "discovery": "none", "listen": "loopback"}
+        settings |= {"seeds": self._cluster.endpoints(), "state": f"sqlite:///{self._folder}/state.db"}
+        self._pid = await self._forker.ask("fork", settings=settings, logs=str(self._folder), has_mcp=has_mcp)
+        await self.caller.wait_for_agents("plain" if self.is_core_type else "plain.conversations")
+
+    @property
+    def is_core_type(self):
+        return self._forker.framework != "agent_framework"
+
+    async def kill(self):
+        if self._pid is not None:
+            pid, self._pid = self._pid, None
+            await self._forker.ask("kill", pid=pid)
+
+    async def restart_host(self):
+        await self.kill()
+        await eventually(lambda: not self.caller.peers())
+        await self.start()
+
+    async def restart_everything(self):
+        await self.kill()
+        await self.caller.close()
+        self.caller = None
+        await self.start()
+
+    def chat(self, name="plain", key=None):
+        return Conversation(self.caller, name, key or uuid.uuid4().hex)
+
+    def log(self, chat):
+        return Log(self._folder / chat.id)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module", params=FRAMEWORKS)
+async def forker(request):
+    if sys.version_info < (3, 11) and request.param in ("agent_framework", "openai_agents"):
+        pytest.skip("needs Python 3.11")
+    async with programs() as launch:
+        program = await launch("framework_hosts", framework=request.param)
+        program.framework = request.param
+        yield program
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def stopped(forker, tmp_path):
+    async with new_cluster() as cluster:
+        deployment = Deployment(forker, cluster, tmp_path)
+        yield deployment
+        await deployment.kill()
+    print(forker.stderr)
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def deployment(stopped):
+    await stopped.start()
+    return stopped
+
+
+def work(key, after=""):
+    return call("work", key=key, after=after)
+
+
+async def said(chat, text):
+    return (await within(chat.send(text))).text
+
+
+async def response_to(submitting):
+    return await within((await submitting).result())
+
+
+async def parts_of(turn):
+    """What a screen shows at the end: a restart clears it."""
+    shown = []
+    async for part in turn.parts():
+        shown = [*([] if part.restarted else shown), part.message]
+    return shown
+
+
+def text_of(parts):
+    return "".join(part.text for part in parts if isinstance(part, TextDelta))
+
+
+@pytest.mark.parametrize("name", ["plain", "shared"])
+async def test_conversations_have_their_own_history_across_a_restart(deployment, name):
+    ann, bob = deployment.chat(name, "ann"), deployment.chat(name, "bob")
+    first = await asyncio.gather(said(ann, plan("a1", [work("x")])), said(bob, plan("b1")))
+    assert first == ["Heard a1 <x>", "Heard b1"]
+    assert (await response_to(ann.submit(plan("a2")))).text == "Heard a1 a2"
+
+    await deployment.restart_everything()
+
+    ann, bob = deployment.chat(name, "ann"), deployment.chat(name, "bob")
+    assert [await said(bob, plan("b2")), await said(ann, plan("a3"))] == ["Heard b1 b2", "Heard a1 a2 a3"]
+    history = await bob.history()
+    assert [(entry.role, entry.text) for entry in history[-2:]] == [("user", plan("b2")), ("assistant", "Heard b1 b2")]
+
+
+async def test_failed_turn_is_rolled_back_and_its_retry_repeats_only_the_failed_call(deployment):
+    chat = deployment.chat()
+    await said(chat, plan("one"))
+    turn = await chat.submit(plan("two", [work("a")], fail=True), retry=Retry(attempts=1))
+    with pytest.raises(Exception, match="the model is down"):
+        await within(turn.result())
+    with pytest.raises(Exception, match="the model is down"):
+        await said(chat, plan("three", fail=True))
+
+    deployment.log(chat).add("repaired")
+    assert await turn.retry()
+
+    assert (await within(turn.result())).text == "Heard one two <a>"
+    lines = deployment.log(chat).lines()
+    assert [lines.count(line) for line in ("model two 0", "start a", "model two 1")] == [1, 1, 2]
+
+
+async def test_parts_arrive_while_the_model_streams_and_tools_run_in_parallel(deployment):
+    chat, parts = deployment.chat(), []
+
+    async def read():
+        async for part in chat.stream(plan("one", [work("a", after="start b"), work("b", after="start a")], hold=1)):
+            parts.append(part)
+            if part == TextDelta("Heard "):
+                deployment.log(chat).add("go")
+
+    await within(read())
+
+    assert text_of(parts) == parts[-1].text == "Heard one <a> <b>"
+    calls = {part.id: part for part in parts if isinstance(part, ToolCall)}
+    results = [part for part in parts if isinstance(part, ToolResult)]
+    pairs = [(result.name, calls[result.id].arguments["key"], result.result) for result in results]
+    assert sorted(pairs) == [("work", "a", "<a>"), ("work", "b", "<b>")]
+
+
+async def test_structured_output_arrives_as_json(deployment):
+    chat = deployment.chat("structured")
+    assert (await within(chat.send(plan("one")))).output == {"heard": ["one"]}
+    assert (await response_to(chat.submit(plan("two")))).output == {"heard": ["one", "two"]}
+
+
+async def test_cancelled_turn_stops_its_tools_and_harms_no_other(deployment):
+    chat, other = deployment.chat(), deployment.chat()
+    await said(chat, plan("one"))
+    turn = await chat.submit(plan("two", [work("a", after="never"), work("b", after="never")]))
+    beside = await other.submit(plan("other", [work("c", after="go")]))
+    log = deployment.log(chat)
+    await eventually(lambda: {"start a", "start b"} <= set(log.lines()) and "start c" in deployment.log(other).lines())
+
+    assert await turn.cancel()
+
+    await eventually(lambda: {"cancelled a", "cancelled b"} <= set(log.lines()))
+    with pytest.raises(JobCancelledError):
+        await within(turn.result())
+    deployment.log(other).add("go")
+    assert (await within(beside.result())).text == "Heard other <c>"
+    assert await said(chat, plan("three")) == "Heard one three"
+    assert "model two 1" not in log.lines()
+
+
+async def test_mcp_server_serves_a_turn_does_not_defeat_a_cancel_and_is_closed(stopped, forker):
+    await stopped.start(has_mcp=True)
+    chat, stock = stopped.chat("with_mcp"), call("stock", item="tea")
+    first = await response_to(chat.submit(plan("one", [stock])))
+    server = int(re.fullmatch(r"Heard one <tea (\d+)>", first.text)[1])
+
+    turn = await chat.submit(plan("two", [stock], [work("pay", after="never")]))
+    await eventually(lambda: "start pay" in stopped.log(chat).lines())
+    await turn.cancel()
+    await eventually(lambda: "cancelled pay" in stopped.log(chat).lines())
+
+    assert await said(chat, plan("three")) == "Heard one three"
+    await chat.delete()
+    if forker.framework == "openai_agents":  # the application has opened this server
+        assert psutil.pid_exists(server)
+    else:
+        await eventually(lambda: len(psutil.Process(forker.pid).children(recursive=True)) == 1)
+
+
+async def test_approvals_survive_a_restart_of_everything_and_a_kill_after_the_tool(deployment):
+    chat = deployment.chat(key="ann")
+    refunds = [call("refund", order=7), call("refund", order=8)]
+    asked = (await response_to(chat.submit(plan("one", [work("a")], refunds, hold=2)))).requests
+    assert sorted((one.kind, one.tool, one.arguments["order"]) for one in asked) == [
+        ("approval", "refund", 7),
+        ("approval", "refund", 8),
+    ]
+
+    await deployment.restart_everything()
+    chat = deployment.chat(key="ann")
+    log = deployment.log(chat)
+    assert await chat.pending() == list(asked)
+    with pytest.raises(InputRequiredError):
+        await said(chat, plan("too early"))
+    turn = await chat.answer({one.id: one.arguments["order"] == 7 for one in asked})
+    await eventually(lambda: "model one 2" in log.lines())
+    await deployment.restart_host()
+    log.add("go")
+
+    assert (await within(turn.result())).text == "Heard one <a> <refunded 7>"
+    calls = [line for line in log.lines() if line.startswith(("model", "start", "refund"))]
+    assert calls == ["model one 0", "start a", "model one 1", "refund 7", "model one 2", "model one 2"]
+    assert await said(chat, plan("two")) == "Heard one two"
+
+
+async def test_dismissed_approval_leaves_no_trace_in_the_models_history(deployment):
+    chat = deployment.chat()
+    await said(chat, plan("one"))
+    assert (await within(chat.send(plan("two", [call("refund", order=7)])))).requests
+    assert await chat.dismiss()
+    assert await said(chat, plan("three")) == "Heard one three"
+
+
+CALLS = ["model one 0", "start a", "model one 1", "broken", "model one 2", "start b", "start c", "model one 3"]
+IN_FLIGHT = [line for line in CALLS if line not in ("broken", "start b")]
+
+
+class InterruptedTurn:
+    """A turn that makes all CALLS, of which one waits for the gate "go"."""
+
+    def __init__(self, deployment, in_flight):
+        self.chat, self.in_flight = deployment.chat(), in_flight
+        self.log = deployment.log(self.chat)
+
+    async def start(self):
+        a, c = (work(key, after="go" if self.in_flight == f"start {key}" else "") for key in "ac")
+        b = work("b", after="finish b" if self.in_flight == "start c" else "")
+        hold = int(self.in_flight[-1]) if self.in_flight.startswith("model") else None
+        await said(self.chat, plan("zero"))
+        self.turn = await self.chat.submit(plan("one", [a], [call("broken")], [b, c], hold=hold))
+        await eventually(lambda: self.in_flight in self.log.lines())
+        if self.in_flight == "start c":  # its sibling finishes
+            job = await self.turn.job()
+            count = len(await job.steps())
+            self.log.add("finish b")
+            while len(await job.steps()) == count:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+
+    async def check(self):
+        assert (await self.turn.result()).text == "Heard zero one <a> <b> <c>"
+        lines = self.log.lines()
+        assert {line: lines.count(line) for line in CALLS} == dict.fromkeys(CALLS, 1) | {self.in_flight: 2}
+        parts = await parts_of(self.turn)
+        assert text_of(parts) == "Heard zero one <a> <b> <c>"
+        assert sum(isinstance(part, ToolCall) for part in parts) == 4
+        assert sum(isinstance(part, ToolResult) for part in parts) == 4
+        assert await said(self.chat, plan("two")) == "Heard zero one two"
+
+
+async def kill_during(deployment, calls):
+    turns = [InterruptedTurn(deployment, in_flight) for in_flight in calls]
+    await within(asyncio.gather(*(turn.start() for turn in turns)))
+    await deployment.kill()
+    for turn in turns:
+        turn.log.add("go")
+    await deployment.restart_host()
+    for turn in turns:
+        await within(turn.check())
+
+
+async def test_kill_after_each_call_repeats_only_the_call_in_flight(deployment):
+    await kill_during(deployment, IN_FLIGHT)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("in_flight", IN_FLIGHT)
+async def test_kill_of_a_lone_turn_repeats_only_the_call_in_flight(deployment, in_flight):
+    await kill_during(deployment, [in_flight])
+
+
+@pytest.mark.soak
+async def test_turn_finishes_when_its_host_is_killed_in_every_tool(deployment):
+    chat, keys = deployment.chat(), "abcdef"
+    log = deployment.log(chat)
+    turn = await chat.submit(plan("one", *([work(key, after=f"go {key}")] for key in keys)))
+    for key in keys:
+        await eventually(lambda key=key: f"start {key}" in log.lines())
+        await deployment.kill()
+        log.add(f"go {key}")
+        await deployment.restart_host()
+
+    assert (await within(turn.result())).text == "Heard one <a> <b> <c> <d> <e> <f>"
+    calls = [line for line in log.lines() if line.startswith(("model", "end"))]
+    assert calls == [line for n, key in enumerate(keys) for line in (f"model one {n}", f"end {key}")] + ["model one 6"]

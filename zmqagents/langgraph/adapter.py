@@ -1,0 +1,188 @@
+"""Translates a turn into a run of a compiled graph. The state is its latest checkpoint."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import aclosing
+from typing import Any, TypeAlias, cast
+
+from langchain_core.messages import HumanMessage, convert_to_messages
+from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import merge_configs
+from langgraph.graph.state import CompiledStateGraph
+from langgraph.pregel import Pregel
+from langgraph.types import Command, Interrupt
+
+from zmqagents.conversations import Adapter, File, InputRequest, TurnContext, TurnResponse, TurnResult
+from zmqagents.conversations.messages import to_json
+from zmqagents.langgraph.saver import TurnSaver
+from zmqagents.langgraph.steps import NodeScope, PartCollector, current_scope, graphs_in, record_nodes
+
+Graph: TypeAlias = Pregel[Any, Any, Any, Any]
+
+BREAKPOINT = "breakpoint"  # the id of the request at interrupt_before or interrupt_after
+STRUCTURED = "structured_response"  # the key under which create_agent returns its response_format
+
+
+class LangGraphAdapter(Adapter[Graph]):
+    """The adapter for LangGraph. Subclass it for a graph with its own input, output or ``context``."""
+
+    def __init__(self, agent: Graph) -> None:
+        super().__init__(agent)
+        record_nodes(agent)
+
+    @classmethod
+    def accepts(cls, agent: object) -> bool:
+        """Return whether this is a compiled graph, or an ``@entrypoint``."""
+        return isinstance(agent, Pregel)
+
+    @property
+    def name(self) -> str | None:
+        """The name that was passed to ``compile`` or ``create_agent``."""
+        return None if self.agent.name == "LangGraph" else self.agent.name
+
+    def input_of(self, turn: TurnContext) -> Any:
+        """Return the graph's input for a message: a ``HumanMessage`` if it has ``messages``, else the data or text."""
+        given = turn.input
+        if "messages" not in self.agent.channels:
+            if given.files or (given.data is not None and given.text):
+                raise ValueError("a graph without 'messages' takes either text or data, and no files")
+            if given.data is None and isinstance(self.agent, CompiledStateGraph) and "__root__" not in self.agent.channels:
+                raise ValueError("the graph's state has no 'messages': send its input as data={...}")
+            return given.text if given.data is None else given.data
+        text = "\n\n".join(filter(None, [given.text, "" if given.data is None else json.dumps(given.data)]))
+        blocks: list[Any] = [{"type": "text", "text": text}] if text else []
+        return {"messages": [HumanMessage([*blocks, *map(_block_of, given.files)] if given.files else text)]}
+
+    def run_options(self, turn: TurnContext) -> Mapping[str, Any]:  # noqa: ARG002
+        """Return further arguments for ``astream``, such as ``context`` or ``config``."""
+        return {}
+
+    def response_of(self, values: Any) -> TurnResponse:
+        """Return the response for the graph's output: its last message as text, and all other keys as output."""
+        if isinstance(values, str):
+            return TurnResponse(values)
+        if not isinstance(values, dict) or "messages" not in values:
+            return TurnResponse(output=values)
+        others = {key: value for key, value in values.items() if key != "messages"}
+        text = "".join(last.text for last in convert_to_messages(values["messages"][-1:]) if last.type != "human")
+        return TurnResponse(text, others.get(STRUCTURED, others or None))
+
+    async def run(self, turn: TurnContext) -> TurnResult:
+        """Run the graph until it ends or interrupts."""
+        state, answers, thread_id = turn.state or {}, turn.input.answers, turn.identity.conversation
+        if answers is not None and answers.get(BREAKPOINT) is False:
+            return TurnResult(state["before"], TurnResponse())
+        saver = TurnSaver(serde=getattr(self.agent.checkpointer, "serde", None))
+        saver.restore(thread_id, state.get("checkpoints", {}))
+        graph = self.agent.copy({"checkpointer": saver})
+        config: RunnableConfig = {"configurable": {"thread_id": thread_id}}
+        current_scope.set(NodeScope(turn, saver))
+        values, is_interrupted = await self._stream(graph, turn, config)
+        requests = []
+        if is_interrupted:
+            waiting = await graph.aget_state(config)
+            requests = [request for interrupt in waiting.interrupts for request in _requests_of(interrupt)]
+            if waiting.next and not requests:
+                requests = [InputRequest(BREAKPOINT, "approval", f"Continue with {', '.join(waiting.next)}?")]
+        namespaces = [name for name in saver.namespaces(thread_id) if requests or ":" not in name]
+        result: dict[str, Any] = {"checkpoints": saver.snapshot(thread_id, namespaces)}
+        if requests and requests[0].id == BREAKPOINT:
+            result["before"] = state.get("before", state)
+        response = self.response_of(values)
+        return TurnResult(result, TurnResponse(response.text, response.output, response.files, tuple(requests)))
+
+    async def _stream(self, graph: Graph, turn: TurnContext, config: RunnableConfig) -> tuple[Any, bool]:
+        """Returns the output, and whether the graph was interrupted."""
+        options, answers = dict(self.run_options(turn)), turn.input.answers
+        stream = graph.astream(
+            self.input_of(turn) if answers is None else _resumption_of(answers),
+            merge_configs(options.pop("config", None), config, {"callbacks": [PartCollector()]}),
+            stream_mode=["values", "updates", "messages"],  # "messages" makes models stream
+            output_keys=graph.output_channels,
+            durability="exit",
+            **options,
+        )
+        values, is_interrupted, is_structured = None, False, False
+        async with aclosing(cast("Any", stream)) as chunks:
+            async for mode, chunk in chunks:
+                if isinstance(chunk, dict) and "__interrupt__" in chunk:
+                    is_interrupted = True
+                elif mode == "values":
+                    values = chunk
+                elif mode == "updates":
+                    is_structured = is_structured or _writes_structured(list(chunk.values()))
+        if isinstance(values, dict) and not is_structured:  # it is an earlier turn's
+            values = {key: value for key, value in values.items() if key != STRUCTURED}
+        return values, is_interrupted
+
+    def unsupported(self) -> Iterator[str]:
+        """Name the channels that need a checkpointer of their own kind."""
+        for graph in graphs_in(self.agent):
+            for name, channel in graph.channels.items():
+                if type(channel).__name__ == "TranscriptChannel":
+                    yield f"{name!r} is a TranscriptChannel; use add_messages or a DeltaChannel"
+
+    def unrecorded(self) -> Iterator[str]:
+        """Name what is recorded only as a whole."""
+        for graph in graphs_in(self.agent):
+            if not isinstance(graph, CompiledStateGraph):
+                yield f"the tasks of the entrypoint {graph.name!r}"
+            for name, node in graph.nodes.items():
+                if node.subgraphs and getattr(node.bound, "func", None) is not None:
+                    yield f"the nodes of the subgraph that the sync node {name!r} calls"
+
+
+def _writes_structured(update: Any) -> bool:
+    if isinstance(update, list):
+        return any(map(_writes_structured, update))
+    return isinstance(update, dict) and update.get(STRUCTURED) is not None
+
+
+def _block_of(file: File) -> dict[str, Any]:
+    kind = file.media_type.partition("/")[0]
+    block = {"type": kind if kind in ("audio", "image", "video") else "file", "mime_type": file.media_type}
+    source = {"url": file.url} if file.content is None else {"base64": base64.b64encode(file.content).decode()}
+    return {**block, **source, **({"extras": {"filename": file.name}} if file.name else {})}
+
+
+def _requests_of(interrupt: Interrupt) -> Iterator[InputRequest]:
+    value = interrupt.value
+    if _is_review(value):
+        for index, action in enumerate(value["action_requests"]):
+            text = action.get("description", "")
+            yield InputRequest(f"{interrupt.id} {index}", "approval", text, action["name"], to_json(action["args"]))
+        return
+    if isinstance(value, dict) and value.get("type") == "tool_approval":  # the same middleware, asking per call
+        text, arguments = value.get("description", ""), to_json(value.get("args"))
+        yield InputRequest(f"{interrupt.id} call", "approval", text, value.get("name"), arguments)
+        return
+    is_approval = (getattr(interrupt, "response_schema", None) or {}).get("type") == "boolean"
+    text, arguments = (value, None) if isinstance(value, str) else ("", to_json(value))
+    yield InputRequest(interrupt.id, "approval" if is_approval else "question", text, None, arguments)
+
+
+def _is_review(value: Any) -> bool:
+    """Whether it is a request of LangChain's ``HumanInTheLoopMiddleware`` that yes and no can answer."""
+    if not isinstance(value, dict) or not value.get("action_requests"):
+        return False
+    reviews: Sequence[Any] = value.get("review_configs", ())
+    return bool(reviews) and all({"approve", "reject"} <= set(review["allowed_decisions"]) for review in reviews)
+
+
+def _resumption_of(answers: Mapping[str, Any]) -> Command[Any] | None:
+    if BREAKPOINT in answers:
+        return None
+    resume: dict[str, Any] = {}
+    for request_id in sorted(answers, key=lambda request_id: (len(request_id), request_id)):
+        interrupt_id, _, index = request_id.partition(" ")
+        decision = {"type": "approve" if answers[request_id] else "reject"}
+        if index == "call":
+            resume[interrupt_id] = decision
+        elif index:
+            resume.setdefault(interrupt_id, {"decisions": []})["decisions"].append(decision)
+        else:
+            resume[interrupt_id] = answers[request_id]
+    return Command(resume=resume)
