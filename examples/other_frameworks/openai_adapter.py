@@ -129,7 +129,9 @@ class RecordedModel(Model):
                     await turn.emit(TextDelta(last.delta))
             return last
 
-        yield await turn.step("model", call, dump=dump_event, load=lambda data: ResponseCompletedEvent.construct(**data))
+        yield await turn.step(
+            "model", call, dump=dump_event, load=lambda data: ResponseCompletedEvent.construct(**data)
+        )
 
 
 def dump_event(event: Any) -> Any:

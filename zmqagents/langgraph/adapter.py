@@ -49,7 +49,11 @@ class LangGraphAdapter(Adapter[Graph]):
         if "messages" not in self.agent.channels:
             if given.files or (given.data is not None and given.text):
                 raise ValueError("a graph without 'messages' takes either text or data, and no files")
-            if given.data is None and isinstance(self.agent, CompiledStateGraph) and "__root__" not in self.agent.channels:
+            if (
+                given.data is None
+                and isinstance(self.agent, CompiledStateGraph)
+                and "__root__" not in self.agent.channels
+            ):
                 raise ValueError("the graph's state has no 'messages': send its input as data={...}")
             return given.text if given.data is None else given.data
         text = "\n\n".join(filter(None, [given.text, "" if given.data is None else json.dumps(given.data)]))
