@@ -43,6 +43,9 @@ from zmqagents.conversations import (
 class OpenAIAgentsAdapter(Adapter[Agent[Any]]):
     """The state has the history, the agent that spoke last, and the paused run while approvals are open."""
 
+    max_turns = 50
+    """Older turns are dropped, so that the history fits the model's context."""
+
     @classmethod
     def accepts(cls, agent: object) -> bool:
         return isinstance(agent, Agent)
@@ -52,7 +55,9 @@ class OpenAIAgentsAdapter(Adapter[Agent[Any]]):
         agents = recorded_agents(self.agent, {})
         given: Any
         if turn.input.answers is None:
-            agent, given = agents.get(state["agent"], self.agent), [*state["items"], message_of(turn.input)]
+            items = [*state["items"], message_of(turn.input)]
+            starts = [index for index, item in enumerate(items) if item.get("role") == "user"]
+            agent, given = agents.get(state["agent"], self.agent), items[starts[-self.max_turns :][0] :]
         else:
             agent, given = self.agent, await RunState.from_json(self.agent, json.loads(state["paused"]))
             for index, approval in enumerate(given.get_interruptions()):

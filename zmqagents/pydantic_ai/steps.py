@@ -1,39 +1,41 @@
 """A capability that makes each model call and tool call of one run a step, and streams their parts.
 
-It wraps the model and the toolset, innermost, so the agent's own hooks and its accounting also run in a replay.
+A model's step is inside all hooks, which may change the history and so must run in a replay too. A tool's step includes
+its hooks, which may turn an exception into a result, and expect the tool's own objects rather than their JSON.
 
 *Rejected:* ``BaseDurabilityCapability``, which requires an ``id`` on every toolset, and so changes to the agent.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
 from pydantic import ConfigDict, TypeAdapter
 from pydantic_ai import ApprovalRequired, CallDeferred, ModelRetry, RunContext
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
-from pydantic_ai.exceptions import ToolFailed
+from pydantic_ai.exceptions import ToolFailed, ToolFailedError, ToolRetryError
 from pydantic_ai.messages import (
     ModelMessage,
     ModelMessagesTypeAdapter,
+    ModelRequest,
     ModelResponse,
     PartDeltaEvent,
     PartStartEvent,
     TextPart,
     TextPartDelta,
+    ToolCallPart,
     ToolReturn,
 )
 from pydantic_ai.models import CompletedStreamedResponse, Model, ModelRequestContext, ModelRequestParameters
 from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.settings import ModelSettings
-from pydantic_ai.toolsets import AbstractToolset, ToolsetTool, WrapperToolset
 
 from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext
 
-_SIGNALS = (ModelRetry, ToolFailed, ApprovalRequired, CallDeferred)
+_SIGNALS = (ModelRetry, ToolFailed, ToolRetryError, ToolFailedError, ApprovalRequired, CallDeferred)
 """What a tool raises to steer the run. The run continues after them, so they are recorded like results."""
 _RETURNS: TypeAdapter[list[ToolReturn[Any]]] = TypeAdapter(
     list[ToolReturn], config=ConfigDict(defer_build=True, ser_json_bytes="base64", val_json_bytes="base64")
@@ -50,28 +52,54 @@ class StepRecorder(AbstractCapability[Any]):
         """Inside all others."""
         return CapabilityOrdering(position="innermost")
 
-    def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
-        """Records the tool calls."""
-        return _RecordedToolset(toolset, self.turn)
-
     async def before_model_request(
-        self,
-        ctx: RunContext[Any],  # noqa: ARG002
-        request_context: ModelRequestContext,
+        self, ctx: RunContext[Any], request_context: ModelRequestContext
     ) -> ModelRequestContext:
-        """Records the model call."""
+        """Record the model call."""
         if not isinstance(request_context.model, _RecordedModel):
-            request_context.model = _RecordedModel(request_context.model, self.turn)
+            request_context.model = _RecordedModel(request_context.model, self.turn, ctx)
         return request_context
 
     prepare_model_request = before_model_request
-    """Runs for each attempt, after a fallback has replaced the model."""
+    """Runs for each try, after a fallback has replaced the model."""
+
+    async def wrap_tool_execute(
+        self,
+        ctx: RunContext[Any],  # noqa: ARG002
+        *,
+        call: ToolCallPart,
+        tool_def: object,  # noqa: ARG002
+        args: dict[str, Any],
+        handler: Callable[[dict[str, Any]], Awaitable[Any]],
+    ) -> Any:
+        """Record the tool call."""
+        call_id, name = call.tool_call_id, call.tool_name
+
+        async def execute() -> Any:
+            await self.turn.emit(ToolCall(call_id, name, call.args_as_dict()))
+            try:
+                result = await handler(args)
+            except (ApprovalRequired, CallDeferred) as deferral:
+                return deferral
+            except _SIGNALS as error:
+                await self.turn.emit(ToolResult(call_id, name, str(error), is_error=True))
+                return error
+            value = result.return_value if isinstance(result, ToolReturn) else result
+            await self.turn.emit(ToolResult(call_id, name, value))
+            return result
+
+        outcome = await self.turn.step(f"tool {name} {call_id}", execute, dump=_dump_outcome, load=_load_outcome)
+        if isinstance(outcome, _SIGNALS):
+            raise outcome
+        return outcome
 
 
 class _RecordedModel(WrapperModel):
-    def __init__(self, wrapped: Model, turn: TurnContext) -> None:
+    def __init__(self, wrapped: Model, turn: TurnContext, ctx: RunContext[Any]) -> None:
         super().__init__(wrapped)
         self._turn = turn
+        self._ctx = ctx
+        self._has_emitted = False
 
     async def request(
         self,
@@ -79,12 +107,28 @@ class _RecordedModel(WrapperModel):
         model_settings: ModelSettings | None,
         model_request_parameters: ModelRequestParameters,
     ) -> ModelResponse:
-        return await self._turn.step(
-            "model",
-            lambda: self._call(messages, model_settings, model_request_parameters),
-            dump=lambda response: ModelMessagesTypeAdapter.dump_json([response]).decode(),
-            load=_load_response,
-        )
+        """A failure is recorded as None, since a step that raises would leave a fallback and all else unrecorded."""
+
+        async def call() -> ModelResponse | Exception | None:
+            self._has_emitted = False
+            try:
+                return await self._call(messages, model_settings, model_request_parameters)
+            except Exception as error:
+                if self._has_emitted:  # a replay would show its text
+                    raise
+                return error
+
+        outcome = None
+        while outcome is None:
+            outcome = await self._turn.step(
+                "model",
+                call,
+                dump=lambda outcome: _dump_message(outcome) if isinstance(outcome, ModelResponse) else None,
+                load=lambda record: record and _load_message(record),
+            )
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
 
     @asynccontextmanager
     async def request_stream(
@@ -100,12 +144,12 @@ class _RecordedModel(WrapperModel):
         yield CompletedStreamedResponse(response, model_request_parameters=parameters, replay_events=True)
 
     async def _call(self, *request: Any) -> ModelResponse:
+        stream = None
         async with AsyncExitStack() as stack:
-            try:
-                if not _can_stream(self.wrapped):
-                    raise NotImplementedError  # noqa: TRY301
-                stream = await stack.enter_async_context(self.wrapped.request_stream(*request))
-            except NotImplementedError:
+            if _can_stream(self.wrapped):
+                with suppress(NotImplementedError):
+                    stream = await stack.enter_async_context(self.wrapped.request_stream(*request, self._ctx))
+            if stream is None:
                 response = await self.wrapped.request(*request)
                 await self._emit(response.text)
                 return response
@@ -118,49 +162,29 @@ class _RecordedModel(WrapperModel):
 
     async def _emit(self, text: str | None) -> None:
         if text:
+            self._has_emitted = True
             await self._turn.emit(TextDelta(text))
 
 
 def _can_stream(model: Model) -> bool:
-    """False for a FunctionModel without a stream function, which fails an assertion."""
-    inner = [model.wrapped] if isinstance(model, WrapperModel) else getattr(model, "models", ())
-    return getattr(model, "stream_function", True) is not None and all(map(_can_stream, inner))
+    """A FunctionModel without a stream function can't, nor a FallbackModel that judges whole responses."""
+    if getattr(model, "stream_function", True) is None or getattr(model, "_response_handlers", None):
+        return False
+    return all(map(_can_stream, [model.wrapped] if isinstance(model, WrapperModel) else getattr(model, "models", ())))
 
 
-def _load_response(record: str) -> ModelResponse:
-    (response,) = ModelMessagesTypeAdapter.validate_json(record)
-    assert isinstance(response, ModelResponse)
-    return response
+def _dump_message(message: ModelMessage) -> str:
+    return ModelMessagesTypeAdapter.dump_json([message]).decode()
 
 
-@dataclass
-class _RecordedToolset(WrapperToolset[Any]):
-    turn: TurnContext
-
-    async def call_tool(
-        self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
-    ) -> Any:
-        call_id = ctx.tool_call_id or ""
-
-        async def call() -> Any:
-            await self.turn.emit(ToolCall(call_id, name, tool_args))
-            try:
-                result = await self.wrapped.call_tool(name, tool_args, ctx, tool)
-            except _SIGNALS as signal:
-                if isinstance(signal, ModelRetry | ToolFailed):
-                    await self.turn.emit(ToolResult(call_id, name, signal.message, is_error=True))
-                return signal
-            value = result.return_value if isinstance(result, ToolReturn) else result
-            await self.turn.emit(ToolResult(call_id, name, value))
-            return result
-
-        outcome = await self.turn.step(f"tool {name} {call_id}", call, dump=_dump_outcome, load=_load_outcome)
-        if isinstance(outcome, _SIGNALS):
-            raise outcome
-        return outcome
+def _load_message(record: str) -> Any:
+    return ModelMessagesTypeAdapter.validate_json(record)[0]
 
 
 def _dump_outcome(outcome: Any) -> dict[str, Any]:
+    if isinstance(outcome, ToolRetryError | ToolFailedError):
+        part = outcome.tool_retry if isinstance(outcome, ToolRetryError) else outcome.tool_failed
+        return {"raised": type(outcome).__name__, "part": _dump_message(ModelRequest([part]))}
     for signal in _SIGNALS:
         if isinstance(outcome, signal):
             members = {key: value for key, value in vars(outcome).items() if key in ("message", "metadata", "kind")}
@@ -171,6 +195,7 @@ def _dump_outcome(outcome: Any) -> dict[str, Any]:
 
 def _load_outcome(record: dict[str, Any]) -> Any:
     if "raised" in record:
-        return next(signal for signal in _SIGNALS if signal.__name__ == record["raised"])(**record["arguments"])
+        signal = next(signal for signal in _SIGNALS if signal.__name__ == record["raised"])
+        return signal(_load_message(record["part"]).parts[0]) if "part" in record else signal(**record["arguments"])
     (returned,) = _RETURNS.validate_json(record["returned"])
     return returned.return_value if record["bare"] else returned

@@ -4,8 +4,9 @@ import json
 
 import pytest
 from pydantic import BaseModel
-from pydantic_ai import Agent, BinaryContent, CallDeferred, DeferredToolRequests, RunContext, ToolReturn
-from pydantic_ai.capabilities import ProcessEventStream, ProcessHistory
+from pydantic_ai import Agent, BinaryContent, CallDeferred, DeferredToolRequests, ModelRetry, RunContext, ToolReturn
+from pydantic_ai.capabilities import Hooks, ProcessEventStream, ProcessHistory
+from pydantic_ai.exceptions import ToolFailed
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
@@ -93,6 +94,46 @@ async def test_replayed_tool_result_is_the_same_to_the_model(hosted, result):
     assert (await retried(await hosted(agent))).text == "Done"
     assert list(map(shown, requests[2][-1].parts)) == list(map(shown, requests[1][-1].parts))
     assert calls == [1]
+
+
+@pytest.mark.parametrize("error", [ModelRetry("again"), ToolFailed("gone"), KeyError("recovered")], ids=repr)
+async def test_tool_error_that_the_model_saw_is_replayed(hosted, error):
+    calls, hooks = [], Hooks()
+    model, requests = scripted(ToolCallPart("look"), ConnectionError(), "Done")
+
+    @hooks.on.tool_execute_error
+    async def recover(ctx, *, call, tool_def, args, error):
+        return "recovered"
+
+    def look():
+        calls.append(1)
+        raise error
+
+    assert (await retried(await hosted(Agent(model, tools=[look], capabilities=[hooks])))).text == "Done"
+    (seen,), (replayed,) = (request[-1].parts for request in requests[1:])
+    assert (type(replayed), replayed.content, calls) == (type(seen), error.args[0], [1])
+
+
+async def test_calls_are_recorded_after_a_hook_has_retried_the_model(hosted):
+    calls, hooks = [], Hooks()
+    model, requests = scripted(TimeoutError(), ToolCallPart("look"), ConnectionError(), "Done")
+
+    @hooks.on.model_request_error
+    async def retry(ctx, *, request_context, error):
+        raise ModelRetry("again") if isinstance(error, TimeoutError) else error
+
+    agent = Agent(model, capabilities=[hooks])
+    agent.tool_plain(name="look")(lambda: calls.append(1))
+    assert (await retried(await hosted(agent))).text == "Done"
+    assert (len(requests), calls) == (4, [1])
+
+
+async def test_fallback_model_still_judges_whole_responses(hosted):
+    def is_rude(response: ModelResponse) -> bool:
+        return response.text == "No"
+
+    models = (AutomaticModel(custom_output_text=text) for text in ("No", "Yes"))
+    assert (await (await hosted(Agent(FallbackModel(*models, fallback_on=is_rude)))).send("Hi")).text == "Yes"
 
 
 async def test_files_survive_in_the_stored_history(hosted, there):
