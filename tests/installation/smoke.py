@@ -22,7 +22,9 @@ MODULES = {
     "agent-framework": "zmqagents.agent_framework",
     "agentchat": "zmqagents.agentchat",
     "grpc": "zmqagents.gateway.gateway",
+    "langgraph": "zmqagents.langgraph",
     "postgresql": "zmqagents.state.postgresql",
+    "pydantic-ai": "zmqagents.pydantic_ai",
     "redis": "zmqagents.state.redis",
 }
 

@@ -77,11 +77,11 @@ def test_group_chat_migrates_to_the_other_framework_one_agent_at_a_time(stage: S
         host.stop()
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="LangGraph and Pydantic AI need Python 3.11")
-def test_poets_of_three_frameworks_behave_as_ordinary_agents(stage: Stage) -> None:
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="OpenAI Agents is installed only from Python 3.11")
+def test_poets_of_three_frameworks_respond_in_conversations(stage: Stage) -> None:
     names = ("langgraph", "pydantic_ai", "openai_agents")
     hosts = {name: stage.start(f"other_frameworks.with_{name}") for name in names}
-    assert set(stage.start("other_frameworks.reader").finish()) == shown("Put another framework behind an agent")
+    assert set(stage.start("other_frameworks.reader").finish()) == shown("Host agents of other frameworks")
     for name, host in hosts.items():
         assert host.stop() == [f"{name}: started"]
 

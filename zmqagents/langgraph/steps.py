@@ -109,7 +109,8 @@ class _RecordedNode(Runnable[Any, Any]):
         return self._inner.stream(input, config, **kwargs)
 
     def astream(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> AsyncIterator[Any]:
-        return (self._inner if current_scope.get() is None else super()).astream(input, config, **kwargs)
+        stream = self._inner.astream if current_scope.get() is None else super().astream  # that calls ainvoke
+        return stream(input, config, **kwargs)
 
     async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
         outer = current_scope.get()

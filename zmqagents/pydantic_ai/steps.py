@@ -168,7 +168,9 @@ class _RecordedModel(WrapperModel):
 
 def _can_stream(model: Model) -> bool:
     """A FunctionModel without a stream function can't, nor a FallbackModel that judges whole responses."""
-    if getattr(model, "stream_function", True) is None or getattr(model, "_response_handlers", None):
+    predicates = getattr(model, "_predicates", None)
+    handlers = getattr(model, "_response_handlers", None) or getattr(predicates, "response_handlers", None)
+    if handlers or getattr(model, "stream_function", True) is None:
         return False
     return all(map(_can_stream, [model.wrapped] if isinstance(model, WrapperModel) else getattr(model, "models", ())))
 

@@ -53,7 +53,7 @@ def main():
             threading.Thread(target=end_with_parent, args=[reading], daemon=True).start()
             try:
                 asyncio.run(serve(**command))
-            except Exception:
+            except Exception:  # noqa: BLE001
                 traceback.print_exc()
             finally:
                 os._exit(0)

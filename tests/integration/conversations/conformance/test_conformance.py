@@ -77,7 +77,7 @@ async def stopped(forker, tmp_path):
         deployment = Deployment(forker, cluster, tmp_path)
         yield deployment
         await deployment.kill()
-    print(forker.stderr)
+    sys.stderr.write(forker.stderr)  # shown if the test has failed
 
 
 @pytest_asyncio.fixture(loop_scope="module")
