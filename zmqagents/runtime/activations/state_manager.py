@@ -19,7 +19,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice, takewhile
@@ -93,6 +93,8 @@ class Activation:
     """Why this instance must not be used any more."""
     replaced: bool = False
     """Whether that is because another process has the agent."""
+    discarded: bool = False
+    """Whether it is because its changes were rolled back."""
     in_doubt: bool = False
     """Whether its last commit failed, but may have been applied."""
     store_failed: bool = False
@@ -239,6 +241,7 @@ class StateManager:
 
     def discard(self, activation: Activation, reason: str) -> None:
         """Drop the instance without saving it. The next message loads the last committed state."""
+        activation.discarded = True
         self._end(activation, reason)
 
     def deactivate(self, key: AgentKey) -> None:
@@ -338,14 +341,20 @@ class StateManager:
         await committed
 
     async def flush(self, key: AgentKey) -> bool:
-        """Commit the agent's state now. Returns whether its next host can rely on the store, and needs no handoff."""
+        """Commit the agent's state now. Returns whether its next host can rely on the store, and needs no handoff.
+
+        That is also so if the commit fails, but the state has the changes of a message that will be retried.
+        """
         activation = self._activations.get(key)
         if activation is None:
             return False
+        requests = [one for one in (activation.saving, self._request(activation)) if one is not None]
         try:
             await self.commit(activation, at_once=True)
         except StateError:
-            return activation.replaced
+            is_shared = sum(len(one.waiters) for one in requests) > 1
+            has_outcomes = not activation.every_s and any(one.outcomes or one.writes for one in requests)
+            return activation.replaced or activation.discarded or is_shared or has_outcomes
         return True
 
     def attach(self, key: AgentKey, record_key: str, write: Callable[[], Write]) -> None:
@@ -374,6 +383,21 @@ class StateManager:
         if activation is not None and (activation.request is not None or activation.saving is not None):
             with suppress(StateError):  # the activation has ended, and the turn loads the agent again
                 await self.commit(activation, at_once=True)
+
+    @contextmanager
+    def turn_extended(self, activation: Activation | None) -> Iterator[None]:
+        """Take no snapshot in the block: a handler has ended, but its outcome is open. An exception rolls it back."""
+        if activation is None:
+            yield
+            return
+        activation.in_turn = True
+        try:
+            yield
+        except BaseException:
+            self.discard(activation, "a job was interrupted, and its changes were rolled back")
+            raise
+        finally:
+            self.end_turn(activation)
 
     def end_turn(self, activation: Activation) -> None:
         """Take the snapshot that was requested while ``in_turn`` was set."""

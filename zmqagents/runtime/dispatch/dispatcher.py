@@ -187,24 +187,26 @@ class Dispatcher:
             # If the agent had to be loaded, another process may have had it, and this call, meanwhile.
             is_first = ready is not None and not delivery.redelivered
             invoke = partial(self._invoke, agent, identity, delivery.message, handler, delivery)
+            if delivery.deduplication_id is not None:  # a reminder
+                invoke = partial(self._invoke_repeatable, identity, handler, delivery, agent)
             return await self._deduplicator.handle(activation, delivery, invoke, is_first=is_first)
         return await self._invoke(agent, identity, delivery.message, handler, delivery)
 
     async def _through_inbox(self, identity: AgentId, handler: RunningHandler, delivery: Delivery) -> Outcome:
         event = identity_of(handler.token, delivery.stamp, delivery.context, is_first=not delivery.redelivered)
-        outcome = await self._inbox.handle(handler.key, event, partial(self._invoke_event, identity, handler, delivery))
-        return outcome or Outcome(_HANDLED)
+        invoke = partial(self._invoke_repeatable, identity, handler, delivery)
+        return await self._inbox.handle(handler.key, event, invoke) or Outcome(_HANDLED)
 
-    async def _invoke_event(
+    async def _invoke_repeatable(
         self, identity: AgentId, handler: RunningHandler, delivery: Delivery, agent: Agent
     ) -> Outcome:
-        """The inbox calls this again after a lost commit."""
+        """For an event or a reminder. The inbox calls this again after a lost commit."""
         activation, handler.published = self._states.get(handler.key), None
         try:
             return await self._invoke(agent, identity, delivery.message, handler, delivery)
         except asyncio.CancelledError:  # it runs again elsewhere
             if activation is not None and not activation.every_s and handler.is_exclusive:
-                self._states.discard(activation, "an event was interrupted, and its changes were rolled back")
+                self._states.discard(activation, "a handler was interrupted, and its changes were rolled back")
             raise
 
     async def _invoke(
@@ -255,16 +257,11 @@ class Dispatcher:
             self._log.message(outcome.response, identity, caller, MessageKind.RESPOND, DeliveryStage.SEND)
         if not self._is_intervened:
             return outcome
-        uncommitted = delivery.activation if handler.is_exclusive else None
-        if uncommitted is not None:
-            uncommitted.in_turn = True  # no snapshot before the outcome is known
         try:
-            response = await self._interventions.on_response(outcome.response, identity, caller)
+            with self._states.turn_extended(delivery.activation if handler.is_exclusive else None):
+                response = await self._interventions.on_response(outcome.response, identity, caller)
         except BaseException as error:  # noqa: BLE001 - as a handler's exception
             return _failed(Status.RAISED, error)
-        finally:
-            if uncommitted is not None:
-                self._states.end_turn(uncommitted)
         if response is DROPPED:
             self._log.dropped(outcome.response, identity, caller, MessageKind.RESPOND)
             return Outcome(Status.RAISED, None, MessageDroppedException())

@@ -220,16 +220,17 @@ class Attempt:
             self._timer.cancel()
         if self._tokens and outcome.error is not None:  # a retry will publish these events again
             self._create_steps()
-        if self.steps is not None:
-            self.steps.close()
-            await self.steps.journal.settle()
-            self._message = self.steps.journal.job
-            if self._interruption is Interruption.SUSPEND:
-                return await self._suspend(self.steps, delivery.activation)
-        if outcome.error is None and queued.kind is Kind.JOB and was_interrupted:
-            # The handler has suppressed the cancellation, so its work may be partial.
-            outcome = Outcome(Status.INTERRUPTED, None, asyncio.CancelledError())
-        after, succeeded = await self._next_state(body, outcome)
+        with self._services.states.turn_extended(delivery.activation if self._handler.is_exclusive else None):
+            if self.steps is not None:
+                self.steps.close()
+                await self.steps.journal.settle()
+                self._message = self.steps.journal.job
+                if self._interruption is Interruption.SUSPEND:
+                    return await self._suspend(self.steps, delivery.activation)
+            if outcome.error is None and queued.kind is Kind.JOB and was_interrupted:
+                # The handler has suppressed the cancellation, so its work may be partial.
+                outcome = Outcome(Status.INTERRUPTED, None, asyncio.CancelledError())
+            after, succeeded = await self._next_state(body, outcome)
         return await self._commit(after, delivery.activation if succeeded else self._roll_back(delivery.activation))
 
     async def _must_block(self, queued: DurableMessage) -> bool:
