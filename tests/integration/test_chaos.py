@@ -13,12 +13,14 @@ from tests.timeouts import DEADLINE_S
 
 ROOT = Path(__file__).resolve().parents[2]
 COMMAND = [sys.executable, "-m", "tools.chaos_program.main"]
-PIPELINES = [f"--pipeline {engine} --kills 7" for engine in ("sqlite", "redis", "postgresql")]
+ENGINES, MODES = ("sqlite", "redis", "postgresql"), ("crashes", "partial", "deploy", "backlog")
+BRIEF = [f"--pipeline sqlite --mode {mode} --seconds 2" for mode in MODES]
+LONG = [f"--pipeline {engine} --mode {mode} --seconds 25" for engine in ENGINES for mode in MODES]
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
-@pytest.mark.parametrize("options", ["--seconds 4", *soak("--seconds 30 --gentle", "--seconds 30", *PIPELINES)])
+@pytest.mark.parametrize("options", ["--seconds 4", *BRIEF, *soak("--seconds 30 --gentle", "--seconds 30", *LONG)])
 def test_every_guarantee_holds(options: str) -> None:
     done = subprocess.run(
         [*COMMAND, "--seed", "1", *options.split()], cwd=ROOT, capture_output=True, text=True, check=False

@@ -4,8 +4,8 @@ Invariants:
 
 1. After every transaction, no item has two effects in one stage.
 2. After every transaction, an item that the first stage has committed is in the second stage's state, or in a record.
-3. Once the faults have ended, every item has an effect in every stage, and no record of an event is left. A job whose
-   host was killed three times may be a dead letter, and then has its effect after a retry.
+3. Within 45 s of the last fault, every item has an effect in every stage, and no message is left. Nothing is retried
+   from outside. No item sees more than two kills, since a third makes a dead letter by design.
 4. An event that kills its process does so three times, and is the only dead letter.
 """
 
@@ -13,47 +13,49 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import suppress
+from collections import Counter
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, event, rpc, type_subscription
-from autogen_core.exceptions import UndeliverableException
 
-from tests.simulation.jobs import JOBS, Run
-from tools.chaos_program import stages
-from zmqagents import ZmqAgentsError
+from tests.simulation.jobs import JOBS, Run, now_s
+from tools.chaos_program.pipeline import release_1, stages
 from zmqagents.runtime.durable.message import MAX_CRASHES, PREFIX, Kind, decode_body
 from zmqagents.runtime.durable.storage import message_of
 
+FINISH_S = 45
+
 
 class PipelineRun(Run):
+    max_handler_s, keys = 1, 23
+
     def __init__(self, seed, faults):
         super().__init__(seed, faults)
-        self.kill_times = set()
-
-    def kill(self, host):
-        self.kill_times.add(asyncio.get_running_loop().time())
-        super().kill(host)
-
-    async def retry_unlucky(self):
-        """As an operator would, for jobs that really can have been hit by that many kills."""
-        for message in [message_of(record) for key, record in self.data.records.items() if key.startswith(PREFIX)]:
-            if message.kind is Kind.JOB and message.dead and MAX_CRASHES <= message.crashes <= len(self.kill_times):
-                with suppress(ZmqAgentsError, UndeliverableException):
-                    await self.caller.job(AgentId.from_str(message.agent), message.id).retry()
+        self.items, self.kills_survived = [], Counter()
 
     async def register(self, runtime):
-        await stages.register(runtime)
+        await stages.register(runtime, release_1.Stage)
 
-    def kill_all(self, _):
-        for host in list(self.hosts):
-            self.kill(host)
+    def crash(self, host):
+        self._kill_unless_third([host])
+
+    def crash_all(self, _):
+        self._kill_unless_third(list(self.hosts))
+
+    def _kill_unless_third(self, hosts):
+        unfinished = [item.number for item in self.items if any(stages.wrong_effects(self.states(), [item]))]
+        if all(self.kills_survived[number] < MAX_CRASHES - 1 for number in unfinished):
+            self.kills_survived.update(unfinished)
+            for host in hosts:
+                self.kill(host)
 
     def states(self):
         return {key: json.loads(row.value)["numbers"] for key, row in self.data.rows.items() if row.value}
 
+    def messages(self):
+        return [message_of(record) for key, record in self.data.records.items() if key.startswith(PREFIX)]
+
     def events(self):
-        messages = (message_of(record) for key, record in self.data.records.items() if key.startswith(PREFIX))
-        return [message for message in messages if message.kind is Kind.EVENT]
+        return [message for message in self.messages() if message.kind is Kind.EVENT]
 
     def audit(self):
         states = self.states()
@@ -65,19 +67,26 @@ class PipelineRun(Run):
             self.check(is_safe, "the event of a committed handler is only in memory")
 
     async def use(self, caller, number):
-        self.caller = caller
         await caller.wait_for_agents(stages.INTAKE)
         await asyncio.sleep(self.random.uniform(0, 15))
-        await stages.enter(caller, stages.Item(number, self.random.uniform(0, 1)))
+        item = stages.random_work(release_1.Item, self.random, number, self.keys, self.max_handler_s)
+        self.items.append(item)
+        self.tasks.append(asyncio.create_task(asyncio.wait_for(stages.enter(caller, item), 200)))
 
     async def settle(self):
-        for _ in range(120):
+        while True:
             await asyncio.sleep(1)
-            await self.retry_unlucky()
-            left = [f"{one.label}: {one.error}" for one in self.events()] + stages.wrong_effects(self.states(), JOBS)
-            if not left:
+            left = [f"{one.label} is {one.state}: {one.error}" for one in self.messages() if one.state != "succeeded"]
+            left += stages.wrong_effects(self.states(), self.items)
+            if not left or now_s() > self.last_fault_s + self.max_fault_s + FINISH_S:
+                self.violations += left
                 return
-        self.violations += left
+
+
+class SlowPipelineRun(PipelineRun):
+    """Its faults last long enough for withdrawals, and for heartbeats to expire."""
+
+    max_handler_s, max_fault_s, keys = 10, 20, JOBS
 
 
 @type_subscription("work")

@@ -16,7 +16,7 @@ import json
 import random
 import selectors
 from collections import Counter
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from types import SimpleNamespace
 from unittest import mock
@@ -28,11 +28,18 @@ from tests.integration.clusters import Cluster, node_of
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.twins.transport import MemoryHub
 from zmqagents import JobError, Retry, ZmqAgentsError, concurrency
-from zmqagents.runtime.durable.message import MAX_CRASHES, PREFIX, decode_header
+from zmqagents.errors import StoreError
+from zmqagents.runtime.durable.message import MAX_CRASHES, PREFIX, Kind, decode_header, key_of
 
 FAULTS = ("kill", "stop", "cut", "store_down", "lost_response")
+PARTIAL_FAULTS = ("cut", "store_down", "store_full", "lose_store", "lose_store")
 JOBS = 30
 RETRY = Retry(attempts=50, on=(OSError, UndeliverableException, ZmqAgentsError), backoff_s=0.1, max_backoff_s=1)
+STORE_TIMEOUT_S = 10
+
+
+def now_s():
+    return asyncio.get_running_loop().time()
 
 
 class SkippingSelector(selectors.DefaultSelector):
@@ -61,7 +68,8 @@ class Ledger(RoutedAgent):
     async def on_entry(self, message: Entry, ctx: MessageContext) -> str:
         run, job_id = self.run, ctx.message_id
         run.handled[job_id] += 1
-        run.check(run.handled[job_id] <= run.jobs[job_id].starts, f"{job_id} ran without being counted")
+        stored = decode_header(run.data.records[key_of(str(self.id), Kind.JOB, job_id)].header)
+        run.check(run.handled[job_id] <= stored.starts, f"{job_id} ran without being counted")
         self.ids.append(job_id)
         if message.kind == "parent":
             child = await self.runtime.submit(Entry(0.2), AgentId("ledger", "steps"), job_id=f"{job_id}/step")
@@ -86,23 +94,48 @@ class AuditedStore(MemoryRecordStore):
     def __init__(self, run):
         super().__init__(run.data)
         self.run = run
+        self.lost_until_s, self.hangs = 0.0, False
 
     async def transact(self, transactions):
         try:
+            if any(one.changes or any(write.record for write in one.writes) for one in transactions):
+                await self._needs_space()
             return await super().transact(transactions)
         finally:
             self.run.audit()
 
+    async def claim(self, keys):
+        await self._needs_space()
+        return await super().claim(keys)
+
+    async def commit(self, changes):
+        await self._needs_space()
+        return await super().commit(changes)
+
+    async def _needs_space(self):
+        if now_s() < self.run.full_until_s:
+            await asyncio.sleep(self.data.delay_s)
+            raise StoreError("it is full")
+
+    @asynccontextmanager
+    async def _call(self):
+        if now_s() < self.lost_until_s:
+            await asyncio.sleep(STORE_TIMEOUT_S if self.hangs else self.data.delay_s)
+            raise StoreError("it can't be reached")
+        async with super()._call():
+            yield
+
 
 class Run:
     has_store = True
+    max_fault_s = 8
 
     def __init__(self, seed, faults):
         self.random, self.faults = random.Random(seed), faults
         self.cluster, self.hub, self.data = Cluster(), MemoryHub(), RecordData()
         self.data.delay_s = 0.005
         self.hosts, self.jobs, self.handled = {}, {}, Counter()
-        self.poisonings = 0
+        self.poisonings = self.full_until_s = self.last_fault_s = 0
         self.violations, self.tasks = [], []
 
     def check(self, holds, violation):
@@ -150,11 +183,19 @@ class Run:
     def cut(self, host):
         node_id, loop = node_of(host).node_id, asyncio.get_running_loop()
         self.hub.freeze(node_id)
-        loop.call_later(self.random.uniform(1, 8), self.hub.thaw, node_id)
+        loop.call_later(self.random.uniform(1, self.max_fault_s), self.hub.thaw, node_id)
 
     def store_down(self, _):
         self.data.is_away = True
-        asyncio.get_running_loop().call_later(self.random.uniform(0.1, 3), setattr, self.data, "is_away", False)
+        duration_s = self.random.uniform(0.1, self.max_fault_s)
+        asyncio.get_running_loop().call_later(duration_s, setattr, self.data, "is_away", False)
+
+    def store_full(self, _):
+        self.full_until_s = now_s() + self.random.uniform(1, self.max_fault_s)
+
+    def lose_store(self, host):
+        store = self.hosts[host]
+        store.lost_until_s, store.hangs = now_s() + self.random.uniform(1, self.max_fault_s), self.random.random() < 0.5
 
     def lost_response(self, _):
         self.data.lost_answers += 3
@@ -184,6 +225,7 @@ class Run:
                 await asyncio.sleep(self.random.uniform(0, 4))
                 if self.hosts:
                     getattr(self, self.random.choice(self.faults))(self.random.choice(list(self.hosts)))
+            self.last_fault_s = now_s()
             await users
             await self.settle()
         finally:
@@ -192,6 +234,32 @@ class Run:
             await self.cluster.close()
         self.audit()
         self.check(self.poisonings <= MAX_CRASHES, f"one job killed {self.poisonings} processes")
+
+
+class BacklogRun(Run):
+    """One agent's jobs must take effect in the order of their submission."""
+
+    jobs_in_backlog = 150
+
+    def audit(self):
+        row = self.data.rows.get("ledger/backlog")
+        self.ids = json.loads(row.value)["ids"] if row and row.value else []
+        self.check(self.ids == [str(number) for number in range(len(self.ids))], "jobs ran out of order")
+
+    async def use(self, caller, number):
+        for index in range(0 if number else self.jobs_in_backlog):
+            job = None
+            while job is None:
+                with suppress(ZmqAgentsError, UndeliverableException):
+                    job = await caller.submit(Entry(0.15), AgentId("ledger", "backlog"), job_id=str(index))
+                await asyncio.sleep(0.02 if job else 0.5)
+
+    async def settle(self):
+        for _ in range(120):
+            if len(self.ids) == self.jobs_in_backlog:
+                return
+            await asyncio.sleep(1)
+        self.violations.append(f"only {len(self.ids)} jobs finished")
 
 
 def simulate(seed, faults=FAULTS, make_run=Run):

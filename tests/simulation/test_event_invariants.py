@@ -6,15 +6,20 @@ from unittest import mock
 import pytest
 
 from tests.effort import soak
-from tests.simulation.events import PipelineRun, PoisonRun
-from tests.simulation.jobs import FAULTS, simulate
+from tests.simulation.events import PipelineRun, PoisonRun, SlowPipelineRun
+from tests.simulation.jobs import FAULTS, PARTIAL_FAULTS, simulate
 from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.dispatch.inbox import Receipts
 
 
 @pytest.mark.parametrize("seed", [0, *soak(*range(1, 30))])
 def test_items_have_one_effect_in_each_stage_under_all_faults(seed):
-    assert simulate(seed, (*FAULTS, "kill_all"), PipelineRun).violations == []
+    assert simulate(seed, ("crash", "crash_all", *FAULTS[1:]), PipelineRun).violations == []
+
+
+@pytest.mark.parametrize("seed", [0, *soak(*range(1, 30))])
+def test_slow_items_finish_after_partial_failures(seed):
+    assert simulate(seed, ("crash", "stop", *PARTIAL_FAULTS), SlowPipelineRun).violations == []
 
 
 @pytest.mark.parametrize("seed", [0, *soak(*range(1, 4))])

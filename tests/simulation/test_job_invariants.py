@@ -3,7 +3,9 @@
 import pytest
 
 from tests.effort import soak
-from tests.simulation.jobs import simulate
+from tests.simulation.jobs import BacklogRun, simulate
+from zmqagents.runtime.durable import storage
+from zmqagents.runtime.durable.scheduler import due_queue
 from zmqagents.runtime.durable.scheduler.attempt import Attempt
 
 
@@ -17,6 +19,14 @@ def test_poison_job_is_the_only_dead_letter(seed):
     run = simulate(seed, faults=())
     assert (run.violations, run.poisonings) == ([], 3)
     assert [job.id for job in run.jobs.values() if job.dead] == ["job-0"]
+
+
+@pytest.mark.parametrize("seed", [0, *soak(*range(1, 30))])
+def test_backlog_runs_in_order_through_kills_and_restarts(seed, monkeypatch):
+    monkeypatch.setattr(due_queue, "MAX_WAITING_PER_AGENT", 16)
+    monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT_PER_AGENT", 8)
+    monkeypatch.setattr(storage, "PAGE", 16)
+    assert simulate(seed, ("kill", "stop", "stop"), BacklogRun).violations == []
 
 
 def test_missing_rollback_is_noticed(monkeypatch):

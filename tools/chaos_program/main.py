@@ -1,4 +1,4 @@
-"""The command line of ``tools/chaos``: runs the bank under the faults of a plan, audits it and sums up."""
+"""The command line of ``tools/chaos``: runs the bank or the pipeline under faults, and reports the audit."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from pathlib import Path
 
 from tools.chaos_program.audit import Findings, audit
 from tools.chaos_program.journal import read
-from tools.chaos_program.plan import BRANCHES, NEEDS_HOSTS, Fault, Kind, make_plan
+from tools.chaos_program.pipeline.network import CLIENT, WORKER_HOSTS, host_in
+from tools.chaos_program.plan import BRANCHES, NEEDS_HOSTS, TELLERS, Fault, Kind, make_plan
 from tools.chaos_program.site import ChaosError, Site, make_lab
 from tools.netlab_program.lab import Lab, remove
 from tools.netlab_program.shell import NetlabError
@@ -29,9 +30,16 @@ EXAMPLES = """examples:
   tools/chaos --seconds 600 --seed 7   ten minutes with another plan
   tools/chaos --faults kill,term       with these faults only
   tools/chaos --plan                   print the plan of faults, and do nothing
-  tools/chaos --pipeline redis         jobs and stored events: every item must have one effect in each of three stages
+  tools/chaos --pipeline redis         durable work under crashes: every item must have one effect in each stage
+  tools/chaos --pipeline sqlite --mode deploy
 
-exit status: 0 if every promise was kept, 1 if one was not, 2 for wrong arguments, 130 after Ctrl-C
+modes of the pipeline:
+  crashes   SIGKILL, SIGTERM and store outages
+  partial   workers cut off from the store or their peers, blocked loops, clock skew, a full or stopped store
+  deploy    to a release with other classes and states, back from halfway, and forward again
+  backlog   one agent's thousands of jobs must run in order through kills and rolling restarts
+
+exit status: 0 if every guarantee held, 1 if one did not, 2 for wrong arguments, 130 after Ctrl-C
 """
 
 
@@ -63,7 +71,8 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--keep", action="store_true", help="keep the journals also if all is well")
     engines = "sqlite", "redis", "postgresql"
     parser.add_argument("--pipeline", choices=engines, help="run the pipeline on this store, instead of the bank")
-    parser.add_argument("--kills", type=int, default=51, help="of the pipeline's processes, at least (default: 51)")
+    modes = "crashes", "partial", "deploy", "backlog"
+    parser.add_argument("--mode", choices=modes, default=modes[0], help="of the pipeline (default: crashes)")
     return parser
 
 
@@ -119,19 +128,28 @@ def _cancel_on_signals() -> None:
         asyncio.get_running_loop().add_signal_handler(number, lambda: task and task.cancel())
 
 
-async def conduct_pipeline(options: argparse.Namespace, folder: Path) -> int:
+async def conduct_pipeline(options: argparse.Namespace, lab: Lab | None, folder: Path) -> int:
     """As ``conduct``, for the pipeline."""
-    from tools.chaos_program.pipeline import run_pipeline  # noqa: PLC0415 - the bank needs no database drivers
+    from tools.chaos_program.pipeline import conductor, modes, stores, worker  # noqa: PLC0415 - needs database drivers
 
     _cancel_on_signals()
-    broken = await run_pipeline(options.pipeline, options.kills, options.seed, folder)
-    for text in broken[:SHOWN]:
-        print(f"BROKEN: {text}")
-    if broken or options.keep:
+    worker.log_to(folder / "client.log")
+    status = 0
+    async with stores.new_store(options.pipeline, folder, may_fill=options.mode == "partial") as store:
+        run = conductor.Conductor(folder, store, lab)
+        try:
+            async with run.running():
+                await modes.MODES[options.mode](run, options.seed, options.seconds).run()
+        except ChaosError as error:
+            print(f"BROKEN: {error}")
+            status = 1
+    faults = ", ".join(f"{count} {name}" for name, count in sorted(run.faults.items()))
+    print(f"{len(run.items):,} items; {faults}; work finished within {run.slowest_recovery_s:.0f} s of the last fault")
+    if status or options.keep:
         print(f"logs are in {folder}")
     else:
         shutil.rmtree(folder)
-    return 1 if broken else 0
+    return status
 
 
 async def conduct(options: argparse.Namespace, plan: list[Fault], lab: Lab | None, folder: Path) -> int:
@@ -163,9 +181,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """The exit status."""
     options = make_parser().parse_args(arguments)
     lab, kinds = None, options.faults
-    if kinds & NEEDS_HOSTS and not options.plan and not options.pipeline:
+    if not options.plan and (options.mode == "partial" if options.pipeline else kinds & NEEDS_HOSTS):
         try:
-            lab = make_lab()
+            lab = make_lab([*WORKER_HOSTS, CLIENT] if options.pipeline else [*BRANCHES, TELLERS])
         except NetlabError as error:
             print(f"no cuts and resets, as no network can be made here: {error}")
             kinds -= NEEDS_HOSTS
@@ -175,9 +193,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0
     folder = Path(tempfile.mkdtemp(prefix="zmqagents-chaos-"))
     try:
-        return asyncio.run(
-            conduct_pipeline(options, folder) if options.pipeline else conduct(options, plan, lab, folder)
-        )
+        if not options.pipeline:
+            return asyncio.run(conduct(options, plan, lab, folder))
+        with host_in(lab, CLIENT).entered():
+            return asyncio.run(conduct_pipeline(options, lab, folder))
     except asyncio.CancelledError:
         shutil.rmtree(folder)
         print("\nInterrupted; every process has ended.", file=sys.stderr)

@@ -28,9 +28,9 @@ class ChaosError(Exception):
     """Something that no fault explains, in words."""
 
 
-def make_lab() -> Lab:
-    """A host for each branch and one for the tellers, on one LAN. Raises NetlabError."""
-    lab = Lab(f"{PREFIX}{os.getpid()}-0", flat([*BRANCHES, TELLERS]))
+def make_lab(hosts: list[str]) -> Lab:
+    """These hosts, on one LAN. Raises NetlabError."""
+    lab = Lab(f"{PREFIX}{os.getpid()}-0", flat(hosts))
     lab.make()
     return lab
 

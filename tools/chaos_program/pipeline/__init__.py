@@ -1,0 +1,1 @@
+"""``tools/chaos --pipeline``: durable work through slow stages, under crashes, partial failures and deploys."""
