@@ -21,7 +21,7 @@ def main() -> int:
     arguments = parser.parse_args()
     commands = [
         f"zmqagents run examples.chat_backend.agents:setup --workers {arguments.workers}",
-        f"uvicorn examples.chat_backend.web:app --port {arguments.port} --timeout-graceful-shutdown 1 --no-access-log",
+        f"uvicorn examples.chat_backend.web:app --port {arguments.port} --no-access-log",
     ]
     os.environ.setdefault("ZMQAGENTS_CLUSTER", "chat-backend")
     if not os.environ.get("OPENAI_BASE_URL"):

@@ -1,23 +1,42 @@
 """The agents. Run them with: zmqagents run examples.chat_backend.agents:setup --workers 3"""
 
+import asyncio
 import os
 from collections.abc import AsyncIterator
 
 from autogen_agentchat.agents import AssistantAgent
-from autogen_core.models import ModelInfo
+from autogen_core.model_context import UnboundedChatCompletionContext
+from autogen_core.models import LLMMessage, ModelInfo, UserMessage
 from autogen_ext.models.openai import OpenAIChatCompletionClient
 
 from examples.chat_backend import payments
 from examples.chat_backend.research import Researcher
 from examples.chat_backend.settings import EXPIRE_S, MODEL_LIMIT
 from zmqagents import ZmqAgentRuntime
-from zmqagents.agentchat import current_turn, host
+from zmqagents.conversations import ask, current_turn, host
+
+APPROVAL_EUROS = 100
+CONTEXT_TURNS = 10
 
 
-def refund(order: int) -> str:
+class RecentContext(UnboundedChatCompletionContext):
+    """Bounds both the prompt and the stored state. It drops whole turns, so no tool call loses its result."""
+
+    async def add_message(self, message: LLMMessage) -> None:
+        await super().add_message(message)
+        starts = [index for index, one in enumerate(self._messages) if isinstance(one, UserMessage)]
+        if len(starts) > CONTEXT_TURNS:
+            del self._messages[: starts[-CONTEXT_TURNS]]
+
+
+async def refund(order: int) -> str:
     """Refund an order."""
-    # A retried turn calls its tools again. The key is the same each time, so the payment is made once.
-    return payments.refund(order, idempotency_key=f"{current_turn().idempotency_key}/{order}")
+    price = payments.price_of(order)
+    if price >= APPROVAL_EUROS and not await ask(f"Refund €{price} for order {order}?", kind="approval", tool="refund"):
+        return f"The refund of order {order} was declined."
+    # A crash in this call repeats it. The key is the same each time, so the payment is made once.
+    key = f"{current_turn().idempotency_key}/{order}"
+    return await asyncio.to_thread(payments.refund, order, idempotency_key=key)
 
 
 async def setup(runtime: ZmqAgentRuntime) -> AsyncIterator[None]:
@@ -35,6 +54,7 @@ async def setup(runtime: ZmqAgentRuntime) -> AsyncIterator[None]:
             model,
             system_message="You are the support desk of a tea shop. Answer in plain text.",
             tools=[refund],
+            model_context=RecentContext(),
             reflect_on_tool_use=True,
             model_client_stream=True,
         )

@@ -8,6 +8,11 @@ from pathlib import Path
 LEDGER = Path(os.environ.get("CHAT_LEDGER", "~/.local/state/zmqagents/chat-backend-refunds.db")).expanduser()
 
 
+def price_of(order: int) -> int:
+    """In euros. Orders from number 1000 on are wholesale."""
+    return 480 if order >= 1_000 else 12
+
+
 def refund(order: int, *, idempotency_key: str) -> str:
     LEDGER.parent.mkdir(parents=True, exist_ok=True)
     with closing(sqlite3.connect(LEDGER, timeout=60)) as ledger, ledger:

@@ -1,5 +1,5 @@
-# Two forwarders, a state store, three workers, and a caller that runs once. See docs/containers.md for
-# the key.
+# Two forwarders, a state store, three workers, an HTTP server, and a caller that runs once. See docs/containers.md for
+# the key and the tokens.
 #   docker compose -f examples/deploy/docker-compose.yml up --build
 name: zmqagents-example
 
@@ -103,6 +103,23 @@ services:
       state:
         condition: service_healthy
 
+  server:
+    <<: *worker
+    command: [zmqagents, serve, --agent, worker, --bind, "0.0.0.0:8000", --token-file, /run/secrets/tokens]
+    secrets: [cluster_key, tokens]
+    ports: ["127.0.0.1:8000:8000"]  # plain HTTP: put a proxy with TLS in front before you publish it further
+    restart: unless-stopped
+    stop_grace_period: 30s  # calls in flight get 20 s
+    healthcheck:
+      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:8000/healthz', timeout=2)"]
+      interval: 5s
+      timeout: 5s
+      retries: 3
+      start_period: 20s
+    depends_on:
+      worker:
+        condition: service_healthy
+
   caller:
     <<: *worker
     command: [examples.deploy.caller]
@@ -116,3 +133,5 @@ volumes:
 secrets:
   cluster_key:
     file: ./cluster.key
+  tokens:
+    file: ./tokens

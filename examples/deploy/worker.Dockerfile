@@ -1,11 +1,11 @@
-# The example's worker and its caller. From the root of the repository:
+# The example's worker, HTTP server and caller. From the root of the repository:
 #   docker build -f examples/deploy/worker.Dockerfile -t zmqagents-worker:1 .
 FROM python:3.13-slim AS build
 WORKDIR /src
 COPY pyproject.toml setup.cfg README.md LICENSE ./
 COPY zmqagents zmqagents
 RUN python -m venv /opt/zmqagents \
-    && /opt/zmqagents/bin/pip install --no-cache-dir ".[redis]"
+    && /opt/zmqagents/bin/pip install --no-cache-dir ".[http,redis]"
 
 FROM python:3.13-slim
 COPY --from=build /opt/zmqagents /opt/zmqagents

@@ -148,7 +148,7 @@ def compose_containers() -> Iterator[Container]:
             image=built,
             command=_command(built, None, service.get("command")),
             environment={**built.variables(), **service["environment"]},
-            key_file="".join(f"/run/secrets/{secret}" for secret in service["secrets"]),
+            key_file=f"/run/secrets/{service['secrets'][0]}",
             probes=(Probe(command=tuple(check[1:])),) if check else (),
             ports={},
             grace_s=float(service.get("stop_grace_period", "10s").removesuffix("s")),

@@ -30,6 +30,7 @@ from zmqagents.keys import make_key
 SomeSite = TypeVar("SomeSite", bound="Site")
 
 STATE_PORT = 6379
+TOKEN = "0123456789abcdef"
 
 _PROBE_S = 5.0
 _EVERY_S = 0.1  # between two runs of a probe
@@ -93,6 +94,8 @@ class Site:
         self.key = folder / "cluster.key"
         self.key.write_text(make_key())
         self.key.chmod(0o400)
+        self.tokens = folder / "tokens"
+        self.tokens.write_text(f"ann {TOKEN}\n")
         self._folder = folder
         self._ports: dict[int, int] = {}
         self._pods: list[Pod] = []
@@ -199,6 +202,8 @@ class Site:
 
     def fitted(self, text: str, address: str) -> str:
         """The text with addresses and ports of this machine."""
+        if re.fullmatch(r"/run/\w+/tokens", text):
+            return str(self.tokens)
         text = re.sub(r"\b(?:0\.0\.0\.0|127\.0\.0\.1):(\d+)", lambda m: f"{address}:{self.port(int(m[1]))}", text)
         return re.sub(r"(tcp|redis)://([a-z][\w-]*):(\d+)", self._looked_up, text)
 

@@ -7,8 +7,10 @@ import json
 import re
 from collections.abc import Sequence
 
+import httpx
+
 from tests.deploy.files import DEPLOY, Container, manifest_containers
-from tests.deploy.pods import Pod, Site
+from tests.deploy.pods import TOKEN, Pod, Site
 from tests.integration.clusters import DEADLINE_S, within
 
 
@@ -36,6 +38,20 @@ async def answers(site: Site, container: Container, times: int = 1) -> set[str]:
     counts = {one[1]: int(one[2]) for one in told if one is not None}
     assert (len(counts), sum(counts.values())) == (len(lines), 40)
     return set(counts)
+
+
+async def serves_http(site: Site, container: Container) -> None:
+    """Start the HTTP server, and call a worker through it."""
+    [pod] = await start_ready(site, container, site.give("server", 1))
+    url, headers = f"http://{pod.address}:{site.port(8000)}/agents/worker/a/calls/Ask", {"host": "localhost"}
+    async with httpx.AsyncClient(headers=headers, timeout=DEADLINE_S, trust_env=False) as client:
+        assert (await client.post(url, json={"text": "hello"})).status_code == 401
+        client.headers["authorization"] = f"Bearer {TOKEN}"
+        until = asyncio.get_running_loop().time() + DEADLINE_S
+        while (response := await client.post(url, json={"text": "hello"})).status_code == 503:
+            assert asyncio.get_running_loop().time() < until, "the server finds no worker"
+            await asyncio.sleep(0.1)
+    assert response.json()["text"] == "HELLO"
 
 
 async def until_attached(pod: Pod, count: int) -> None:

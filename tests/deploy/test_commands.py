@@ -10,7 +10,7 @@ import pytest
 
 from tests.deploy.files import DEPLOY, Probe, compose_containers, manifest_containers
 from tests.deploy.pods import Site, new_site
-from tests.deploy.stories import answers, meet_at_forwarders, meet_without_forwarders, named, start_ready
+from tests.deploy.stories import answers, meet_at_forwarders, meet_without_forwarders, named, serves_http, start_ready
 from tests.integration.clusters import eventually, within
 
 pytestmark = pytest.mark.integration
@@ -39,6 +39,7 @@ async def test_services_of_the_compose_file_work_together(site: Site) -> None:
     workers = await start_ready(site, named(containers, "worker"), site.give("worker", 2))
     labels = {json.loads((await pod.get(Probe(path="/readyz", port=8080)))[1])["workers"][0]["id"] for pod in workers}
     assert await answers(site, named(containers, "caller")) == labels
+    await serves_http(site, named(containers, "server"))
     await within(site.stop())
 
 
@@ -51,7 +52,7 @@ async def test_replacements_of_killed_workers_recover_their_state(site: Site) ->
         await site.kill(workers)
 
 
-async def test_worker_is_alive_but_not_ready_until_it_reaches_a_forwarder(site: Site) -> None:
+async def test_worker_is_ready_and_served_once_it_reaches_a_forwarder(site: Site) -> None:
     worker = named(list(manifest_containers(DEPLOY / "kubernetes" / "worker.yaml")), "worker")
     ready, alive = worker.probes
     [forwarder] = manifest_containers(DEPLOY / "kubernetes" / "forwarder.yaml")
@@ -65,4 +66,5 @@ async def test_worker_is_alive_but_not_ready_until_it_reaches_a_forwarder(site: 
     assert (await pod.passes(alive), await pod.passes(ready)) == (True, False)
     await start_ready(site, forwarder, forwarders[:1])
     await pod.until(ready)
+    await serves_http(site, *manifest_containers(DEPLOY / "kubernetes" / "server.yaml"))
     await within(site.stop())

@@ -37,6 +37,7 @@ from zmqagents.cli.runner import DRAIN_S
 from zmqagents.config import RuntimeConfig, make_config
 from zmqagents.forwarder.main import _options, _parser, _settings
 from zmqagents.forwarder.settings import DEFAULT_DRAIN_S, ForwarderSettings
+from zmqagents.http.server import SHUTDOWN_S
 from zmqagents.keys import make_key
 from zmqagents.runner.process import UNRESPONSIVE_S
 
@@ -129,6 +130,7 @@ def test_forwarder_image_has_the_versions_that_the_package_requires() -> None:
 
 
 def test_builder_gets_no_key_and_no_history() -> None:
+    assert not in_context("examples/deploy/tokens")
     for path in ("examples/deploy/cluster.key", "cluster.key", ".git/config", ".venv/pyvenv.cfg", "tests/unit/a.py"):
         assert not in_context(path), path
     for path in ("zmqagents/cli/main.py", "zmqagents/protocol/SPEC.md", "examples/deploy/worker.py", "setup.cfg"):
@@ -136,7 +138,7 @@ def test_builder_gets_no_key_and_no_history() -> None:
 
 
 def test_key_beside_the_compose_file_is_not_committed() -> None:
-    assert "/examples/deploy/cluster.key" in (ROOT / ".gitignore").read_text().splitlines()
+    assert {"/examples/deploy/cluster.key", "/examples/deploy/tokens"} <= set((ROOT / ".gitignore").read_text().split())
 
 
 # -- what holds for all containers ---------------------------------------------------------------------------------
@@ -165,6 +167,8 @@ def test_container_reads_the_key_where_it_is_mounted(container: Container) -> No
 def test_container_grace_period_exceeds_its_drain_timeout(container: Container, tmp_path: Path) -> None:
     settings, _ = settings_of(container, tmp_path / "cluster.key")
     drain_s = DRAIN_S + UNRESPONSIVE_S if isinstance(settings, RuntimeConfig) else DEFAULT_DRAIN_S
+    if "serve" in container.command:
+        drain_s = SHUTDOWN_S
     if "--drain" in container.command:
         assert float(container.command[container.command.index("--drain") + 1]) == DRAIN_S
     if container.probes:  # a caller that has asked has nothing to drain
@@ -216,7 +220,7 @@ def test_store_is_confined_and_only_workers_reach_it() -> None:
     [policy] = [item["spec"] for item in objects(STATE) if item["kind"] == "NetworkPolicy"]
     [allowed] = policy["ingress"][0]["from"]
     labels = {item["spec"]["template"]["metadata"]["labels"]["app"] for _, item in PODS if item["kind"] == "Deployment"}
-    assert set(allowed["podSelector"]["matchExpressions"][0]["values"]) == labels - {"forwarder"}
+    assert set(allowed["podSelector"]["matchExpressions"][0]["values"]) == labels - {"forwarder", "server"}
 
 
 # -- Kubernetes ----------------------------------------------------------------------------------------------------
@@ -305,8 +309,9 @@ def test_services_dial_services_at_ports_that_they_listen_at() -> None:
 
 def test_services_use_secrets_that_come_from_the_ignored_file() -> None:
     read = compose()
-    assert read["secrets"] == {"cluster_key": {"file": "./cluster.key"}}
-    assert all(service["secrets"] == ["cluster_key"] for service in read["services"].values() if "build" in service)
+    assert read["secrets"] == {"cluster_key": {"file": "./cluster.key"}, "tokens": {"file": "./tokens"}}
+    for name, service in read["services"].items():
+        assert "build" not in service or service["secrets"] == ["cluster_key", *["tokens"] * (name == "server")]
 
 
 def test_services_are_confined() -> None:

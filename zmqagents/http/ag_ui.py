@@ -31,7 +31,7 @@ from zmqagents.conversations.messages import TurnPart
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import JobConflictError
 from zmqagents.http.access import check_id
-from zmqagents.http.bodies import invalid_field, read_struct
+from zmqagents.http.bodies import encode_json, invalid_field, read_struct
 from zmqagents.http.jobs import document_of, event_stream, follow
 from zmqagents.http.problems import problem_of
 from zmqagents.http.routing import route
@@ -176,8 +176,8 @@ class RunStream:
                     continue
                 if item.restarted:
                     yield await self._restart(job.id, given)
-                if events := b"".join(self._part_events(job.id, item.number, part_of(item.message))):
-                    yield events
+                if (part := part_of(item.message)) is not None:
+                    yield b"".join(self._part_events(job.id, item.number, part))
 
     async def _restart(self, turn_id: str, given: TurnInput) -> bytes:
         """Sets the client's thread to what it is before this turn's response, which retracts an earlier attempt."""
@@ -230,11 +230,11 @@ class RunStream:
 def _event(kind: str, **members: Any) -> bytes:
     """Optional members must be omitted, not null."""
     present = {name: value for name, value in members.items() if value is not None}
-    return b"data: %b\n\n" % msgspec.json.encode({"type": kind, **present})
+    return b"data: %b\n\n" % encode_json({"type": kind, **present})
 
 
 def _as_text(value: Any) -> str:
-    return value if isinstance(value, str) else msgspec.json.encode(value).decode()
+    return value if isinstance(value, str) else encode_json(value).decode()
 
 
 def _response_id(turn_id: str) -> str:

@@ -19,7 +19,7 @@ from starlette.routing import Route
 from zmqagents._text import closest_first
 from zmqagents.errors import CallTimeoutError, JobError, SerializationError
 from zmqagents.http.access import USER, check_id, user_key
-from zmqagents.http.bodies import invalid_field, json_response, read_json
+from zmqagents.http.bodies import invalid_field, json_response, plain_payload, read_json
 from zmqagents.http.catalog import MessageCatalog
 from zmqagents.http.jobs import UNFINISHED, JobDocument, State, document_of, job_events, summary_of
 from zmqagents.http.problems import ProblemError, call_problem, job_problem
@@ -29,7 +29,6 @@ from zmqagents.runtime.durable.jobs.handle import Job
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.registry import PayloadRegistry
-from zmqagents.runtime.serialization.tagged.document import simplified
 
 TYPE_HEADER = "Message-Type"
 DEFAULT_PAGE, MAX_PAGE = 50, 1_000
@@ -65,7 +64,7 @@ class AgentRoutes:
         return AgentId(agent_type, user_key(request.scope[USER], check_id("key", request.path_params["key"])))
 
     def _job(self, request: Request) -> Job:
-        return self._runtime.job(self._agent(request), check_id("job", request.path_params["job"]), raw=True)
+        return self._runtime.job(self._agent(request), check_id("job", request.path_params["job"]))
 
     async def _call(self, request: Request) -> Response:
         agent, name, key = self._agent(request), request.path_params["message"], _idempotency_key(request)
@@ -85,8 +84,7 @@ class AgentRoutes:
             return self._response(response, {})
         retry, retention_s = self._settings.retry, self._settings.retention_s
         with _validated_by_host(name):
-            job_id = (await self._runtime.submit(message, agent, job_id=key, retry=retry, retention_s=retention_s)).id
-        job = self._runtime.job(agent, job_id, raw=True)
+            job = await self._runtime.submit(message, agent, job_id=key, retry=retry, retention_s=retention_s)
         location = app_path(request, "agents", agent.type, request.path_params["key"], "jobs", job.id)
         if not is_async:
             return await self._result(job, location)
@@ -96,7 +94,7 @@ class AgentRoutes:
     async def _result(self, job: Job, location: str) -> Response:
         """A call with an Idempotency-Key is a job, which any replica can deduplicate, also for a stateless agent."""
         try:
-            return self._response(await job.result(self._settings.timeout_s), {"content-location": location})
+            return self._response(await job.raw().result(self._settings.timeout_s), {"content-location": location})
         except Exception as error:
             if (await job.status()).state not in (*UNFINISHED, "succeeded"):
                 raise job_problem(error) from None
@@ -112,7 +110,7 @@ class AgentRoutes:
     def _encode(self, value: Any) -> tuple[str, bytes]:
         """Type name and JSON, the same whether or not this process has the class. Other content becomes Base64."""
         name, content_type, payload = self._payloads.encode(value, {})
-        content_type, body = simplified(content_type, bytes(payload))
+        content_type, body = plain_payload(content_type, bytes(payload))
         return name, body if content_type == content_types.JSON else b'"%b"' % base64.b64encode(body)
 
     def _json_of(self, value: Any) -> msgspec.Raw:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
 from typing import Any, TypeVar
@@ -12,6 +13,8 @@ from starlette.responses import Response
 
 from zmqagents._text import abridged
 from zmqagents.http.problems import ProblemError
+from zmqagents.runtime.serialization import content_types
+from zmqagents.runtime.serialization.tagged.document import simplified
 
 T = TypeVar("T")
 
@@ -61,6 +64,23 @@ def invalid_field(field: str, reason: str) -> ProblemError:
     return ProblemError("invalid-request", f"{field}: {detail}", field=field)
 
 
-def json_response(content: Any, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
+def plain_payload(content_type: str, payload: bytes) -> tuple[str, bytes]:
+    """Without the type table that Python processes exchange."""
+    content_type, payload = simplified(content_type, payload)
+    if content_type == content_types.TAGGED_JSON:  # it has a lone surrogate, which few JSON parsers accept
+        text = json.dumps(json.loads(payload)["value"], ensure_ascii=False)
+        return content_types.JSON, text.encode(errors="replace")
+    return content_type, payload
+
+
+def encode_json(content: Any) -> bytes:
     """``content`` may hold structs and dataclasses; bytes become Base64."""
-    return Response(msgspec.json.encode(content), status, headers, "application/json")
+    try:
+        return msgspec.json.encode(content)
+    except UnicodeEncodeError:  # a lone surrogate, which only the standard library escapes
+        return json.dumps(msgspec.to_builtins(content)).encode()
+
+
+def json_response(content: Any, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
+    """See ``encode_json``."""
+    return Response(encode_json(content), status, headers, "application/json")

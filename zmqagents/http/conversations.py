@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
+from autogen_core import UnknownPayload
 from msgspec import UNSET, Struct, UnsetType
 from starlette.requests import Request
 from starlette.responses import Response
@@ -140,9 +141,9 @@ class ConversationRoutes:
         return await job_events(request, job, _part_event, lambda: _turn_document(chat, turn_id))
 
 
-def _part_event(message: Any) -> tuple[str, Any]:
+def _part_event(message: UnknownPayload) -> tuple[str, Any] | None:
     part = part_of(message)
-    return PART_EVENTS[type(part)], part
+    return None if part is None else (PART_EVENTS[type(part)], part)
 
 
 async def _turn_document(chat: Conversation, turn_id: str) -> JobDocument:

@@ -8,14 +8,14 @@ from contextlib import aclosing
 from datetime import datetime
 from typing import Any, Literal
 
-import msgspec
+from autogen_core import UnknownPayload
 from msgspec import UNSET, Struct, UnsetType
 from sse_starlette import EventSourceResponse
 from starlette.requests import Request
 from starlette.responses import Response
 
 from zmqagents.errors import RuntimeNotStartedError
-from zmqagents.http.bodies import invalid_field
+from zmqagents.http.bodies import encode_json, invalid_field
 from zmqagents.http.problems import ProblemError, job_problem
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
 
@@ -62,12 +62,12 @@ def summary_of(job_id: str, status: JobStatus) -> JobDocument:
     )
 
 
-async def document_of(job: Job, read: Callable[[Any], Any]) -> JobDocument:
+async def document_of(job: Job, read: Callable[[UnknownPayload], Any]) -> JobDocument:
     """The job with its outcome. ``read`` converts its result."""
     document = summary_of(job.id, await job.status())
     if document.state not in UNFINISHED:
         try:
-            document.response = read(await job.result(0))
+            document.response = read(await job.raw().result(0))
         except Exception as error:
             if document.state == "succeeded":  # so the lookup has failed
                 raise
@@ -76,9 +76,9 @@ async def document_of(job: Job, read: Callable[[Any], Any]) -> JobDocument:
 
 
 async def follow(job: Job, after: int = 0) -> AsyncGenerator[JobPart | JobStatus, None]:
-    """The job's parts and statuses until it has finished, in whatever way. Raises only if it can't be followed."""
+    """The job's raw parts and its statuses until it has ended in any way. Raises only if it can't be followed."""
     try:
-        async with aclosing(job.parts(after, with_status=True)) as items:  # type: ignore[type-var]  # a generator
+        async with aclosing(job.raw().parts(after, with_status=True)) as items:  # type: ignore[type-var]  # a generator
             async for item in items:
                 yield item
     except Exception:
@@ -89,16 +89,16 @@ async def follow(job: Job, after: int = 0) -> AsyncGenerator[JobPart | JobStatus
 def event(name: str, data: Any, event_id: int | str | None = None) -> bytes:
     """A named server-sent event with JSON data."""
     head = f"event: {name}\n" if event_id is None else f"id: {event_id}\nevent: {name}\n"
-    return b"%bdata: %b\n\n" % (head.encode(), msgspec.json.encode(data))
+    return b"%bdata: %b\n\n" % (head.encode(), encode_json(data))
 
 
 async def job_events(
     request: Request,
     job: Job,
-    encode_part: Callable[[Any], tuple[str, Any]],
+    encode_part: Callable[[UnknownPayload], tuple[str, Any] | None],
     finish: Callable[[], Awaitable[JobDocument]],
 ) -> Response:
-    """The stream of a job, from the request's Last-Event-ID on. ``encode_part`` gives an event's name and data."""
+    """The job's stream from the request's Last-Event-ID on. ``encode_part`` gives an event's name and data."""
     last_id = request.headers.get("last-event-id") or "0"
     if last_id != LAST_EVENT_ID and not (last_id.isascii() and last_id.isdigit() and len(last_id) <= 18):
         raise invalid_field("Last-Event-ID", "send the id of the last event that you have received")
@@ -117,7 +117,8 @@ async def job_events(
                         yield event("restart", {})
                     if item.missed:
                         yield event("gap", {"missed": item.missed})
-                    yield event(*encode_part(item.message), item.number)
+                    if (encoded := encode_part(item.message)) is not None:
+                        yield event(*encoded, item.number)
         except LookupError:
             if first.state in UNFINISHED:  # else it is a turn that has outlived its job
                 raise

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+import json
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
+import msgspec
+from autogen_core import UnknownPayload
 from starlette.requests import Request
 
 from zmqagents.conversations import (
@@ -22,12 +25,14 @@ from zmqagents.conversations import (
 )
 from zmqagents.conversations.messages import ConversationPart, ConversationResponse, TurnPart, load
 from zmqagents.http.access import USER, check_id, user_key
-from zmqagents.http.bodies import invalid_field
+from zmqagents.http.bodies import invalid_field, plain_payload
 from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.settings import AppSettings
 from zmqagents.runtime.durable.jobs.handle import Job
 from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+T = TypeVar("T")
 
 MAX_UNFINISHED_TURNS = 16  # of one conversation; nobody types that far ahead
 FIRST_SEARCHED_TURNS = 8  # clients mostly ask for recent ones
@@ -128,16 +133,22 @@ async def input_of(job: Job) -> TurnInput:
     return TurnInput(message) if isinstance(message, str) else load(TurnInput, getattr(message, "input", {}))
 
 
-def response_of(result: Any) -> TurnResponse:
-    """The result of a turn's job."""
-    if isinstance(result, ConversationResponse):
-        return result.read()
-    return TurnResponse(result if isinstance(result, str) else "")
+def response_of(result: UnknownPayload) -> TurnResponse:
+    """The result of a turn's job; empty if it is a framework's own."""
+    if result.type_name == ConversationResponse.__name__:
+        return _decode(result, ConversationResponse).read()
+    return TurnResponse(_decode(result, str) if result.type_name == "str" else "")
 
 
-def part_of(message: Any) -> TurnPart:
-    """What clients may see of a part. A failed tool's result is an exception's text, or even its traceback."""
-    if not isinstance(message, ConversationPart):
-        return TextDelta(message if isinstance(message, str) else "")
-    part = message.read()
-    return replace(part, result="the tool has failed") if isinstance(part, ToolResult) and part.is_error else part
+def part_of(message: UnknownPayload) -> TurnPart | None:
+    """What clients may see of a part; None if a tool has sent one of its own class."""
+    if message.type_name != ConversationPart.__name__:
+        return TextDelta(_decode(message, str)) if message.type_name == "str" else None
+    part = _decode(message, ConversationPart).read()
+    if isinstance(part, ToolResult) and part.is_error:  # an exception's text, or even its traceback
+        return replace(part, result="the tool has failed")
+    return part
+
+
+def _decode(message: UnknownPayload, cls: type[T]) -> T:
+    return msgspec.convert(json.loads(plain_payload(message.data_content_type, message.payload)[1]), cls)

@@ -259,15 +259,9 @@ class ZmqAgentRuntime(AgentRuntime):
         await (await self._jobs()).submit(message, recipient, job.id, sender, options)
         return job
 
-    def job(self, agent: AgentId, job_id: str, *, raw: bool = False) -> Job:
-        """Return a handle to a job that any process has submitted.
-
-        Args:
-            agent: The job's agent.
-            job_id: Its id.
-            raw: Its result and parts arrive as ``UnknownPayload``, for a caller without their classes.
-        """
-        return Job(self._jobs, agent, job_id, raw=raw)
+    def job(self, agent: AgentId, job_id: str) -> Job:
+        """A handle to a job that any process has submitted."""
+        return Job(self._jobs, agent, job_id)
 
     def jobs(
         self,
@@ -504,6 +498,10 @@ class ZmqAgentRuntime(AgentRuntime):
             return await running.agent_operations.ask(operation, agent_key(agent), argument)
         self._require_known(agent)
         return await self._registry.catalog.operate(operation, agent_key(agent), argument)
+
+    async def _may_exist(self, agent: AgentId) -> bool:
+        running = self._lifecycle.joined
+        return running is None or await running.agent_operations.may_exist(agent_key(agent))
 
     def _require_known(self, agent: AgentId) -> None:
         if not self._registry.catalog.factories.hosts(agent.type):

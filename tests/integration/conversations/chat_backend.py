@@ -63,7 +63,7 @@ class Backend:
         return self._processes[-1]
 
     def start_web(self):
-        options = f"--port {self.port} --timeout-graceful-shutdown 1 --no-access-log"
+        options = f"--port {self.port} --no-access-log"
         return self.start(f"uvicorn examples.chat_backend.web:app {options}")
 
     async def logged(self, pattern, count=1):
@@ -86,26 +86,29 @@ class Backend:
 
     async def send(self, path, text):
         """With a double click."""
-        responses = await asyncio.gather(*(self.http.put(f"/api/{path}", json={"text": text}) for _ in range(2)))
+        responses = await asyncio.gather(
+            *(self.http.put(f"/api/conversations/{path}", json={"text": text}) for _ in range(2))
+        )
         assert [response.status_code for response in responses] == [202, 202]
 
     async def answer(self, path):
         shown = ""
         async with aclosing(self._events(path)) as events:
             async for name, data in events:
-                assert name != "failed"
-                shown = {"restart": "", "text": shown + data}.get(name, shown)
+                shown = "" if name == "restart" else shown + data.get("text", "")
                 if name == "done":
                     break
-        assert data.startswith(shown.strip())
-        return data
+        assert data["response"]["text"].startswith(shown.strip())
+        return data["response"]["text"]
 
     async def _events(self, path):
         """As a browser's EventSource."""
         last_id = "0"
         while True:
             with suppress(httpx.TransportError):
-                async with self.http.stream("GET", f"/api/{path}", headers={"Last-Event-ID": last_id}) as response:
+                async with self.http.stream(
+                    "GET", f"/api/conversations/{path}/events", headers={"Last-Event-ID": last_id}
+                ) as response:
                     assert response.status_code == 200
                     event = {}
                     async for line in response.aiter_lines():

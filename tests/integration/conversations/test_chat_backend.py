@@ -5,8 +5,10 @@ import os
 import signal
 
 import pytest
+from autogen_core.models import AssistantMessage, UserMessage
 from playwright.async_api import async_playwright, expect
 
+from examples.chat_backend.agents import CONTEXT_TURNS, RecentContext
 from examples.chat_backend.provider import CLOSING
 from examples.chat_backend.research import SECTIONS
 from tests.integration.clusters import eventually, within
@@ -35,11 +37,11 @@ async def test_every_user_gets_one_answer_and_one_refund_through_restarts(backen
     pids = await backend.logged(r"\(pid (\d+)\) is ready", workers)
     await backend.logged("Uvicorn running")
 
-    turns = {f"support/user-{user}/1": f"Please refund order {user}" for user in range(users)}
+    turns = {f"support/user-{user}/turns/1": f"Please refund order {user}" for user in range(users)}
     await asyncio.gather(*(backend.send(path, text) for path, text in turns.items()))
     reading = asyncio.gather(*map(backend.answer, turns))
     await eventually(lambda: provider.held >= limit)  # these turns have paid, and are in mid-answer
-    await backend.send("researcher/user-0/1", "oolong")
+    await backend.send("researcher/user-0/turns/1", "oolong")
     os.kill(int(pids[0]), signal.SIGKILL)
     await backend.logged("is ready", workers + 1)
     runner.send_signal(signal.SIGHUP)
@@ -51,7 +53,7 @@ async def test_every_user_gets_one_answer_and_one_refund_through_restarts(backen
     provider.gate.set()
     await backend.logged("reload complete")
     answers = await within(reading, DEADLINE_S + 2 * turn_s * users / limit)
-    report = await within(backend.answer("researcher/user-0/1"), DEADLINE_S + 2 * turn_s * len(SECTIONS))
+    report = await within(backend.answer("researcher/user-0/turns/1"), DEADLINE_S + 2 * turn_s * len(SECTIONS))
 
     assert report.count(CLOSING) == len(SECTIONS)
     conversations = await backend.stored_conversations()
@@ -63,12 +65,12 @@ async def test_every_user_gets_one_answer_and_one_refund_through_restarts(backen
         assert (asked, call["id"], answered) == (question, result["call_id"], answer)
     orders, requests = zip(*backend.refunds(), strict=True)
     assert orders == tuple(range(users))
-    assert max(requests) > 1
+    assert max(requests) == 1, "a retried turn does not repeat a finished tool call"
     assert backend.reconnections >= users
     assert provider.refused[400] == 0
 
 
-async def test_page_that_is_reloaded_in_mid_answer_shows_the_whole_answer(backend):
+async def test_reloaded_page_shows_the_whole_answer_and_can_approve_a_refund(backend):
     everything = backend.start(f"examples.chat_backend --port {backend.port} --workers 1")
     await backend.logged("Uvicorn running")
     await backend.logged("is ready")
@@ -94,11 +96,33 @@ async def test_page_that_is_reloaded_in_mid_answer_shows_the_whole_answer(backen
         await expect(messages.last).to_contain_text("You wrote", timeout=timeout)
         await page.locator("#support").get_by_role("button", name="Stop").click()
         await expect(messages).to_have_text([question, answer], timeout=timeout)
+
+        backend.provider.gate.set()
+        await page.locator("#support").get_by_role("button", name="New conversation").click()
+        await expect(messages).to_have_count(0, timeout=timeout)
+        await page.get_by_label("Message").fill("Refund order 1200")
+        await page.get_by_role("button", name="Send").click()
+        asked = ["Refund order 1200", "Refund €480 for order 1200?"]
+        await expect(messages).to_have_text(asked, timeout=timeout)
+        await page.reload()
+        assert backend.refunds() == [(17, 1)]
+        await page.get_by_role("button", name="Approve").click(timeout=timeout)
+        paid = f"Order 1200 is refunded, with receipt 2. {CLOSING}"
+        await expect(messages).to_have_text([*asked, "Approved", paid], timeout=timeout)
         await browser.close()
     await eventually(lambda: not backend.provider.running)
-    assert (backend.refunds(), errors) == ([(17, 1)], [])
+    assert (backend.refunds(), errors) == ([(17, 1), (1200, 1)], [])
     everything.terminate()
     await eventually(lambda: everything.poll() == 0 and not backend.runtime.peers())
+
+
+async def test_context_drops_whole_turns_beyond_its_limit():
+    context = RecentContext()
+    for turn in map(str, range(CONTEXT_TURNS + 2)):
+        await context.add_message(UserMessage(content=turn, source="user"))
+        await context.add_message(AssistantMessage(content=turn, source="support"))
+    messages = (await context.save_state())["messages"]
+    assert (len(messages), messages[0]["content"], messages[0]["source"]) == (2 * CONTEXT_TURNS, "2", "user")
 
 
 @pytest.mark.soak
@@ -106,8 +130,8 @@ async def test_bundled_model_is_used_without_a_base_url(backend):
     del backend.environment["OPENAI_BASE_URL"]
     backend.start(f"examples.chat_backend --port {backend.port}")
     await backend.logged("Uvicorn running")
-    await backend.send("support/ann/1", "Hello")
-    assert await within(backend.answer("support/ann/1")) == f'You wrote "Hello" {CLOSING}'
+    await backend.send("support/ann/turns/1", "Hello")
+    assert await within(backend.answer("support/ann/turns/1")) == f'You wrote "Hello" {CLOSING}'
 
 
 @pytest.mark.parametrize(("results", "status"), [("", 400), ("b", 400), ("aa", 400), ("a", 429)])

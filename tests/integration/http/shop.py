@@ -113,6 +113,10 @@ async def respond(turn):
         await turn.emit(TextDelta("Let me check."))
         await turn.emit(ToolCall("c1", "read"))
         await turn.emit(ToolResult("c1", "read", SECRET, is_error=True))
+    if command == "odd":
+        await send_part(Progress(1))
+        await turn.emit(TextDelta("\ud83d"))
+        return "\ud83d"
     if command == "crash":
         await turn.emit(TextDelta("Well"))
         raise FileNotFoundError(SECRET)

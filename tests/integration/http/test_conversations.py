@@ -118,3 +118,9 @@ async def test_slow_reader_neither_delays_its_turn_nor_is_buffered_for(client):
     assert texts < 300
     assert texts + sum(missed for _, missed in received) == 600
     assert received[-1] == ("done", 0)
+
+
+async def test_stream_survives_a_tools_own_part_and_half_a_character(client):
+    assert (await take_turn(client, "m1", text="odd"))["response"]["text"] == "?"
+    assert [event.name for event in await all_events(client, f"{CHAT}/turns/m1/events")] == ["text", "done"]
+    assert len((await client.get(CHAT)).json()["history"]) == 2

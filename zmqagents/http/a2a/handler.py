@@ -92,7 +92,7 @@ class ConversationHandler(RequestHandler):
             chat, view = await self._submit(request, params)
             if view.active is not None and not params.configuration.return_immediately:
                 with suppress(Exception):  # a timeout, or the turn's failure: the task has it
-                    await view.active.result(self._service.settings.timeout_s)
+                    await view.active.raw().result(self._service.settings.timeout_s)
             view = await self._after_turn(chat, view)
             *_, last = TurnResponse(), *view.responses().values()
             if last.output == AS_MESSAGE and view.is_terminal:

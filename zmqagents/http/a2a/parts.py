@@ -69,7 +69,11 @@ def request_parts(requests: Sequence[InputRequest]) -> list[Part]:
 
 def _parts(text: str, files: Sequence[File], data: Any) -> list[Part]:
     attached = [Part(raw=one.content, url=one.url, media_type=one.media_type, filename=one.name) for one in files]
-    return [*([Part(text=text)] if text else ()), *attached, *(() if data is None else [_data(data)])]
+    return [
+        *([Part(text=text.encode(errors="replace").decode())] if text else ()),
+        *attached,
+        *(() if data is None else [_data(data)]),
+    ]
 
 
 def _data(value: Any) -> Part:

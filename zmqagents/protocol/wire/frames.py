@@ -126,6 +126,7 @@ class Operation(IntEnum):
     JOB_STEPS = 52
     INSPECT = 56
     DESCRIBE = 65
+    MAY_EXIST = 66
 
 
 class WireStruct(Struct, frozen=True, array_like=True, gc=False):

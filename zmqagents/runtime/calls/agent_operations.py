@@ -8,7 +8,7 @@ from typing import Any
 
 from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
-from zmqagents.errors import SerializationError, StateVersionError
+from zmqagents.errors import CallTimeoutError, SerializationError, StateVersionError, StoreError
 from zmqagents.protocol.wire.frames import Operation, Reply
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.catalog import Catalog
@@ -18,7 +18,7 @@ from zmqagents.runtime.calls.schemas import SchemaDirectory, handler_schemas
 from zmqagents.runtime.context import current_chain
 from zmqagents.runtime.flow_control import check_size
 from zmqagents.runtime.limits.pool import RedirectedError
-from zmqagents.runtime.operations import OperationCall, Operations, Service
+from zmqagents.runtime.operations import UNREACHABLE, OperationCall, Operations, OperationSpec, Service
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.state import decode_state, encode_state
 
@@ -30,6 +30,9 @@ _SERVED = (
     Operation.FORGET,
     Operation.MESSAGES,
 )
+
+MAY_EXIST = OperationSpec[AgentKey, bool](Operation.MAY_EXIST, str, bool, background=True)
+MAY_EXIST_TIMEOUT_S = 2.0
 
 
 class AgentOperations:
@@ -52,6 +55,8 @@ class AgentOperations:
         self._catalog = catalog
         self._payloads = payloads
         self._releases = releases
+        self._operations = operations
+        operations.serve(MAY_EXIST, self._may_exist_here)
         self.schemas = SchemaDirectory(
             driver.node, operations, catalog, payloads, partial(self.ask, Operation.MESSAGES)
         )
@@ -80,6 +85,20 @@ class AgentOperations:
                 return decode(bytes(result.payload)) if result.payload else None
             if not route.should_retry(host.node_id, result):
                 raise self._client.failure(result, key, host)
+
+    async def may_exist(self, key: AgentKey) -> bool:
+        """False if a persisted agent is certainly new. Sending it a message would create its row."""
+        home = self._driver.node.directory.home(key)
+        try:
+            return home is None or await self._operations.ask(home, MAY_EXIST, key, timeout_s=MAY_EXIST_TIMEOUT_S)
+        except (CallTimeoutError, StoreError, *UNREACHABLE):
+            return True
+
+    async def _may_exist_here(self, key: AgentKey) -> bool:
+        states = self._catalog.states
+        if key in self._catalog.instances or not states.is_open:
+            return True
+        return any(row.key == key for row in await states.store.rows(key, "", 1))
 
     async def _operate(self, operation: Operation, key: AgentKey, state: Any) -> Any:
         try:

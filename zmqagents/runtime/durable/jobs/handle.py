@@ -77,6 +77,10 @@ class Job:
     def __repr__(self) -> str:
         return f"Job({self._key!r}, {self.id!r})"
 
+    def raw(self) -> Job:
+        """Return a handle whose result and parts arrive as ``UnknownPayload``, for a caller without their classes."""
+        return Job(self._connect, self.agent, self.id, raw=True)
+
     async def status(self) -> JobStatus:
         """Return the job's state, times and last error, and what it waits for."""
         return status_of((await self._ask(JOB_STATUS)).job)
