@@ -276,7 +276,7 @@ class StateManager:
         except StoreError as error:
             self._warn_of_store(error)
             text = f"{activation.key} can't be checked, and its handler did not run: {error}"
-            raise mark_unavailable(StateError(text, executed=False), THE_STORE) from error
+            raise _not_executed(text, error) from error
         if is_latest:
             activation.checked_s = now_s
             self.used(activation)
@@ -527,7 +527,7 @@ class StateManager:
         self._warn_of_store(error)
         for activation, request, _, _ in snapshots:
             activation.in_doubt = error.committed is None
-            activation.store_failed = not isinstance(error, RejectedError)
+            activation.store_failed = not error.is_permanent and type(error) is not RejectedError
             self._end(activation, str(error), request)
 
     def _succeeded(self, activation: Activation, request: _Request) -> None:
@@ -568,8 +568,12 @@ class StateManager:
 
 
 def _not_loaded(key: AgentKey, error: StoreError) -> StateError:
-    text = f"{key} can't be loaded, and its handler did not run: {error}"
-    return mark_unavailable(StateError(text, executed=False), THE_STORE)
+    return _not_executed(f"{key} can't be loaded, and its handler did not run: {error}", error)
+
+
+def _not_executed(text: str, cause: StoreError) -> StateError:
+    error = StateError(text, executed=False)
+    return error if cause.is_permanent else mark_unavailable(error, THE_STORE)
 
 
 def _not_committed(activation: Activation) -> StateError:
