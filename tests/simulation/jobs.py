@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import random
 import selectors
 from collections import Counter
@@ -105,7 +106,8 @@ class AuditedStore(MemoryRecordStore):
             self.run.audit()
 
     async def claim(self, keys):
-        await self._needs_space()
+        if not self.data.rows.keys() >= set(keys):
+            await self._needs_space()
         return await super().claim(keys)
 
     async def commit(self, changes):
@@ -127,7 +129,7 @@ class AuditedStore(MemoryRecordStore):
 
 
 class Run:
-    has_store = True
+    has_store, is_split = True, False
     max_fault_s = 8
 
     def __init__(self, seed, faults):
@@ -195,7 +197,18 @@ class Run:
 
     def lose_store(self, host):
         store = self.hosts[host]
-        store.lost_until_s, store.hangs = now_s() + self.random.uniform(1, self.max_fault_s), self.random.random() < 0.5
+        store.lost_until_s = max(store.lost_until_s, now_s() + self.random.uniform(1, self.max_fault_s))
+        store.hangs = self.random.random() < 0.5
+
+    def lose_store_for_good(self, host):
+        if all(store.lost_until_s < math.inf for store in self.hosts.values()):
+            self.lose_store(host)
+            self.hosts[host].lost_until_s = math.inf
+
+    def cut_for_good(self, host):
+        if not self.is_split:
+            self.is_split = True
+            self.hub.freeze(node_of(host).node_id)
 
     def lost_response(self, _):
         self.data.lost_answers += 3

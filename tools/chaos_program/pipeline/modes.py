@@ -204,6 +204,10 @@ class Backlog(Mode):
                 await asyncio.sleep(self.random.uniform(0, self.max_pause_s))
                 await asyncio.gather(*(self.restart(one, SIGKILL) for one in self.random.sample(conductor.workers, 2)))
             await conductor.settle(except_key="backlog")
+        handled: list[int] = []
+        while len(latest := (await conductor.states()).get(f"{INTAKE}/backlog", [])) > len(handled):
+            handled = latest  # a busy machine may need longer than ``settle`` waits
+            await asyncio.sleep(self.max_pause_s)
         await conductor.settle()
         handled = (await conductor.states())[f"{INTAKE}/backlog"]
         if handled != numbers:

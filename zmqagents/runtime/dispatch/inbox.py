@@ -43,7 +43,8 @@ _Run: TypeAlias = Callable[[Agent], Awaitable[Outcome]]
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.05, 1.0
 BATCH = 512  # receipts in one lookup
 ALONE_AFTER = 3  # lost commits; then an event runs alone, since its neighbour may be what spoils the state
-MAX_LOST_COMMITS = 8  # an outage costs one; more mean that the state can't be saved at all
+MAX_LOST_COMMITS = 8  # although the store works; then the state can't be saved at all
+WRITE_CHECK_S, MAX_OUTAGE_PAUSE_S = 0.25, 16.0
 MAX_BACKOFF = 16  # times the duration of the handler
 PATIENCE_S = 90.0  # for the handlers that a queue waits for, which may in turn wait for a later event
 ACTIVATION_PAUSES_S = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
@@ -143,6 +144,7 @@ class _Entry:
     is_exclusive: bool
     lost_commits: int = 0
     takeovers: int = 0
+    outages: int = 0
     activation: Activation | None = None
     duplicates: asyncio.Event | None = None
     """Set at its end, for duplicates that arrived meanwhile."""
@@ -160,6 +162,8 @@ class _EventQueue:
     task: asyncio.Task[None] | None = None
     stalled: bool = False
     failed_activations: int = 0
+    outages: int = 0
+    """Set until the store accepts writes again: how many commits of one event it has failed."""
     initial_digest: int | None = None
     """Of a state that is not in the store yet."""
 
@@ -183,6 +187,7 @@ class Inbox:
         self._catalog = catalog
         self._receipts = receipts
         self._ranks = count()
+        self._checking, self._write_checks = asyncio.Lock(), 0
         self.queues: dict[AgentKey, _EventQueue] = {}
 
     async def handle(self, key: AgentKey, event: EventIdentity, run: _Run) -> Outcome | None:
@@ -235,6 +240,9 @@ class Inbox:
                 if entry.activation is not None and entry.activation.replaced:
                     entry.takeovers += 1
                     await _back_off(entry.activation, entry.takeovers, started_s)
+                elif entry.activation is not None and entry.activation.store_failed:
+                    entry.outages += 1
+                    queue.outages = max(queue.outages, entry.outages)
                 else:
                     entry.lost_commits += 1
                 if entry.lost_commits == MAX_LOST_COMMITS:
@@ -278,6 +286,8 @@ class Inbox:
         while queue.waiting:
             await _wait_for_handlers(queue)
             try:
+                if queue.outages:
+                    await self._await_writable(queue)
                 await self._start_batch(key, queue)
             except BaseException as error:  # noqa: BLE001 - whatever the factory or load_state() raises
                 raise_if_interrupted(error)
@@ -291,6 +301,21 @@ class Inbox:
             await asyncio.sleep(0)  # the handlers start before anything can pass the queue
         queue.task, queue.stalled = None, False
         _release_calls(queue)
+
+    async def _await_writable(self, queue: _EventQueue) -> None:
+        """A full store still loads agents, so handlers would run in vain. It may also refuse only large writes."""
+        await _stall(queue, 0)
+        checks = self._write_checks
+        async with self._checking:  # one queue polls for all
+            while checks == self._write_checks:
+                try:
+                    await self._catalog.states.store.check_writable()
+                    self._write_checks += 1
+                except StoreError:
+                    await asyncio.sleep(WRITE_CHECK_S)
+        if queue.outages > 1:
+            await _stall(queue, min(FIRST_PAUSE_S * 2 ** min(queue.outages, 16), MAX_OUTAGE_PAUSE_S))
+        queue.outages = 0
 
     async def _pause_for_retry(self, key: AgentKey, queue: _EventQueue, error: BaseException) -> bool:
         """Returns False, at once, if the failed activation is not to be retried."""

@@ -16,6 +16,7 @@ from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, done_by, gates, started
 from zmqagents import StateError
 from zmqagents.errors import StoreError
+from zmqagents.runtime.dispatch import inbox
 from zmqagents.runtime.durable import liveness, withdrawal
 from zmqagents.runtime.durable.withdrawal import FAILED_TICKS, RECOVERY_TICKS, StoreHealth
 
@@ -280,3 +281,41 @@ def test_each_withdrawal_doubles_time_to_return():
             health.record(failed=False, is_needed=False)
             waits[-1] += 1
     assert waits == [RECOVERY_TICKS, 2 * RECOVERY_TICKS, 4 * RECOVERY_TICKS]
+
+
+# -- a full store ----------------------------------------------------------------------------------------------------
+
+
+class Full(MemoryRecordStore):
+    """While it is full, it loads the agents that it has, and refuses to write anything."""
+
+    is_full, refusals = False, 0
+
+    async def claim(self, keys):
+        self._refuse_if(not self.data.rows.keys() >= set(keys))
+        return await super().claim(keys)
+
+    async def transact(self, transactions):
+        self._refuse_if(any(one.changes for one in transactions))
+        return await super().transact(transactions)
+
+    def _refuse_if(self, needs_space):
+        if self.is_full and needs_space:
+            self.refusals += 1
+            raise StoreError("it is full", committed=False)
+
+
+async def test_event_waits_without_running_again_while_store_is_full(wired, data, monkeypatch):
+    monkeypatch.setattr(inbox, "WRITE_CHECK_S", 0.001)
+    store = Full(data)
+    host = await wired.host(Listener, state=store)
+    await host.add_subscription(TypeSubscription("notes", "listener"))
+    await host.publish_message("a", TopicId("notes", "1"), durable=True)
+    await eventually(lambda: started)
+    store.is_full = True
+    gates["g"].set()
+    await eventually(lambda: store.refusals >= inbox.MAX_LOST_COMMITS)
+    assert started == ["a"]
+    store.is_full = False
+    await eventually(lambda: data.rows["listener/1"].value)
+    assert (json.loads(data.rows["listener/1"].value)["done"], host.dead_letters_count) == (["a"], 0)

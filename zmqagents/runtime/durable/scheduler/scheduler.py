@@ -323,10 +323,10 @@ class Scheduler:
             self._order.hold(message)
             if (host := await client.next_host(route)) is None:
                 break
-            if not self._may_go(message, host.node_id):
-                return message
             if not message.version:  # another process can run only what is stored
                 return await storage.get(message.key)
+            if not self._may_go(message, host.node_id):
+                return message
             if homes.lacks_jobs(host.node_id):
                 if message.kind is not Kind.REMINDER:
                     raise homes.unsupported(host.node_id, agent)
