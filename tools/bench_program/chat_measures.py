@@ -10,6 +10,8 @@ from .measures import Bench, Sample
 from .stages import Stage, new_address, open_stage
 
 TURNS = 200
+LONG_MESSAGES = 2_000
+LONG_TURNS = 21  # of a round; each lengthens the conversation
 PARTS_PER_S = 3_000  # of all streams together: at a higher rate, batching would flatter the larger number
 
 
@@ -29,6 +31,28 @@ async def limited_turns(bench: Bench, contender: Contender) -> Sample:
     ideal_s = sum(ended_s - begun_s for begun_s, ended_s in spans) / MODEL_LIMIT
     peak = max(sum(begun_s <= at_s < ended_s for begun_s, ended_s in spans) for at_s, _ in spans)
     return Sample(got["seconds"] / ideal_s, {"most at once": peak, "ms a turn": mean_s * 1e3})
+
+
+def _long(seconds: float) -> int:
+    """The length of a long conversation. Building it takes seconds, which a quick run doesn't spend."""
+    return LONG_MESSAGES if seconds >= 1 else LONG_MESSAGES // 10
+
+
+async def long_turn(stage: Stage, seconds: float) -> Sample:
+    """Microseconds of CPU time for a turn of a long conversation."""
+    return Sample(await stage.caller.ask("long_turn", messages=_long(seconds), turns=LONG_TURNS), {})
+
+
+async def bytes_per_turn(stage: Stage, seconds: float) -> Sample:
+    """The kilobytes that a turn writes, at the worst of three lengths."""
+    lengths = sorted({20, 200, _long(seconds)})
+    sizes = {f"at {count:,}": await stage.caller.ask("written", messages=count) / 1e3 for count in lengths}
+    return Sample(max(sizes.values()), sizes)
+
+
+async def submitted_turn(stage: Stage, seconds: float) -> Sample:
+    """Microseconds of CPU time for a submitted turn."""
+    return Sample(await stage.caller.ask("job", seconds=seconds), {})
 
 
 async def cpu_per_part(stage: Stage, seconds: float) -> Sample:

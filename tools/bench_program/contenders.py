@@ -43,6 +43,8 @@ class Contender:
     """A setting of the runtime that this version must have."""
     release: str = ""
     """An earlier release to run, from the clone's history, instead of this tree."""
+    is_new: bool = False
+    """Whether earlier releases lack it, so that they run it from this tree's bench."""
 
     def in_release(self, release: str) -> Contender:
         """The same contender on an earlier release."""
@@ -66,6 +68,8 @@ _KEPT = "kept_agents"
 _JOBS = "zmqagents_jobs"
 _STEPS = "zmqagents_steps"
 _CHAT = "zmqagents_chat"
+_CONVERSATIONS = "zmqagents_conversations"
+_AGENTCHAT = ("autogen_agentchat", "autogen_ext")
 _OWN = "zmqagents_runtime"
 
 _ALONE = ("caller",)
@@ -132,6 +136,16 @@ _ALL = (
     Contender("zmqagents-causal", "zmqagents, with causality", "zmqagents_causality", {"causality": True}),
     Contender("zmqagents-acausal", "zmqagents, causality patched out", "zmqagents_causality", {"causality": False}),
     Contender("zmqagents-turns", "zmqagents, RemoteAgent", "zmqagents_turns", imports=("autogen_agentchat",)),
+    Contender(
+        "zmqagents-hosted",
+        "zmqagents, hosted",
+        _CONVERSATIONS,
+        {"hosted": True},
+        _ALONE,
+        imports=_AGENTCHAT,
+        is_new=True,
+    ),
+    Contender("agentchat", "AgentChat alone, with save_state", _CONVERSATIONS, {}, _ALONE, imports=_AGENTCHAT),
     Contender("zmqagents-local", "zmqagents, in one process", "local_runtimes", {"runtime": "zmqagents"}, _ALONE),
     Contender("zmqagents-10-subscriptions", "zmqagents, 10 others", _TABLES, {"others": 10}, _ALONE),
     Contender("zmqagents-10k-subscriptions", "zmqagents, 10,000 others", _TABLES, {"others": 10_000}, _ALONE),
@@ -190,7 +204,7 @@ _ALL = (
     Contender("xoscar", "xoscar", "xoscar_actors", imports=("xoscar",)),
 )
 
-_IN_RELEASES = {"0.1.0": STORES, "0.2.0": ("store-sqlite", *JOB_QUEUES)}
+_IN_RELEASES = {"0.1.0": STORES, "0.2.0": ("store-sqlite", "zmqagents-hosted", *JOB_QUEUES)}
 
 CONTENDERS: dict[str, Contender] = {contender.name: contender for contender in _ALL}
 CONTENDERS |= {

@@ -57,7 +57,7 @@ class Stage:
         name = f"{self.contender.name} {role}" + (f" {index}" if index else "")
         release = self.contender.release  # runs its own bench, which knows the contender without the suffix
         arguments = ["-m", WORKER, self.contender.name.removesuffix(f"-{release}"), role, str(index)]
-        worker = await self._workers.start(name, arguments, release)
+        worker = await self._workers.start(name, arguments, release, with_bench=not self.contender.is_new)
         self._all.append(worker)
         return worker
 

@@ -214,7 +214,7 @@ def _without_event(request: Content) -> dict[str, Any]:
 
 def _as_type(answer: Any, expected: Any) -> Any:
     if isinstance(answer, str):
-        if expected == list[Message]:
+        if expected in (list, list[Message]):  # as a handoff workflow asks for the next message
             return [Message("user", [answer])]
         if hasattr(expected, "from_strings"):  # the orchestrations' AgentRequestInfoResponse; no text approves
             return expected.from_strings([answer] if answer else [])

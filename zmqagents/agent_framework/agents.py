@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import uuid
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Mapping
@@ -249,8 +250,12 @@ class FrameworkAgent(HostedAgent):
         if is_job(ctx):
             job = await runtime.submit(message, agent, job_id=ctx.message_id)
             await job.retry()  # this is a further attempt, if it has failed
-            async for part in job.parts():
-                await send_part(part.message)
+            try:
+                async for part in job.parts():
+                    await send_part(part.message)
+            except asyncio.CancelledError:
+                await job.cancel()
+                raise
             response = await job.result()
             return response
         async with runtime.stream(message, agent, cancellation_token=ctx.cancellation_token) as parts:
@@ -341,9 +346,8 @@ class FrameworkConversation(ConversationAgent):
         state = {key: stored[key] for key in ("session", "revision")}
         return {**state, "workflows": workflows, "requests": stored.get("requests", {})}
 
-    async def save_state(self) -> Mapping[str, Any]:
-        """The conversation as of its last successful turn."""
-        return {**await super().save_state(), **self._recent.state()}
+    async def _stored_members(self) -> dict[str, Any]:
+        return {**self._pack(self._state), **self._recent.state()}
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from a saved state."""

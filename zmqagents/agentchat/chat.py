@@ -180,9 +180,8 @@ class Chat(ConversationAgent):
         state = {"agent": stored["agent"], "begun": stored["begun"], "inner": stored.get("inner")}
         return None if stored["agent"] is None else state
 
-    async def save_state(self) -> Mapping[str, Any]:
-        """The conversation as of its last successful turn."""
-        state = {**await super().save_state(), **self._recent.state()}
+    async def _stored_members(self) -> dict[str, Any]:
+        state = {**self._pack(self._state), **self._recent.state()}
         if self._state is None:  # RemoteAgent and earlier releases expect a state that the agent can load
             adapter: AgentChatAdapter = self._current_adapter()
             state["agent"] = await adapter.initial_state()

@@ -84,36 +84,41 @@ def is_shipped(value: object, *names: str) -> bool:
     return any(cls.__name__ in names and cls.__module__.startswith("autogen_ext.") for cls in type(value).__mro__)
 
 
+def _is_a(value: object, *bases: type[Any]) -> bool:
+    """As ``isinstance``, which is slow for the classes that derive from a Protocol."""
+    ancestors = type(value).__mro__
+    return any(base in ancestors for base in bases)
+
+
 def _contents(owner: object) -> Iterator[Any]:
-    """The values in its attributes, and in those of its tools."""
+    """The objects in its attributes, and in those of its tools."""
     for value in list(vars(owner).values()):
         items = value.values() if type(value) is dict else value if type(value) in (list, tuple) else [value]
         for item in items:
-            yield item
-            if not isinstance(owner, BaseTool) and isinstance(item, BaseTool | StaticWorkbench):
-                yield from _contents(item)
+            if item is not None and type(item) not in (str, bool, int):
+                yield item
+                if _is_a(item, BaseTool, StaticWorkbench) and not _is_a(owner, BaseTool):
+                    yield from _contents(item)
 
 
 def _named_by(tool: FunctionTool) -> list[Participant]:
-    return [one for one in referenced_by(tool._func) if isinstance(one, ChatAgent | Team)]
+    return [one for one in referenced_by(tool._func) if _is_a(one, ChatAgent, Team)]
 
 
-def inner_agents(owner: object, *, named: bool) -> Iterator[Participant]:
+def inner_agents(owner: Any, *, named: bool) -> Iterator[Participant]:
     """The agents and teams in an agent, team or tool; with ``named``, also those that tools' functions refer to."""
     for item in (owner, *_contents(owner)):
-        if item is not owner and isinstance(item, ChatAgent | Team):
+        if item is not owner and _is_a(item, ChatAgent, Team):
             yield item
-        elif named and isinstance(item, FunctionTool):
+        elif named and _is_a(item, FunctionTool):
             yield from _named_by(item)
 
 
 def resources_of(agent: Participant) -> Iterator[Resource]:
     """Its workbenches and code executors. A model client or a memory may wrap a shared connection, and is left open."""
     for item in _contents(agent):
-        if is_shipped(item, "McpWorkbench"):
-            yield Resource(item, partial(_stop_mcp, item))
-        elif isinstance(item, Workbench | CodeExecutor) and not isinstance(item, StaticWorkbench):
-            yield Resource(item, item.stop)
+        if _is_a(item, Workbench, CodeExecutor) and not _is_a(item, StaticWorkbench):
+            yield Resource(item, partial(_stop_mcp, item) if is_shipped(item, "McpWorkbench") else item.stop)
 
 
 async def _stop_mcp(workbench: Any) -> None:

@@ -99,6 +99,12 @@ def saves_a_copy(agent: Any) -> bool:
     return type(agent).save_state in (AssistantAgent.save_state, BaseGroupChat.save_state)
 
 
+def saves_plain_messages(agent: Any) -> bool:
+    """Whether its state has a list of model messages, which consist of strings, booleans and None."""
+    is_assistant = type(agent).save_state is AssistantAgent.save_state
+    return is_assistant and type(agent.model_context).save_state is ChatCompletionContext.save_state
+
+
 async def load_state(agent: Participant, state: Mapping[str, Any]) -> None:
     """Load a state with the corrections of this module."""
     previous = _loading.set(True)

@@ -19,7 +19,7 @@ from zmqagents.agentchat.wire import read, write
 from zmqagents.conversations.objects import copied
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.context import RunningHandler
-from zmqagents.runtime.serialization.state import encode_state
+from zmqagents.runtime.serialization.state import JsonList, encode_state
 
 logger = logging.getLogger("zmqagents")
 
@@ -60,6 +60,8 @@ class Member:
     async def save(self) -> Mapping[str, Any]:
         """A copy of its state: an agent may return lists that it still appends to."""
         state = dict(await self.agent.save_state())
+        if gaps.saves_plain_messages(self.agent):
+            state["llm_context"]["messages"] = JsonList(state["llm_context"]["messages"])
         return state if gaps.saves_a_copy(self.agent) else copied(state)
 
     async def load(self, state: Mapping[str, Any] | None) -> None:
@@ -76,7 +78,7 @@ class Member:
     async def save_for_store(self) -> Mapping[str, Any]:
         """Release 0.1.0 did not persist inner agents, so their states may hold anything."""
         state = await self.save()
-        if not self.path or gaps.saves_a_copy(self.agent) or _is_storable(state):
+        if not self.path or _is_storable(state):
             return state
         try:
             converted = {_WITH_MODELS: _without_models(state)}

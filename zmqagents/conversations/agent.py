@@ -42,6 +42,7 @@ from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.durable.jobs.steps import MAX_NAME_CHARS, is_recording, step
 from zmqagents.runtime.limits.concurrency import concurrency, interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.serialization.state import FrozenState, JsonList
 
 TRANSCRIPT_KEY = "conversation"
 DEFAULT_MAX_HISTORY = 1_000
@@ -81,6 +82,7 @@ class ConversationAgent(HostedAgent):
         self._order = TurnOrder()
         self._state: Any = None
         self._transcript = Transcript()
+        self._saved: tuple[Any, Transcript, FrozenState] | None = None
 
     @rpc
     async def on_conversation_turn(self, message: ConversationTurn, ctx: MessageContext) -> ConversationResponse:
@@ -194,10 +196,19 @@ class ConversationAgent(HostedAgent):
         """The inverse of ``_pack``."""
         return stored[self.state_key]
 
+    async def _stored_members(self) -> dict[str, Any]:
+        """The members of the stored state beside the transcript."""
+        return self._pack(self._state)
+
     async def save_state(self) -> Mapping[str, Any]:
-        """The conversation as of its last successful turn."""
-        state = self._pack(self._state)
-        return {**state, TRANSCRIPT_KEY: dict(vars(self._transcript))} if self._transcript.revision else state
+        """The conversation as of its last successful turn. Queries leave it unchanged, and cost no encoding."""
+        state, transcript = self._state, self._transcript
+        if self._saved is None or self._saved[0] is not state or self._saved[1] is not transcript:
+            stored = FrozenState(await self._stored_members())
+            if transcript.revision:
+                stored[TRANSCRIPT_KEY] = vars(transcript) | {"turns": JsonList(transcript.turns)}
+            self._saved = state, transcript, stored
+        return self._saved[2]
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from a saved state."""

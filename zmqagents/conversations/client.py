@@ -178,10 +178,10 @@ class Conversation:
         if await self._is_hosted(agent.type):
             with suppress(StateError, *UNREACHABLE):
                 await self._check(message)
-        await self._runtime.submit(
+        job = await self._runtime.submit(
             message, agent, job_id=message.id, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s
         )
-        return SubmittedTurn(self, message.id)
+        return SubmittedTurn(self, message.id, job)
 
     async def _check(self, message: ConversationTurn) -> None:
         view = await self._query(ConversationQuery(turn_id=message.id))
@@ -297,16 +297,22 @@ class Conversation:
         view: ConversationView = await self._runtime.send_message(query, await self.agent_id())
         return view
 
-    async def _job(self, turn_id: str) -> Job:
-        job = self._runtime.job(await self.agent_id(), turn_id)
-        if self._agent is not None:
-            return job
-        with suppress(JobNotFoundError):  # no host says which of the two types the agent uses
-            await job.status()
-            return job
+    async def _find_job(self, turn_id: str) -> Job:
+        """A turn for Agent Framework is under the agent's own type if it was submitted before any host was known."""
         agent = await self.agent_id()
-        is_known = await self._is_hosted(agent.type)
-        return self._runtime.job(agent if is_known else AgentId(conversation_type(self.name), self.id), turn_id)
+        job = self._runtime.job(agent, turn_id)
+        if agent.type == agent_type(self.name) and self._agent is not None:
+            return job
+        try:
+            await job.status()
+        except JobNotFoundError:
+            other = {agent_type(self.name), conversation_type(self.name)} - {agent.type}
+            await self.agent_id()
+            if self._agent == agent and agent.type == agent_type(self.name):
+                raise
+            job = self._runtime.job(AgentId(other.pop(), self.id), turn_id)
+            await job.status()
+        return job
 
 
 class SubmittedTurn:
@@ -314,12 +320,13 @@ class SubmittedTurn:
 
     # ruff: noqa: SLF001
 
-    def __init__(self, conversation: Conversation, turn_id: str, listed: Job | None = None) -> None:
+    def __init__(self, conversation: Conversation, turn_id: str, job: Job | None = None) -> None:
         self.conversation = conversation
         self.id = turn_id
-        self.listed_status = None if listed is None else listed.listed_status
+        self._job = job
+        self.listed_status = None if job is None else job.listed_status
         """The status when ``Conversation.turns`` listed the turn; None for other handles."""
-        self.cursor = None if listed is None else listed.cursor
+        self.cursor = None if job is None else job.cursor
         """Pass it to ``Conversation.turns`` as ``after`` to continue that listing."""
 
     def __repr__(self) -> str:
@@ -327,7 +334,8 @@ class SubmittedTurn:
 
     async def job(self) -> Job:
         """Return the turn's job, for example to see its steps."""
-        return await self.conversation._job(self.id)
+        self._job = self._job or await self.conversation._find_job(self.id)
+        return self._job
 
     async def input(self) -> TurnInput:
         """Return what was submitted, also while the turn is unfinished."""

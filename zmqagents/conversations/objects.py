@@ -10,6 +10,8 @@ from functools import partial
 from types import NoneType
 from typing import Any
 
+from zmqagents.runtime.serialization.state import JsonList
+
 _IMMUTABLE = frozenset({str, int, float, bool, NoneType})
 
 
@@ -17,7 +19,7 @@ def copied(value: Any) -> Any:
     """As ``copy.deepcopy``, which is several times slower for plain data."""
     if type(value) is dict:
         return {key: item if type(item) in _IMMUTABLE else copied(item) for key, item in value.items()}
-    if type(value) is list:
+    if type(value) in (list, JsonList):
         return [item if type(item) in _IMMUTABLE else copied(item) for item in value]
     return copy.deepcopy(value)
 

@@ -13,8 +13,8 @@ import hashlib
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-LARGE_BYTES = 128 << 10  # below this, writing a state whole costs little more than a chunk and its index entries
-CHUNK_BYTES = 16 << 10
+LARGE_BYTES = 32 << 10  # below this, writing a state whole costs little more than a chunk and its index entries
+CHUNK_BYTES = 8 << 10  # a conversation grows in two places, and a turn rewrites a chunk in each
 _MIN_BYTES = CHUNK_BYTES // 4  # a smaller gap absorbs the next chunk, or a state would fragment over time
 _SEARCH_BYTES = 256 << 10  # how far a chunk may have moved, beyond the growth of the state
 _DIGEST_BYTES = 16

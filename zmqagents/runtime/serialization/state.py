@@ -20,6 +20,7 @@ import base64
 import datetime as dt
 import enum
 import json
+import math
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
@@ -32,6 +33,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import orjson
 from autogen_core import AgentId, TopicId
 from pydantic import SecretBytes, SecretStr
 
@@ -41,20 +43,42 @@ from zmqagents.runtime.serialization.numpy_scalars import python_scalar
 from zmqagents.runtime.serialization.shape import UnfitError, bounded, kind_of
 
 _TREE_START = re.compile(r'\{("(?:[^"\\]|\\.)*"): \{"\$types": ')
+_FIRST_NAME = re.compile(rb'\{"(?:[^"\\]|\\.)*": ?')
 _EMPTY_VERSIONED = re.compile(r"\{(\t[ \t]{0,63})\}")
 _TO_BLANKS, _TO_DIGITS = str.maketrans("01", " \t"), str.maketrans(" \t", "01")
 _PLAIN = frozenset({str, int, float, bool, NoneType})
+_ALWAYS_JSON = _PLAIN - {float}
 _ARRAYS: dict[str, Any] = {cls.__name__: cls for cls in (list, tuple, set, frozenset, deque)}
 _MAPPINGS: dict[str, Any] = {cls.__name__: cls for cls in (OrderedDict, Counter)}
 _FACTORIES: dict[str, Any] = {**_ARRAYS, **_MAPPINGS, "dict": dict, "int": int, "float": float, "str": str}
 
 
+class JsonList(list[Any]):
+    """A list whose creator knows that it holds only JSON data with finite numbers, so that encoding needn't check."""
+
+
+class FrozenState(dict[str, Any]):
+    """A state that nobody changes any more, at any depth. It is encoded once, however often it is saved."""
+
+    encoded: tuple[int, bytes] | None = None
+    """Its version and its JSON."""
+
+
 def encode_state(state: Mapping[str, Any], version: int = 1) -> bytes:
     """The state as JSON. Raises SerializationError, naming the field, for a value that could not be restored."""
+    if not isinstance(state, FrozenState):
+        return _encode(dict(state), version, compact=False)
+    if state.encoded is None or state.encoded[0] != version:
+        state.encoded = version, _encode(dict(state), version, compact=True)
+    return state.encoded[1]
+
+
+def _encode(data: dict[str, Any], version: int, *, compact: bool) -> bytes:
     try:
-        data = dict(state)
-        plain, tree = (data, None) if _is_json(data) else _dump(data)
-        return join_state(plain, tree if version == 1 else {**(tree or {}), "version": version})
+        is_json = _is_json(data)
+        plain, tree = (data, None) if is_json else _dump(data)
+        tree = tree if version == 1 else {**(tree or {}), "version": version}
+        return join_state(plain, tree, compact=compact and is_json)
     except (ValueError, RecursionError) as error:
         raise SerializationError(f"an agent's state has to be JSON, or standard Python values: {error}") from None
 
@@ -100,19 +124,30 @@ def split_state(payload: bytes) -> tuple[Any, Any]:
     return json.loads(text), None
 
 
-def join_state(data: dict[str, Any], tree: Any) -> bytes:
-    """The inverse of ``split_state``. Raises TypeError unless ``tree`` is None, or an object with a valid version."""
+def join_state(data: dict[str, Any], tree: Any, *, compact: bool = False) -> bytes:
+    """The inverse of ``split_state``. Raises TypeError unless ``tree`` is None, or an object with a valid version.
+
+    ``compact`` is several times faster, but only for finite numbers: orjson writes the others as null.
+    """
     if tree is not None and not isinstance(tree, dict):
         raise TypeError("the types of a state are an object")
     if (version := _version_in(tree)) > 1:
         if not data:
             return f"{{{version:b}}}".translate(_TO_BLANKS).encode()
         tree = {"version": version, **(tree or {})}  # first, where ``version_of`` looks for it
-    text = json.dumps(data)
+    text = _compact_json(data) if compact else json.dumps(data).encode()
     if tree and data:
-        first = json.dumps({next(iter(data)): {"$types": tree}})
-        text = f"{first[:-1]}, {text[1:]}"
-    return text.encode()
+        name = json.dumps(next(iter(data)))
+        start = f'{{{name}: {{"$types": {json.dumps(tree)}}}, {name}: '.encode()
+        text = start + text[_FIRST_NAME.match(text).end() :]  # type: ignore[union-attr]
+    return text
+
+
+def _compact_json(data: dict[str, Any]) -> bytes:
+    try:
+        return orjson.dumps(data)
+    except orjson.JSONEncodeError:  # a lone surrogate, an integer beyond 64 bits, or deep nesting
+        return json.dumps(data).encode()
 
 
 class _Scalar(NamedTuple):
@@ -173,9 +208,9 @@ def _is_json(value: Any) -> bool:
                 return False
         value = value.values()
     elif type(value) is not list:
-        return False
+        return type(value) is JsonList or (type(value) is float and math.isfinite(value))
     for item in value:  # noqa: SIM110 - a generator for each container would cost more than the check
-        if type(item) not in _PLAIN and not _is_json(item):
+        if type(item) not in _ALWAYS_JSON and not _is_json(item):
             return False
     return True
 

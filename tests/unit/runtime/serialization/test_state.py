@@ -12,7 +12,7 @@ from autogen_core import AgentId, TopicId
 from pydantic import SecretStr
 
 from zmqagents.errors import SerializationError
-from zmqagents.runtime.serialization.state import decode_state, encode_state
+from zmqagents.runtime.serialization.state import FrozenState, decode_state, encode_state, version_of
 
 
 class Phase(enum.Enum):
@@ -63,3 +63,13 @@ def test_renamed_enum_is_an_error_unless_its_value_is_equal():
     assert decode_state(encode_state({"a": Level.LOW}).replace(b"Level", b"Gone")) == {"a": 1}
     with pytest.raises(SerializationError, match="Gone"):
         decode_state(encode_state({"a": Phase.OPEN}).replace(b"Phase", b"Gone"))
+
+
+@pytest.mark.parametrize("version", [1, 3])
+@pytest.mark.parametrize("value", ["é", "\ud800", 1 << 70, 0.1, [float("inf")], (1, 2), {7: None}], ids=ascii)
+def test_frozen_state_is_encoded_once_and_loses_nothing(value, version):
+    state = FrozenState({'fi"rst é': value, "second": [value]})
+    payload = encode_state(state, version)
+
+    assert (decode_state(payload), version_of(payload)) == (state, version)
+    assert encode_state(state, version) is payload
