@@ -70,6 +70,7 @@ class Conversation:
                 raise ValueError(f"the {argument} of a Conversation is empty")
         self._runtime = runtime
         self._agent: AgentId | None = None
+        self._may_exist = False
         self.name = name
         self.id = id
 
@@ -263,6 +264,7 @@ class Conversation:
     async def delete(self) -> None:
         """Delete the conversation, with its history and its turns. A running turn is cancelled."""
         agent = await self.agent_id()
+        self._may_exist = False
         await self._runtime.forget(agent)
         if (actual := await self.agent_id()) != agent:  # its hosts were discovered only now
             await self._runtime.forget(actual)
@@ -285,6 +287,9 @@ class Conversation:
         return True
 
     async def _query(self, query: ConversationQuery) -> ConversationView:
+        self._may_exist = self._may_exist or await self._runtime._may_exist(await self.agent_id())
+        if not self._may_exist:  # a call would activate it, and store a row
+            return ConversationView([], [])
         for _ in range(MAX_QUERIES - 1):
             try:
                 return await self._query_once(query)
