@@ -191,12 +191,20 @@ class Attempt:
         try:
             return await self._run(message.crashed(self._now_ms(), own) if message.state == "running" else message)
         finally:
-            if self.steps is not None:
-                self.steps.journal.abort()
             self.leave_quarantine()
             self._handler.end()
+            if self.steps is not None:
+                self._release_steps(self.steps)
             self._services.parts.close(self.key)
             current_attempt.set(None)
+
+    def _release_steps(self, steps: StepRunner) -> None:
+        """Break the reference cycles, or a burst of suspensions would hold its memory until a full collection."""
+        steps.close()
+        steps.journal.abort()
+        self.steps = self._handler.parts = None
+        if self._interruption is Interruption.SUSPEND and self._handler.error is not None:
+            self._handler.error.__traceback__ = None
 
     async def _run(self, queued: DurableMessage) -> DurableMessage | None:
         if queued.dead:

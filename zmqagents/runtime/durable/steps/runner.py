@@ -67,7 +67,7 @@ class _Use:
 class _Scope:
     """A running step, or the handler around all steps."""
 
-    runner: StepRunner
+    journal: Journal
     outer: _Scope | None = None
     path: Path = ()
     uses: dict[tuple[EntryKind, str], _Use] = field(default_factory=dict)
@@ -92,7 +92,7 @@ class StepRunner:
         self.codec = codec
         self._parts = parts
         self._now_ms = clock.now_ms
-        self._root = _Scope(self)
+        self._root = _Scope(journal)
         self._uses = 0
         self._active = 0
         """Steps and requests to the store that must finish before the job counts as idle."""
@@ -264,7 +264,7 @@ class StepRunner:
 
     def _current_scope(self) -> _Scope:
         scope = _scope.get()
-        return scope if scope is not None and scope.runner is self else self._root
+        return scope if scope is not None and scope.journal is self.journal else self._root
 
     @contextmanager
     def _named(self, scope: _Scope, kind: EntryKind, name: str) -> Iterator[Path]:
@@ -286,7 +286,7 @@ class StepRunner:
 
     @contextmanager
     def _entered(self, outer: _Scope, path: Path) -> Iterator[_Scope]:
-        scope = _Scope(self, outer, path)
+        scope = _Scope(self.journal, outer, path)
         token, path_token = _scope.set(scope), current_step.set(repr(path))
         self._add_active(1)
         try:
@@ -386,6 +386,7 @@ class StepRunner:
     def close(self) -> None:
         """The handler has ended. Waits in tasks that it has left behind are cancelled."""
         self._is_closed = True
+        self._root.uses.clear()
         self._add_active(0)
         self.check_signals()
 
