@@ -71,7 +71,8 @@ class LangGraphAdapter(Adapter[Graph]):
         if not isinstance(values, dict) or "messages" not in values:
             return TurnResponse(output=values)
         others = {key: value for key, value in values.items() if key != "messages"}
-        text = "".join(last.text for last in convert_to_messages(values["messages"][-1:]) if last.type != "human")
+        kinds = ("ai",) if STRUCTURED in others else ("ai", "tool")  # a tool may return directly
+        text = "".join(last.text for last in convert_to_messages(values["messages"][-1:]) if last.type in kinds)
         return TurnResponse(text, others.get(STRUCTURED, others or None))
 
     async def run(self, turn: TurnContext) -> TurnResult:

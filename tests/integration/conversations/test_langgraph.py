@@ -7,7 +7,10 @@ from dataclasses import dataclass
 from typing import Annotated, TypedDict
 
 import pytest
-from langchain_core.language_models import FakeListChatModel
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain.agents.structured_output import ToolStrategy
+from langchain_core.language_models import FakeListChatModel, FakeMessagesListChatModel
 from langchain_core.messages import AIMessage, RemoveMessage
 from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.conformance import checkpointer_test, validate
@@ -269,6 +272,37 @@ async def test_files_and_data_reach_the_graph_in_one_message(hosted):
 async def test_text_for_a_graph_without_messages_is_refused(hosted, note):
     with pytest.raises(ValueError, match="send its input as data="):
         await (await hosted(chain(a=note("a")))).send("Hello")
+
+
+async def test_transcript_channel_is_refused(hosted):
+    channel = pytest.importorskip("langgraph.channels.transcript", reason="came with LangGraph 1.3").TranscriptChannel
+
+    class State(TypedDict):
+        messages: Annotated[list, channel(list)]
+
+    with pytest.raises(TypeError, match="'messages' is a TranscriptChannel"):
+        await hosted(chain(State, a=lambda state: None))
+
+
+async def test_structured_response_of_an_earlier_turn_is_not_repeated(hosted):
+    class Model(FakeMessagesListChatModel):
+        def bind_tools(self, tools, **options):
+            return self
+
+    @dataclass
+    class Order:
+        number: int
+
+    def refund() -> str:
+        """Refunds."""
+
+    calls = [{"name": "Order", "args": {"number": 7}, "id": "1"}, {"name": "refund", "args": {}, "id": "2"}]
+    model = Model(responses=[AIMessage("", tool_calls=[call]) for call in calls])
+    approvals = HumanInTheLoopMiddleware({"refund": True})
+    chat = await hosted(create_agent(model, [refund], response_format=ToolStrategy(Order), middleware=[approvals]))
+    first, second = await chat.send("Find it"), await chat.send("Refund it")
+    assert (first.text, first.output) == ("", {"number": 7})
+    assert (second.output, [request.tool for request in second.requests]) == (None, ["refund"])
 
 
 async def test_subclass_passes_a_context(hosted):
