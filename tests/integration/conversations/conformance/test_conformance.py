@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import subprocess
 import sys
 import uuid
 
@@ -32,11 +33,7 @@ class Deployment:
         settings = {"cluster": self._cluster.name, "discovery": "none", "listen": "loopback"}
         settings |= {"seeds": self._cluster.endpoints(), "state": f"sqlite:///{self._folder}/state.db"}
         self._pid = await self._forker.ask("fork", settings=settings, logs=str(self._folder), has_mcp=has_mcp)
-        await self.caller.wait_for_agents("plain" if self.is_core_type else "plain.conversations")
-
-    @property
-    def is_core_type(self):
-        return self._forker.framework != "agent_framework"
+        await within(self.caller.wait_for_agents("plain"))
 
     async def kill(self):
         if self._pid is not None:
@@ -61,12 +58,20 @@ class Deployment:
         return Log(self._folder / chat.id)
 
 
+def with_mcp_2(folder):
+    """Agent Framework's MCP tools need SDK 2, so it shadows the installed SDK 1, which AutoGen needs."""
+    pip = [sys.executable, "-m", "uv", "--quiet", "pip", "install", "--python", sys.executable, "--target", folder]
+    subprocess.run([*pip, "mcp>=2.3,<3"], check=True)
+    return ["env", f"PYTHONPATH={folder}"]
+
+
 @pytest_asyncio.fixture(scope="module", loop_scope="module", params=FRAMEWORKS)
-async def forker(request):
+async def forker(request, tmp_path_factory):
     if sys.version_info < (3, 11) and request.param in ("agent_framework", "openai_agents"):
         pytest.skip("needs Python 3.11")
+    prefix = with_mcp_2(tmp_path_factory.mktemp("mcp")) if request.param == "agent_framework" else ()
     async with programs() as launch:
-        program = await launch("framework_hosts", framework=request.param)
+        program = await launch("framework_hosts", prefix=prefix, framework=request.param)
         program.framework = request.param
         yield program
 
