@@ -105,11 +105,13 @@ class Concurrency:
 
     def __post_init__(self) -> None:
         fair_by: object = self.fair_by
-        if fair_by is not None and (not callable(fair_by) or inspect.iscoroutinefunction(fair_by)):
+        if fair_by is not None and (not takes_arguments(fair_by, 1) or inspect.iscoroutinefunction(fair_by)):
             raise ConfigError(f"fair_by={quoted(fair_by)}: write a plain function from an AgentId to its tenant")
+        if self.per_minute is not None:
+            check_number("per_minute", self.per_minute, 1, 1e9, "write a whole number, from 1 to a billion", whole=True)
         for name, value in self._set_fields().items():
             minimum = 0 if name == "max_queued" else 1
-            if name != "fair_by":
+            if name not in ("fair_by", "per_minute"):
                 check_number(name, value, minimum, math.inf, f"write a whole number, at least {minimum}", whole=True)
 
     def over(self, other: Concurrency) -> Concurrency:
@@ -567,6 +569,17 @@ def check_number(name: str, value: object, minimum: float, maximum: float, rule:
     number = isinstance(value, int if whole else (int, float)) and not isinstance(value, bool)
     if not number or not minimum <= value <= maximum:  # type: ignore[operator]  # it is a number there
         raise ConfigError(f"{name}={quoted(value)}: {rule}")
+
+
+def takes_arguments(function: object, count: int) -> bool:
+    """Whether it can be called with this many positional arguments, as far as its signature shows."""
+    if not callable(function):
+        return False
+    try:
+        inspect.signature(function).bind(*range(count))
+    except (TypeError, ValueError) as error:
+        return isinstance(error, ValueError)  # a built-in function may have no signature
+    return True
 
 
 def _check_text(name: str, value: str, *, empty: bool) -> None:

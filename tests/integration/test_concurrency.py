@@ -343,6 +343,8 @@ async def test_settings_override_the_class_which_overrides_its_base(cluster):
         {"max_queued": -1},
         {"per_minute": 0},
         {"fair_by": "key"},
+        {"fair_by": lambda: 1},
+        {"per_minute": 10**400},
         {"per_host": 1},
         8,
     ],

@@ -245,7 +245,14 @@ class TestStateVersion:
 
     @pytest.mark.parametrize(
         "options",
-        [{"version": 0}, {"version": "2"}, {"version": True}, {"migrate": print}, {"version": 2, "migrate": 3}],
+        [
+            {"version": 0},
+            {"version": "2"},
+            {"version": True},
+            {"migrate": print},
+            {"version": 2, "migrate": 3},
+            {"version": 2, "migrate": len},
+        ],
     )
     def test_invalid_options_are_refused(self, options):
         with pytest.raises(ConfigError, match=r"version|migrate"):

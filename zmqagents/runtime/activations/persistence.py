@@ -11,7 +11,7 @@ from typing import Any, TypeAlias, TypeVar
 from autogen_core import Agent, BaseAgent
 
 from zmqagents._text import abridged
-from zmqagents.config import check_number
+from zmqagents.config import check_number, takes_arguments
 from zmqagents.errors import ConfigError, StateVersionError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.serialization.state import decode_state, encode_state, version_of
@@ -75,8 +75,8 @@ def persistent(
 
 def _check_version(version: object, migrate: object) -> None:
     if version is not None and (type(version) is not int or not 1 <= version <= MAX_VERSION):
-        raise ConfigError(f"version={version!r:.80}: write a whole number, 1 or more")
-    if migrate is not None and not callable(migrate):
+        raise ConfigError(f"version={version!r:.80}: write a whole number, from 1 to 2**63 - 1")
+    if migrate is not None and not takes_arguments(migrate, 2):
         raise ConfigError(f"migrate={migrate!r:.80}: write a function that takes a state and its version")
     if migrate is not None and version is None:
         raise ConfigError("migrate= needs the version that it migrates to: write version=2, for example")

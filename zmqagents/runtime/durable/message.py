@@ -385,7 +385,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     def cancelled(self, now_ms: int) -> DurableMessage:
         """It will not run again."""
-        return replace(self._ended("cancelled", now_ms), state="cancelled", due_ms=now_ms + self.retention_ms)
+        after, error = self._ended("cancelled", now_ms), None if self.is_blocked else self.error
+        return replace(after, state="cancelled", error=error, due_ms=now_ms + self.retention_ms)
 
     def dead_lettered(self, error: str, now_ms: int) -> DurableMessage:
         """It will not run again until an operator retries it."""

@@ -50,7 +50,7 @@ def deploy(wired, data):
     async def deploy(cls, store=data, **settings):
         """Replace the only host."""
         if running:
-            await within(running.pop().stop())
+            await within(running.pop().close())
         host = wired.make(state=store and MemoryRecordStore(store), **settings)
         await cls.register(host, "book", cls)
         await within(host.start())
@@ -121,16 +121,17 @@ async def test_blocked_work_is_a_dead_letter_after_the_retention(deploy, data, k
     assert ["event_retention_s" in letter.reason for letter in letters] == [True]
 
 
-async def test_blocked_jobs_run_before_newer_ones(wired, deploy, data, monkeypatch):
+async def test_blocked_jobs_run_before_newer_ones(wired, deploy, data):
     await within((await deploy(versioned(2))).send_message(Note(0), BOOK))
     old = await deploy(versioned(1, None))
     for number in (1, 2):
         await send(old, "job", Note(number))
     await eventually(lambda: len(blocked(data)) == 2)
-    monkeypatch.setattr("zmqagents.runtime.durable.events.upkeep.SETTLE_S", 60)
-    new = await deploy(versioned(2))
+    await within(old.stop())
+    client = await wired.host(state=MemoryRecordStore(data))
     for number in (3, 4):
-        await send(new, "job", Note(number))
+        await send(client, "job", Note(number))
+    await deploy(versioned(2))
     await eventually(lambda: len(started) == 5)
     assert started == list(range(5))
 
@@ -142,6 +143,7 @@ async def test_blocked_job_shows_why_and_can_be_cancelled(deploy, data):
     status = await job.status()
     assert (status.state, status.attempts, status.last_error[:8], status.due) == ("queued", 0, "blocked:", None)
     assert await within(job.cancel())
+    assert (await job.status()).last_error is None
     assert not blocked(data)
 
 

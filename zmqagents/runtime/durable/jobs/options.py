@@ -59,8 +59,8 @@ class JobOptions(NamedTuple):
         cls, *, in_s: float, retry: Retry | None, retention_s: float, attempt_timeout_s: float | None = None
     ) -> JobOptions:
         """Raises TypeError or ValueError for an invalid argument."""
-        if attempt_timeout_s == 0:
-            raise ValueError("attempt_timeout_s=0: write a number of seconds above 0, or leave it out")
+        if isinstance(attempt_timeout_s, (int, float)) and attempt_timeout_s <= 0:
+            raise ValueError(f"attempt_timeout_s={attempt_timeout_s}: write more than 0 seconds, or leave it out")
         return cls(
             in_ms=max(validation.as_delay_ms(in_s), 0),
             retry=policy_of(retry),
