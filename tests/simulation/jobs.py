@@ -33,7 +33,7 @@ from zmqagents.errors import StoreError
 from zmqagents.runtime.durable.message import MAX_CRASHES, PREFIX, Kind, decode_header, key_of
 
 FAULTS = ("kill", "stop", "cut", "store_down", "lost_response")
-PARTIAL_FAULTS = ("cut", "store_down", "store_full", "lose_store", "lose_store")
+PARTIAL_FAULTS = ("cut", "store_down", "store_full", "lose_store", "lose_store_for_good", "cut_for_good")
 JOBS = 30
 RETRY = Retry(attempts=50, on=(OSError, UndeliverableException, ZmqAgentsError), backoff_s=0.1, max_backoff_s=1)
 STORE_TIMEOUT_S = 10
@@ -129,7 +129,7 @@ class AuditedStore(MemoryRecordStore):
 
 
 class Run:
-    has_store, is_split = True, False
+    has_store, has_lasting_fault = True, False
     max_fault_s = 8
 
     def __init__(self, seed, faults):
@@ -201,13 +201,14 @@ class Run:
         store.hangs = self.random.random() < 0.5
 
     def lose_store_for_good(self, host):
-        if all(store.lost_until_s < math.inf for store in self.hosts.values()):
+        if not self.has_lasting_fault:
+            self.has_lasting_fault = True
             self.lose_store(host)
             self.hosts[host].lost_until_s = math.inf
 
     def cut_for_good(self, host):
-        if not self.is_split:
-            self.is_split = True
+        if not self.has_lasting_fault:
+            self.has_lasting_fault = True
             self.hub.freeze(node_of(host).node_id)
 
     def lost_response(self, _):

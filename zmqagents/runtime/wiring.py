@@ -58,7 +58,7 @@ from zmqagents.runtime.limits.rate import RateLimiter
 from zmqagents.runtime.limits.slot_leases import SlotLeases
 from zmqagents.runtime.limits.turns import Turns
 from zmqagents.runtime.long_polls import LongPolls
-from zmqagents.runtime.member_record import MemberRecord
+from zmqagents.runtime.member_record import MemberRecord, has_withdrawn
 from zmqagents.runtime.operations import Operations
 from zmqagents.runtime.registry import Registry
 from zmqagents.runtime.startup_queue import StartupQueue
@@ -131,6 +131,7 @@ class Services:
                 catalog,
                 Receipts(catalog.states, config.event_retention_s),
                 may_retry=lambda: self._ignore_unhandled and self.node.record.phase is not LEAVING,
+                must_migrate=lambda key: has_withdrawn(self.node.record, key) and self.node.agents.is_draining(key),
             ),
             interventions=registry.interventions,
             payloads=registry.payloads,

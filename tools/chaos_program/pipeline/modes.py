@@ -7,10 +7,12 @@ twice, and the work of each round has to finish before the next starts. The load
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
+from itertools import count, takewhile
 from signal import SIGKILL, SIGTERM, Signals
 
 from tools.chaos_program.pipeline.conductor import WORKERS, Conductor
@@ -54,12 +56,10 @@ class Mode:
         cls = self._items.choice(self.message_classes)
         return random_work(cls, self._items, number, self.keys, min(self.max_handler_s, self.seconds / 3))
 
-    def rounds(self) -> Iterator[None]:
-        """At least one."""
+    def rounds(self) -> Iterator[int]:
+        """Their numbers; there is at least one."""
         until_s = time.monotonic() + self.seconds
-        yield
-        while time.monotonic() < until_s:
-            yield
+        return takewhile(lambda number: not number or time.monotonic() < until_s, count())
 
     async def restart(self, worker: Worker, number: Signals) -> None:
         """End it, and then start its successor."""
@@ -95,16 +95,18 @@ class Crashes(Mode):
 
 
 class PartialFailures(Mode):
-    """Each round overlaps faults of two or three workers with one of the store."""
+    """Each round overlaps faults of two or three workers with one of the store.
+
+    In every second round, one worker stays cut off until the work has finished.
+    """
 
     keys, items_per_s, max_handler_s = 199, 4.0, 10.0
 
     async def cause_faults(self) -> None:
         """See Mode."""
         conductor, draw = self.conductor, self.random
-        of_worker: list[Callable[[Worker, float], Awaitable[None]]] = [self._block, self._skew]
-        of_worker += [self._cut_from_store] * 2 * bool(conductor.store.proxies)
-        of_worker += [self._cut_from_peers] * 2 * bool(conductor.lab)
+        cuts = [self._cut_from_store] * bool(conductor.store.proxies) + [self._cut_from_peers] * bool(conductor.lab)
+        of_worker = [self._block, self._skew, *cuts]
         of_store = [self.interrupt_store, *[self._fill_store] * conductor.store.can_fill]
         max_s = min(MAX_FAULT_S, self.seconds)
 
@@ -113,15 +115,22 @@ class PartialFailures(Mode):
             await fault(duration_s)
 
         await asyncio.sleep(max_s / 4)
-        for _ in self.rounds():
-            kinds = [draw.choice([*of_worker, self._stall]), *draw.choices(of_worker, k=draw.randint(1, 2))]
+        for number in self.rounds():
+            first, second, third = draw.sample(conductor.workers, WORKERS)
             faults: list[Callable[[float], Awaitable[None]]] = [
-                partial(kind, worker)
-                for kind, worker in zip(kinds, draw.sample(conductor.workers, len(kinds)), strict=True)
+                partial(draw.choice([*of_worker, self._stall]), first),
+                partial(draw.choice(of_worker), second),
+                *[draw.choice(of_store)] * (draw.random() < STORE_FAULT_SHARE),
             ]
-            faults += [draw.choice(of_store)] * (draw.random() < STORE_FAULT_SHARE)
-            await asyncio.gather(*(later(draw.uniform(0, max_s / 2), one, draw.uniform(1, max_s)) for one in faults))
-            await conductor.settle()
+            lasting = [asyncio.create_task(draw.choice(cuts)(third, math.inf))] if cuts and number % 2 else []
+            try:
+                plan = [(draw.uniform(0, max_s / 2), fault, draw.uniform(1, max_s)) for fault in faults]
+                await asyncio.gather(*(later(*one) for one in plan))
+                await conductor.settle()
+            finally:
+                for task in lasting:
+                    task.cancel()
+                    await asyncio.wait([task])
 
     async def _block(self, worker: Worker, duration_s: float) -> None:
         self.conductor.record("blocked loop", f"{worker.name} {duration_s:.1f} s")
@@ -150,8 +159,10 @@ class PartialFailures(Mode):
         self.conductor.record("cut from peers", f"{worker.name} {duration_s:.1f} s")
         if (lab := self.conductor.lab) is not None:
             await asyncio.to_thread(lab.unplug, worker.setup.host.name)
-            await asyncio.sleep(duration_s)
-            await asyncio.to_thread(lab.plug, worker.setup.host.name)
+            try:
+                await asyncio.sleep(duration_s)
+            finally:
+                await asyncio.to_thread(lab.plug, worker.setup.host.name)
 
     async def _fill_store(self, duration_s: float) -> None:
         self.conductor.record("store full", f"{duration_s:.1f} s")

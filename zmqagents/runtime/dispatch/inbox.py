@@ -6,7 +6,8 @@ only from its publisher's memory, and an outcome of the agent's row is enough.
 
 An event that can't start at once waits in its agent's queue. One task for each queue activates the agent, looks up the
 receipts of all that wait, and starts them in order. While the store is down it retries without limit; the events stay
-unacknowledged, which slows their publishers. An event whose commit fails returns to its place in the queue.
+unacknowledged, which slows their publishers. An event whose commit fails returns to its place in the queue. If only
+this process has lost the store, the events follow their agent to another host.
 
 A failed activation is retried there too, for some seconds, so that a brief fault costs neither events nor their order.
 A stored event whose handler raises gets no receipt, so that it can be retried, unless its changes can't be undone.
@@ -36,6 +37,7 @@ from zmqagents.runtime.activations.persistence import state_of
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
 from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.dispatch.delivery import Outcome, Status
+from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.state.records import StoredRecord, Write
 
 _Run: TypeAlias = Callable[[Agent], Awaitable[Outcome]]
@@ -44,7 +46,7 @@ FIRST_PAUSE_S, MAX_PAUSE_S = 0.05, 1.0
 BATCH = 512  # receipts in one lookup
 ALONE_AFTER = 3  # lost commits; then an event runs alone, since its neighbour may be what spoils the state
 MAX_LOST_COMMITS = 8  # although the store works; then the state can't be saved at all
-WRITE_CHECK_S, MAX_OUTAGE_PAUSE_S = 0.25, 16.0
+MAX_OUTAGE_PAUSE_S = 16.0  # between the runs of an event whose commit the store keeps failing
 MAX_BACKOFF = 16  # times the duration of the handler
 PATIENCE_S = 90.0  # for the handlers that a queue waits for, which may in turn wait for a later event
 ACTIVATION_PAUSES_S = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
@@ -178,16 +180,28 @@ class _EventQueue:
 
 
 class Inbox:
-    """The event queues of one process. ``may_retry`` says whether failed activations are retried at present."""
+    """The event queues of one process.
 
-    def __init__(self, catalog: Catalog, receipts: Receipts, *, may_retry: Callable[[], bool]) -> None:
+    ``may_retry`` says whether failed activations are retried at present, and ``must_migrate`` whether an agent is
+    leaving because this process alone has lost the store.
+    """
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        receipts: Receipts,
+        *,
+        may_retry: Callable[[], bool],
+        must_migrate: Callable[[AgentKey], bool],
+    ) -> None:
         self.may_retry = may_retry
+        self._must_migrate = must_migrate
         self._retrying: set[_EventQueue] = set()
         self._broken_until_s: dict[AgentKey, float] = {}
         self._catalog = catalog
         self._receipts = receipts
         self._ranks = count()
-        self._checking, self._write_checks = asyncio.Lock(), 0
+        self._checking, self._write_checks, self._is_writable = asyncio.Lock(), 0, True
         self.queues: dict[AgentKey, _EventQueue] = {}
 
     async def handle(self, key: AgentKey, event: EventIdentity, run: _Run) -> Outcome | None:
@@ -287,13 +301,15 @@ class Inbox:
             await _wait_for_handlers(queue)
             try:
                 if queue.outages:
-                    await self._await_writable(queue)
+                    await self._require_writable(queue)
                 await self._start_batch(key, queue)
             except BaseException as error:  # noqa: BLE001 - whatever the factory or load_state() raises
                 raise_if_interrupted(error)
                 if isinstance(error, StoreError) or isinstance(error.__cause__, StoreError):
                     await _stall(queue, pause_s)
                     pause_s = min(2 * pause_s, MAX_PAUSE_S)
+                    if self._must_migrate(key):
+                        _redirect(queue)
                 elif not await self._pause_for_retry(key, queue, error):
                     _, started = queue.waiting.pop(0)
                     if not started.done():
@@ -302,17 +318,19 @@ class Inbox:
         queue.task, queue.stalled = None, False
         _release_calls(queue)
 
-    async def _await_writable(self, queue: _EventQueue) -> None:
+    async def _require_writable(self, queue: _EventQueue) -> None:
         """A full store still loads agents, so handlers would run in vain. It may also refuse only large writes."""
         await _stall(queue, 0)
         checks = self._write_checks
-        async with self._checking:  # one queue polls for all
-            while checks == self._write_checks:
-                try:
+        async with self._checking:  # concurrent queues share one check
+            if checks == self._write_checks:
+                self._is_writable = False
+                with suppress(StoreError):
                     await self._catalog.states.store.check_writable()
-                    self._write_checks += 1
-                except StoreError:
-                    await asyncio.sleep(WRITE_CHECK_S)
+                    self._is_writable = True
+                self._write_checks += 1
+        if not self._is_writable:
+            raise StoreError("the store refuses writes")
         if queue.outages > 1:
             await _stall(queue, min(FIRST_PAUSE_S * 2 ** min(queue.outages, 16), MAX_OUTAGE_PAUSE_S))
         queue.outages = 0
@@ -392,6 +410,13 @@ async def _stall(queue: _EventQueue, pause_s: float) -> None:
     queue.stalled = True
     _release_calls(queue)
     await asyncio.sleep(pause_s)
+
+
+def _redirect(queue: _EventQueue) -> None:
+    waiting, queue.waiting = queue.waiting, []
+    for _, started in waiting:
+        if not started.done():
+            started.set_exception(RedirectedError())
 
 
 def _release_calls(queue: _EventQueue, below_rank: int | None = None) -> None:

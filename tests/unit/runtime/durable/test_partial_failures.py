@@ -198,10 +198,10 @@ class Counter(RoutedAgent):
 
 @pytest.fixture
 def start_pair(wired, data):
-    async def start(**second):
+    async def start(classes=(Serial, Worker, Counter), **second):
         stores = [Connection(data), Connection(data)]
-        hosts = [await wired.host(Serial, Worker, Counter, state=stores[0])]
-        hosts.append(await wired.host(Serial, Worker, Counter, state=stores[1], **second))
+        hosts = [await wired.host(*classes, state=stores[0])]
+        hosts.append(await wired.host(*classes, state=stores[1], **second))
         await eventually(lambda: all(joined_peers(host) == 1 for host in hosts))
         connections.extend(stores)
         return hosts, stores
@@ -244,6 +244,19 @@ async def test_running_jobs_of_withdrawn_host_are_retried_at_no_cost(start_pair,
     await results(jobs)
     store.fault = None
     assert {(await job.status()).attempts for job in jobs} == {1}
+
+
+async def test_waiting_events_follow_their_agent_from_withdrawn_host(start_pair, data):
+    (cut_off, healthy), (store, _) = await start_pair([Listener], weight=0)
+    await healthy.add_subscription(TypeSubscription("notes", "listener"))
+    for name in "ab":
+        await healthy.publish_message(name, TopicId("notes", "1"), durable=True)
+    await eventually(lambda: len(started) == 2)
+    assert stats_of(cut_off).agents
+    store.fault = "refuses"
+    gates["g"].set()
+    await eventually(lambda: not any(key.startswith("message/") for key in data.records))
+    assert json.loads(data.rows["listener/1"].value)["done"] == ["a", "b"]
 
 
 async def test_agent_in_memory_stays_on_withdrawn_host_until_it_gets_job(start_pair):
@@ -306,7 +319,7 @@ class Full(MemoryRecordStore):
 
 
 async def test_event_waits_without_running_again_while_store_is_full(wired, data, monkeypatch):
-    monkeypatch.setattr(inbox, "WRITE_CHECK_S", 0.001)
+    monkeypatch.setattr(inbox, "MAX_PAUSE_S", 0.001)
     store = Full(data)
     host = await wired.host(Listener, state=store)
     await host.add_subscription(TypeSubscription("notes", "listener"))
