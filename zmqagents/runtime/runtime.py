@@ -1,6 +1,6 @@
 """``ZmqAgentRuntime``: AutoGen's ``AgentRuntime`` over a cluster of processes.
 
-This module only routes; the work is done by the parts it is made of.
+This class is a facade: it validates arguments and delegates to the services in ``wiring.py``.
 """
 
 from __future__ import annotations
@@ -74,8 +74,7 @@ T = TypeVar("T", bound=Agent)
 class ZmqAgentRuntime(AgentRuntime):
     """Runs AutoGen agents in this process, and reaches those in the cluster's other processes.
 
-    It can be created outside of an event loop, and agents can be registered before or after ``start``. The settings are
-    those of ``RuntimeConfig``, as keyword arguments. Raises ConfigError for an invalid setting.
+    It can be created outside of an event loop, and agents can be registered before or after ``start``.
     """
 
     def __init__(
@@ -88,9 +87,18 @@ class ZmqAgentRuntime(AgentRuntime):
         on_dead_letter: Callable[[DeadLetter], None] | None = None,
         **settings: Unpack[Settings],
     ) -> None:
-        """``exceptions`` are classes that may cross between processes, as Python's and AutoGen's own do.
+        """Create a runtime that is not started yet.
 
-        ``on_dead_letter`` is called for every event that could not reach an agent; it must not block.
+        Args:
+            intervention_handlers: AutoGen's hooks for the messages of this process.
+            tracer_provider: Receives the spans. The default is OpenTelemetry's global provider.
+            ignore_unhandled_exceptions: False makes ``stop`` raise the first exception of an event handler.
+            exceptions: Classes that may cross between processes, as Python's and AutoGen's own do.
+            on_dead_letter: Called for every event that could not reach an agent. It must not block.
+            **settings: The fields of ``RuntimeConfig``.
+
+        Raises:
+            ConfigError: A setting is invalid.
         """
         validation.check_hooks(intervention_handlers, tracer_provider, exceptions, on_dead_letter)
         extend_serializer_lookup(fallback_serializers)
@@ -117,20 +125,24 @@ class ZmqAgentRuntime(AgentRuntime):
         return self
 
     def _make_payloads(self) -> PayloadRegistry:
-        """What turns messages into bytes and back."""
+        """Create the registry that serializes messages."""
         return PayloadRegistry(on_change=self._payloads_changed)
 
     def _payloads_changed(self) -> None:
         if (running := self._lifecycle.running) is not None:
             running.record.invalidate()
 
-    # -- life --------------------------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------------------
 
     def start(self) -> Awaitable[None]:
         """Join the cluster. Messages that are sent meanwhile wait.
 
-        Awaiting the result is optional: it waits until the discovered peers have reported their agent types, and raises
-        any startup error. Raises RuntimeError if the runtime is already started.
+        Returns:
+            An awaitable, which is optional. It waits until the discovered peers have reported their agent types, and
+            raises any startup error.
+
+        Raises:
+            RuntimeError: The runtime is already started.
         """
         starting, self.config = self._lifecycle.start(), self._lifecycle.config
         return starting
@@ -138,8 +150,9 @@ class ZmqAgentRuntime(AgentRuntime):
     async def stop(self) -> None:
         """Shut down gracefully: refuse new work, drain handlers for up to ``drain_timeout_s``, and leave.
 
-        RuntimeError if it is not started. With ``ignore_unhandled_exceptions=False``, raises the first
-        exception of an event handler.
+        Raises:
+            RuntimeError: The runtime is not started.
+            Exception: The first exception of an event handler, with ``ignore_unhandled_exceptions=False``.
         """
         await self._lifecycle.stop()
 
@@ -212,12 +225,29 @@ class ZmqAgentRuntime(AgentRuntime):
         message_id: str | None = None,
         timeout_s: float | None = None,
     ) -> Any:
-        """Call an agent in any process of the cluster, and return its response.
+        """Call an agent in any process of the cluster.
 
-        ``timeout_s`` sets a deadline; where it can't be passed, use ``call_timeout``. Raises what the handler
-        raised (RemoteCallError if that class is unknown here), UndeliverableException if no process hosts the
-        type, PeerLost if the process went away, CallTimeoutError, SerializationError, MessageTooLargeError or
-        BackpressureError. An ``UnknownPayload`` is sent as it is, and its response may be one too.
+        Args:
+            message: A dataclass, pydantic model or Protobuf message. An ``UnknownPayload`` is sent as it is, and its
+                response may be one too.
+            recipient: The agent to call.
+            sender: The calling agent, if any.
+            cancellation_token: Cancels the call, also in another process.
+            message_id: Identifies the call. A persisted agent doesn't apply a retry with the same id twice.
+            timeout_s: The call's deadline. Where it can't be passed, use ``call_timeout``.
+
+        Returns:
+            What the handler returned.
+
+        Raises:
+            Exception: What the handler raised, or RemoteCallError if its class is unknown here.
+            UndeliverableException: No process hosts the agent's type.
+            PeerLost: The agent's process was lost during the call.
+            CallTimeoutError: The deadline has passed.
+            SerializationError: The message or the response can't be serialized.
+            MessageTooLargeError: The message exceeds the size limit.
+            BackpressureError: The receiver accepts no more messages.
+            StateError: The agent's state could not be loaded or committed.
         """
         return await self._sender.call(message, recipient, sender, cancellation_token, message_id, timeout_s)
 
@@ -231,7 +261,11 @@ class ZmqAgentRuntime(AgentRuntime):
         message_id: str | None = None,
         timeout_s: float | None = None,
     ) -> Stream:
-        """As ``send_message``, with a streaming response: see ``Stream``."""
+        """Call an agent, and read the parts that its handler sends. The arguments are those of ``send_message``.
+
+        Returns:
+            A ``Stream``. Entering it with ``async with`` sends the call.
+        """
         return Stream(partial(self._sender.call, message, recipient, sender, cancellation_token, message_id, timeout_s))
 
     async def submit(
@@ -246,12 +280,28 @@ class ZmqAgentRuntime(AgentRuntime):
         retention_s: float = 86_400.0,
         attempt_timeout_s: float | None = None,
     ) -> Job:
-        """Store a call as a job, which outlives this process and its worker. Returns once it is stored.
+        """Store a call as a job, which outlives this process and its worker.
 
-        The same agent and ``job_id`` name the same job, until ``retention_s`` after its end. It starts in ``in_s``
-        seconds. It is retried if its process is lost, and after an exception as ``retry`` says. An attempt that
-        runs for ``attempt_timeout_s`` is cancelled, and counts as having raised TimeoutError. Raises StateError without
-        a store, JobConflictError if the id has another message, SerializationError or MessageTooLargeError.
+        A job is always retried if its process is lost.
+
+        Args:
+            message: What ``send_message`` accepts.
+            recipient: The agent that runs the job.
+            job_id: With the agent, it names the job, so submitting it again is harmless. The default is random.
+            sender: The submitting agent, if any.
+            in_s: The delay before the job starts.
+            retry: The exceptions to retry, and how often. By default, none.
+            retention_s: How long the result, and the id, are retained after the job has finished.
+            attempt_timeout_s: An attempt that runs this long is cancelled, and counts as having raised TimeoutError.
+
+        Returns:
+            The job, once it is stored.
+
+        Raises:
+            StateError: There is no store, or it failed.
+            JobConflictError: The id was used for another message.
+            SerializationError: The message can't be serialized.
+            MessageTooLargeError: The message exceeds the size limit.
         """
         job = self.job(recipient, secrets.token_hex(16) if job_id is None else job_id)
         validation.check_message(sender, None, None)
@@ -297,13 +347,22 @@ class ZmqAgentRuntime(AgentRuntime):
         message_id: str | None = None,
         durable: bool = False,
     ) -> None:
-        """Publish an event to all agents in the cluster that are subscribed to its topic, except its sender.
+        """Publish an event to all subscribed agents in the cluster, except its sender. Returns once it is sent.
 
-        Returns when the event is on its way. Raises SerializationError or MessageTooLargeError before anything
-        is sent, and BackpressureError if a receiver accepts no more messages.
+        Args:
+            message: What ``send_message`` accepts.
+            topic_id: The topic, which subscriptions map to agents.
+            sender: The publishing agent, if any.
+            cancellation_token: Passed to the handlers in this process.
+            message_id: Identifies the event.
+            durable: Store the event first. It then survives the death of every process, and waits for subscribers
+                that are down.
 
-        A ``durable`` event is stored first: it survives the death of every process, and waits for subscribers that are
-        down. That raises StateError if no process has a store, or if the store fails.
+        Raises:
+            SerializationError: The message can't be serialized. Nothing was sent.
+            MessageTooLargeError: The message exceeds the size limit. Nothing was sent.
+            BackpressureError: A receiver accepts no more messages.
+            StateError: The event is durable, and no process has a store, or the store failed.
         """
         await self._sender.publish(message, topic_id, sender, cancellation_token, message_id, durable)
 
@@ -316,17 +375,26 @@ class ZmqAgentRuntime(AgentRuntime):
         *,
         expected_class: type[T] | None = None,
     ) -> AgentType:
-        """Host an agent type in this process. Other processes may host it, too, and share its agents.
+        """Host an agent type in this process. Other processes may host it too, and share its agents.
 
-        Raises ValueError if the type is invalid or already hosted here, SerializationError if
-        ``expected_class`` handles a message that has no serializer, ConfigError if the class doesn't support
-        its placement policy.
+        Args:
+            type: The name of the agent type.
+            agent_factory: Creates an agent when it is activated. It may be ``async``.
+            expected_class: The class of the agents. Its handlers and decorators are read at registration.
+
+        Returns:
+            The agent type.
+
+        Raises:
+            ValueError: The type is invalid, or already hosted here.
+            SerializationError: ``expected_class`` handles a message that has no serializer.
+            ConfigError: The class doesn't support its placement policy.
         """
         agent_type = validation.as_agent_type(type)
         validation.check_factory(agent_factory, expected_class)
         check_text("the agent type", AgentId(agent_type, "any").type)
         payloads = self._registry.payloads
-        # Raises here: nobody could be told later.
+        # Validate now: later there is no caller to raise to.
         hosted = hosted_type(self.config, agent_type.type, expected_class, payloads.name_of)
         if expected_class is not None:
             payloads.add_handler_class(expected_class)
@@ -365,9 +433,12 @@ class ZmqAgentRuntime(AgentRuntime):
             self._registry.exceptions.add(cls)
 
     async def add_subscription(self, subscription: Subscription) -> None:
-        """Subscribe, for the whole cluster. Raises ValueError if an equal subscription was added here before.
+        """Add a subscription for the whole cluster.
 
-        A subscription ends with this process, unless a handler adds it: then it moves to another host at ``stop``.
+        It ends with this process, unless a handler adds it: then it migrates to another host at ``stop``.
+
+        Raises:
+            ValueError: An equal subscription was added here before.
         """
         running, handler = self._lifecycle.running, running_handler()
         if running is not None and handler is not None and handler.chains is running.node.agents.chains:
@@ -378,11 +449,15 @@ class ZmqAgentRuntime(AgentRuntime):
         self._lifecycle.record_changed()
 
     async def remove_subscription(self, id: str) -> None:
-        """Remove a subscription that this process, or a handler anywhere, has added; ValueError if there is none."""
+        """Remove a subscription that this process, or a handler in any process, has added.
+
+        Raises:
+            ValueError: There is no such subscription.
+        """
         validation.check("id", id, str, "the id of the subscription")
         running, subscriptions = self._lifecycle.joined, self._registry.subscriptions
-        may_move = id in subscriptions.owned or id not in subscriptions.entries()
-        if running is None or not may_move or not await running.subscriptions.remove(id):
+        may_migrate = id in subscriptions.owned or id not in subscriptions.entries()
+        if running is None or not may_migrate or not await running.subscriptions.remove(id):
             subscriptions.remove(id)
         self._lifecycle.record_changed()
 
@@ -395,17 +470,19 @@ class ZmqAgentRuntime(AgentRuntime):
     async def get(
         self, id_or_type: AgentId | AgentType | str, /, key: str = "default", *, lazy: bool = True
     ) -> AgentId:
-        """The AgentId. Unless ``lazy``, the agent is created if it doesn't exist yet."""
+        """Return the AgentId. Unless ``lazy``, the agent is also activated."""
         identity = validation.as_agent_id(id_or_type, key)
         if not lazy:
             await self._operate(identity, Operation.ACTIVATE)
         return identity
 
     async def try_get_underlying_agent_instance(self, id: AgentId, type: type[T] = Agent) -> T:  # type: ignore[assignment]
-        """The agent object.
+        """Return the agent object.
 
-        Raises NotAccessibleError if it lives in another process, else LookupError and TypeError as AutoGen
-        does.
+        Raises:
+            NotAccessibleError: The agent is in another process.
+            LookupError: Its type is unknown.
+            TypeError: It is not an instance of ``type``.
         """
         validation.check_class("type", type)
         self._lifecycle.check_caller()
@@ -449,7 +526,7 @@ class ZmqAgentRuntime(AgentRuntime):
         await self._operate(agent, Operation.LOAD_STATE, validation.as_state(state, "agent_save_state()"))
 
     async def forget(self, agent: AgentId) -> None:
-        """End the agent, and delete its state, its reminders, its jobs and its dead letters."""
+        """Deactivate the agent, and delete its state, reminders, jobs and dead letters."""
         if self._lifecycle.started or self._registry.store is not None:
             await (await self._durable()).forget(agent_key(agent))
         await self._operate(agent, Operation.FORGET)
@@ -463,11 +540,22 @@ class ZmqAgentRuntime(AgentRuntime):
         every_s: float | None = None,
         name: str | None = None,
     ) -> str:
-        """Send ``message`` to the agent in ``in_s`` seconds, and then every ``every_s``. Returns the reminder's name.
+        """Send a message to the agent later, or periodically. The reminder is persisted, so it survives restarts.
 
-        A reminder is persisted, so it survives restarts, and replaces one of the same name. It is delivered as a call
-        whose response is discarded; one that fails is retried, 8 times at most. The hosts of the agent's type need a
-        store (``state``). Raises StateError if there is none, or if it fails.
+        It is delivered as a call whose response is discarded. A call that fails is retried, 8 times at most.
+
+        Args:
+            agent: The recipient. The hosts of its type need a store.
+            message: What ``send_message`` accepts.
+            in_s: The delay before the first delivery.
+            every_s: The period, if the reminder repeats.
+            name: Replaces the agent's reminder of this name. The default is random.
+
+        Returns:
+            The reminder's name.
+
+        Raises:
+            StateError: There is no store, or it failed.
         """
         return await (await self._durable()).reminders.add(agent_key(agent), message, in_s, every_s, name)
 
@@ -516,11 +604,18 @@ class ZmqAgentRuntime(AgentRuntime):
     async def stats(
         self, of: PeerInfo | None = None, *, runs_behind: int | None = None, agent: str = "", timeout_s: float = 2.0
     ) -> Stats:
-        """The statistics of this process, or of one of its ``peers``.
+        """Return the statistics of this process, or of a peer.
 
-        ``runs_behind`` also requests individual handlers: 0 for the first poll, and then ``stats.runs.last``;
-        ``agent``, as ``type/key``, whether the process has that one. Raises
-        CallTimeoutError, as for a process whose event loop is blocked, PeerLost or UndeliverableException.
+        Args:
+            of: One of ``peers()``. The default is this process.
+            runs_behind: Also request individual handler runs: 0 for the first poll, and then ``stats.runs.last``.
+            agent: Also ask whether the process has this agent, given as ``type/key``.
+            timeout_s: How long to wait for a peer.
+
+        Raises:
+            CallTimeoutError: The peer doesn't respond, as when its event loop is blocked.
+            PeerLost: The peer was lost meanwhile.
+            UndeliverableException: It is no longer a member.
         """
         running = self._lifecycle.require_running()
         node_id = running.node.node_id if of is None else bytes.fromhex(of.node_id)
@@ -545,7 +640,16 @@ class ZmqAgentRuntime(AgentRuntime):
         return [agent_id(key) for key in await self._lifecycle.require_running().publisher.recipients(topic_id)]
 
     async def wait_for_agents(self, type: str | AgentType, count: int = 1, timeout_s: float = 30.0) -> None:
-        """Wait until ``count`` processes, including this one, host the type, or raise TimeoutError."""
+        """Wait until enough processes host an agent type.
+
+        Args:
+            type: The agent type.
+            count: The number of processes, including this one.
+            timeout_s: How long to wait.
+
+        Raises:
+            TimeoutError: There are fewer after ``timeout_s``.
+        """
         check_timeout(timeout_s)
         validation.check("count", count, int, "a number of processes, such as 1")
         agent_type = validation.as_agent_type(type).type
@@ -581,14 +685,20 @@ def create_distributed_runtime(  # type: ignore[misc]  # these two are of Settin
     on_dead_letter: Callable[[DeadLetter], None] | None = None,
     **settings: Unpack[Settings],
 ) -> ZmqAgentRuntime:
-    """A runtime that is not started yet. ``async with`` starts it; awaiting it returns it.
-
-    ``broker_url`` names the forwarders to attach to; by default there are none. ``broker_url`` and ``instance_id``
-    default to the environment variables ``BROKER_URL`` and ``INSTANCE_ID``; all other settings are those of
-    ``RuntimeConfig``. Raises ConfigError, which says what to write instead.
+    """Create a runtime, with a default store. ``async with`` starts it; awaiting it returns it.
 
     Unless ``state`` is set, a cluster that is confined to this machine persists agent state in a per-user SQLite file:
-    ``~/.local/state/zmqagents/<cluster>.db``.
+    ``~/.local/state/zmqagents/<cluster>.db``. The keyword arguments are those of ``ZmqAgentRuntime``.
+
+    Args:
+        broker_url: The forwarders to attach to. The default is the environment variable ``BROKER_URL``, or none.
+        instance_id: The name of this process. The default is the environment variable ``INSTANCE_ID``.
+
+    Returns:
+        A runtime that is not started yet.
+
+    Raises:
+        ConfigError: A setting is invalid.
     """
     if broker_url is not None:
         settings["broker_url"] = broker_url

@@ -138,11 +138,20 @@ class Job:
         return await self._ask(RETRY_JOB)
 
     async def result(self, timeout_s: float | None = None) -> Any:
-        """Wait for the job, across restarts of its hosts and of the store, and return what its handler returned.
+        """Wait for the job, across restarts of its hosts and of the store.
 
-        Raises what the handler raised in the last attempt, JobCancelledError, or JobFailedError for a dead letter.
-        After ``timeout_s`` it raises CallTimeoutError, and the job goes on. Pass 0 to poll: looking the job up may
-        take two seconds, however short the timeout is.
+        Args:
+            timeout_s: How long to wait. Pass 0 to poll: the lookup may take two seconds, however short the timeout is.
+
+        Returns:
+            What the handler returned.
+
+        Raises:
+            Exception: What the handler raised in its last attempt.
+            JobCancelledError: The job was cancelled.
+            JobFailedError: The job is a dead letter.
+            JobNotFoundError: There is no such job, or its retention has ended.
+            CallTimeoutError: ``timeout_s`` has passed. The job continues.
         """
         client = await self._connect()
         now_s = asyncio.get_running_loop().time()
@@ -172,10 +181,16 @@ class Job:
     @overload
     def parts(self, after: int = 0, *, with_status: bool) -> AsyncIterator[JobPart | JobStatus]: ...
     async def parts(self, after: int = 0, *, with_status: bool = False) -> AsyncIterator[JobPart | JobStatus]:
-        """The parts that the handler sends, from the one after number ``after`` until the job is finished.
+        """Iterate over the parts that the handler sends, until the job is finished.
 
-        Leaving the loop doesn't cancel the job. If the job doesn't succeed, this ends by raising as ``result`` does.
-        ``with_status`` also yields a ``JobStatus`` whenever the job starts to wait, or is due for a retry.
+        Leaving the loop doesn't cancel the job.
+
+        Args:
+            after: The number of the last part that the reader already has.
+            with_status: Also yield a ``JobStatus`` whenever the job starts to wait, or is due for a retry.
+
+        Raises:
+            Exception: As ``result`` does, after the last part.
         """
         validation.check("after", after, int, "the number of the last part that you have, or 0")
         if after < 0:
