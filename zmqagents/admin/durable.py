@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass
-from itertools import starmap
 from typing import Any, NamedTuple
 
 import msgspec
@@ -104,13 +102,19 @@ async def _agent_types(store: RecordStore, prefix: str) -> AsyncIterator[str]:
         after = f"{PREFIX}{agent_type}0"
 
 
-async def change_all(
-    store: RecordStore, changes: Sequence[tuple[DurableMessage, DurableMessage | None]]
-) -> AsyncIterator[int]:
-    """Replace or delete messages in this order, a page at a time. Yields how many of each page were still unchanged."""
-    records = MessageStore(store)
-    for start in range(0, len(changes), PAGE):
-        yield sum(await asyncio.gather(*starmap(records.swap_with_notice, changes[start : start + PAGE])))
+async def change(
+    records: MessageStore,
+    message: DurableMessage,
+    is_eligible: Callable[[DurableMessage], bool],
+    transition: Callable[[DurableMessage], DurableMessage | None],
+) -> bool:
+    """Replace or delete a message that hosts may be changing too. Returns False once it is not eligible."""
+    latest: DurableMessage | None = message
+    while latest is not None and is_eligible(latest):
+        if await records.swap_with_notice(latest, transition(latest)):
+            return True
+        latest = await records.get(message.key)
+    return False
 
 
 async def messages_of(store: RecordStore, prefix: str) -> AsyncIterator[DurableMessage]:

@@ -98,7 +98,7 @@ def _notes(one: MessageSummary) -> Iterable[str]:
     if one.every_s:
         yield f"every {format_duration(one.every_s)}"
     if one.last_error and one.state not in ("succeeded", "waiting"):
-        yield abridged(one.last_error, MAX_ERROR_CHARS)
+        yield one.last_error if one.waits_for else abridged(one.last_error, MAX_ERROR_CHARS)
 
 
 def _heading(title: str, text: str) -> None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 import json
 import textwrap
 from collections.abc import AsyncIterator, Callable
 from enum import Enum
+from functools import partial
+from typing import NamedTuple
 
 import msgspec
 import typer
@@ -44,6 +47,24 @@ class Subject(Enum):
         return message.dead if self is Subject.DEAD_LETTERS else message.kind is Kind.JOB
 
 
+class Change(NamedTuple):
+    """What a command does to a message."""
+
+    done: str
+    states: tuple[str, ...]
+    """Those to which it applies."""
+    apply: Callable[[int, DurableMessage], DurableMessage | None]
+    """Takes the time, too."""
+
+
+CANCEL = Change("cancelled", ("queued", "running"), lambda now_ms, one: one.cancelled(now_ms))
+CHANGES = {
+    "cancel": CANCEL,
+    "retry": Change("retried", ("failed", "cancelled"), lambda now_ms, one: one.requeued(now_ms)),
+    "delete": Change("deleted", ("failed",), lambda *_: None),
+}
+
+
 class Actions:
     """The commands on the jobs, dead letters or waiting events of a store. They raise CommandError."""
 
@@ -74,12 +95,14 @@ class Actions:
             print_table(headings, [self._row(one) for one in found])
         print_note(f"{counted(total, self._noun)} in {name}" + ("; --limit 0 shows all" if total > len(found) else ""))
 
-    async def _select(self, store: GroupCommit, selection: MessageFilter) -> AsyncIterator[DurableMessage]:
+    async def _select(
+        self, store: GroupCommit, selection: MessageFilter, *, is_pending: bool = False
+    ) -> AsyncIterator[DurableMessage]:
         await store.open()  # reads its clock
         now_ms = store.now_ms()
         if self._subject is Subject.DEAD_LETTERS:
             candidates = durable.dead_letters(store)
-        elif self._subject is Subject.EVENTS or selection.state in ("queued", "running", "waiting"):
+        elif is_pending or self._subject is Subject.EVENTS or selection.state in ("queued", "running", "waiting"):
             candidates = durable.pending_messages(store, selection.prefix)
         else:
             candidates = durable.messages_of(store, selection.prefix)
@@ -91,27 +114,35 @@ class Actions:
         submitted = format_time(iso_time(one.created_us // 1_000))
         status = one.kind.value if self._subject is Subject.DEAD_LETTERS else one.status
         error = textwrap.shorten(one.error or "-", MAX_DETAIL_CHARS, placeholder=" ...")
+        if one.is_blocked:  # the reason ends with the class or the version
+            status, error = "blocked", (one.error or "").removeprefix("blocked: ")
         return submitted, one.agent, one.id, one.type_name, status, str(one.attempts), error
 
-    async def change_all(self, selection: MessageFilter, *, retry: bool) -> None:
-        """Retry or delete the selected dead letters. They are retried in the order of their submission."""
-        done, count = "retried" if retry else "deleted", 0
+    async def change_all(self, change: Change, selection: MessageFilter) -> None:
+        """Change the selected messages to which that applies. They are retried in the order of their submission."""
+        count = page_ms = 0
         async with self._target.opened() as (store, name):
-            found = sorted([one async for one in self._select(store, selection)], key=lambda one: one.created_us)
-            start_ms = store.now_ms()
-            # Hosts restore the order of submission only within a page of messages that are due in one millisecond.
-            changes = [
-                (one, one.requeued(start_ms + index // durable.PAGE) if retry else None)
-                for index, one in enumerate(found)
-            ]
-            with progress(done, shown=not self._as_json) as advance:
-                async for changed in durable.change_all(store, changes):
-                    count += changed
-                    advance(changed)
+
+            def is_eligible(one: DurableMessage) -> bool:
+                return self._applies(change, one) and selection.matches(one, start_ms)
+
+            candidates = [one async for one in self._select(store, selection, is_pending=change is CANCEL)]
+            records, start_ms = MessageStore(store), store.now_ms()
+            found = sorted(filter(is_eligible, candidates), key=lambda one: one.created_us)
+            with progress(change.done, shown=not self._as_json) as advance:
+                for start in range(0, len(found), durable.PAGE):
+                    # Hosts restore the order of submission only among a page of messages with one due time.
+                    page_ms = max(store.now_ms(), page_ms + 1)
+                    transition = partial(change.apply, page_ms)
+                    batch = found[start : start + durable.PAGE]
+                    count += sum(
+                        await asyncio.gather(*(durable.change(records, one, is_eligible, transition) for one in batch))
+                    )
+                    advance(len(batch))
         if self._as_json:
-            print_json({"store": name, done: count, "skipped": len(found) - count})
+            print_json({"store": name, change.done: count, "skipped": len(found) - count})
             return
-        typer.echo(f"{done} {counted(count, self._noun)}")
+        typer.echo(f"{change.done} {counted(count, self._noun)}")
         if count < len(found):
             print_note(f"skipped {len(found) - count:,} that had changed meanwhile")
 
@@ -149,39 +180,22 @@ class Actions:
         if job.status == "waiting" and not job.waits_for_signal(signal.name):
             print_note(f"the signal is stored, but the job still waits for {summary_of(job).waits_for}")
 
-    async def cancel(self, agent: str, message_id: str) -> None:
-        """Cancel a job."""
-        await self._change(agent, message_id, "cancelled", ("queued", "running"), DurableMessage.cancelled)
-
-    async def retry(self, agent: str, message_id: str) -> None:
-        """Queue a message again."""
-        await self._change(agent, message_id, "retried", ("failed", "cancelled"), DurableMessage.requeued)
-
-    async def delete(self, agent: str, message_id: str) -> None:
-        """Delete a dead letter."""
-        await self._change(agent, message_id, "deleted", ("failed",), lambda *_: None)
-
-    async def _change(
-        self,
-        agent: str,
-        message_id: str,
-        done: str,
-        states: tuple[str, ...],
-        transition: Callable[[DurableMessage, int], DurableMessage | None],
-    ) -> None:
+    async def change_one(self, change: Change, agent: str, message_id: str) -> None:
+        """Cancel, retry or delete a message."""
         async with self._target.opened() as (store, name):
             await store.open()  # reads its clock
-            records = MessageStore(store)
-            while True:
+            records, transition = MessageStore(store), partial(change.apply, store.now_ms())
+            message = await self._find(records, name, agent, message_id)
+            if not await durable.change(records, message, partial(self._applies, change), transition):
                 message = await self._find(records, name, agent, message_id)
-                if message.state not in states:
-                    raise CommandError(f"{message.label} can't be {done}: its state is {message.status}")
-                if await records.swap_with_notice(message, transition(message, store.now_ms())):
-                    break
+                raise CommandError(f"{message.label} can't be {change.done}: its state is {message.status}")
         if self._as_json:
-            print_json({done: {"agent": message.agent, "id": message.id}})
+            print_json({change.done: {"agent": message.agent, "id": message.id}})
         else:
-            typer.echo(f"{done} {message.label}")
+            typer.echo(f"{change.done} {message.label}")
+
+    def _applies(self, change: Change, message: DurableMessage) -> bool:
+        return message.state in change.states and self._subject.covers(message)
 
     async def _find(self, records: MessageStore, store_name: str, agent: str, message_id: str) -> DurableMessage:
         key = str(read_id(parse_agent, agent, "AGENT"))

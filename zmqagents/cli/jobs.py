@@ -56,9 +56,6 @@ class MessageKind(str, Enum):
     EVENT = "event"
 
 
-KindOption = Annotated[MessageKind | None, typer.Option("--kind", help="Only dead letters of this kind.")]
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Filters:
     """The options that select messages."""
@@ -71,13 +68,12 @@ class Filters:
     ] = None
     until: Annotated[str | None, typer.Option(metavar="TIME", help="Only if submitted before then.")] = None
 
-    def select(
-        self, prefix: str, *, agent: str | None = None, kind: MessageKind | None = None, state: JobState | None = None
-    ) -> MessageFilter:
+    def select(self, prefix: str, *, agent: str | None = None) -> MessageFilter:
         """The filter of these options and arguments. Raises typer.BadParameter."""
         from zmqagents.admin.durable import MessageFilter
         from zmqagents.runtime.durable.message import Kind
 
+        kind, state = getattr(self, "kind", None), getattr(self, "status", None)
         return MessageFilter(
             prefix=prefix,
             agent=agent,
@@ -90,6 +86,20 @@ class Filters:
         )
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobFilters(Filters):
+    """The options that select jobs."""
+
+    status: Annotated[JobState | None, typer.Option("--status", help="Only jobs in this state.")] = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeadLetterFilters(Filters):
+    """The options that select dead letters."""
+
+    kind: Annotated[MessageKind | None, typer.Option("--kind", help="Only dead letters of this kind.")] = None
+
+
 def _parse_moment(text: str, option: str) -> Moment:
     from zmqagents.admin.durable import Moment
 
@@ -99,9 +109,6 @@ def _parse_moment(text: str, option: str) -> Moment:
         return Moment(round(datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() * 1_000))
     hint = "write an age such as 30s, 90m, 2h or 7d, or a local time such as 2026-03-01T12:00"
     raise typer.BadParameter(hint, param_hint=option)
-
-
-takes_filters = takes_options("filters", Filters)
 
 
 def _examples(*lines: str) -> str:
@@ -116,11 +123,10 @@ def _actions(app: typer.Typer, url: str | None, cluster: str | None, *, as_json:
 
 
 @jobs.command("list", epilog=_examples("jobs list", "jobs list researcher/ --status failed --since 2h --json"))
-@takes_filters
+@takes_options("filters", JobFilters)
 def list_jobs(
     *,
     prefix: Prefix = "",
-    status: Annotated[JobState | None, typer.Option("--status", help="Only jobs in this state.")] = None,
     filters: Filters,
     limit: Limit = 1_000,
     url: StoreUrl = None,
@@ -129,16 +135,15 @@ def list_jobs(
     verbose: Verbose = False,
 ) -> None:
     """List jobs, in the order of their submission."""
-    selection = filters.select(prefix, state=status)
+    selection = filters.select(prefix)
     run(_actions(jobs, url, cluster, as_json=as_json).list(selection, limit), as_json=as_json, verbose=verbose)
 
 
 @dead_letters.command("list", epilog=_examples("dead-letters list", "dead-letters list parser/ --kind event --json"))
-@takes_filters
+@takes_options("filters", DeadLetterFilters)
 def list_dead_letters(
     *,
     prefix: Prefix = "",
-    kind: KindOption = None,
     filters: Filters,
     limit: Limit = 1_000,
     url: StoreUrl = None,
@@ -147,12 +152,12 @@ def list_dead_letters(
     verbose: Verbose = False,
 ) -> None:
     """List dead letters, and why each one failed."""
-    selection = filters.select(prefix, kind=kind)
+    selection = filters.select(prefix)
     run(_actions(dead_letters, url, cluster, as_json=as_json).list(selection, limit), as_json=as_json, verbose=verbose)
 
 
 @events.command("list", epilog=_examples("events list", "events list billing/ --message-type Order --json"))
-@takes_filters
+@takes_options("filters", Filters)
 def list_events(
     *,
     prefix: Prefix = "",
@@ -216,45 +221,46 @@ def _add_command(app: typer.Typer, name: str, text: str) -> None:
         run(getattr(actions, name)(agent, message_id), as_json=as_json, verbose=verbose)
 
 
-def _add_bulk_command(name: str, text: str) -> None:
-    """Add a command on one dead letter, or on all that match."""
-    examples = "researcher/alice r-17", "researcher --error timeout --since 2h", "--all"
+def _add_bulk_command(app: typer.Typer, name: str, text: str, narrowed: type[Filters]) -> None:
+    """Add a command on one message, or on all that match."""
+    examples = "researcher/alice r-17", "researcher --message-type Report --since 2h", "researcher/alice --all"
 
-    @dead_letters.command(name, help=text, epilog=_examples(*(f"dead-letters {name} {one}" for one in examples)))
-    @takes_filters
+    @app.command(name, help=text, epilog=_examples(*(f"{_SUBJECTS[app]} {name} {one}" for one in examples)))
+    @takes_options("filters", narrowed)
     def command(
         *,
         agent: Annotated[
             str | None, typer.Argument(metavar="TYPE[/KEY]", help="One agent. Without ID, TYPE means all its agents.")
         ] = None,
         message_id: Annotated[str | None, typer.Argument(metavar="ID", help="One, as `list` shows it.")] = None,
-        everything: Annotated[bool, typer.Option("--all", help="All dead letters, or all of TYPE[/KEY].")] = False,
-        kind: KindOption = None,
+        everything: Annotated[bool, typer.Option("--all", help="All of them, or all of TYPE[/KEY].")] = False,
         filters: Filters,
         url: StoreUrl = None,
         cluster: Cluster = None,
         as_json: AsJson = False,
         verbose: Verbose = False,
     ) -> None:
-        is_bulk = everything or kind is not None or filters != Filters()
+        from zmqagents.cli.job_actions import CHANGES
+
+        is_bulk = everything or filters != narrowed()
         if is_bulk == (message_id is not None):
             raise typer.BadParameter("pass either TYPE/KEY and ID, or filters or --all")
         if "" in (agent, filters.error):  # an unset shell variable must not select everything
             raise typer.BadParameter("TYPE/KEY and --error can't be empty")
-        actions = _actions(dead_letters, url, cluster, as_json=as_json)
-        if is_bulk:
-            agent_type, _, key = (agent or "").partition("/")
-            selection = filters.select(f"{agent_type}/" if agent else "", agent=agent if key else None, kind=kind)
-            work = actions.change_all(selection, retry=name == "retry")
+        actions = _actions(app, url, cluster, as_json=as_json)
+        if agent is not None and message_id is not None:
+            work = actions.change_one(CHANGES[name], agent, message_id)
         else:
-            work = getattr(actions, name)(agent, message_id)
+            agent_type, _, key = (agent or "").partition("/")
+            selection = filters.select(f"{agent_type}/" if agent else "", agent=agent if key else None)
+            work = actions.change_all(CHANGES[name], selection)
         run(work, as_json=as_json, verbose=verbose)
 
 
 _add_command(jobs, "show", "Print a job with its message, its result or error, and its timeline.")
-_add_command(jobs, "cancel", "Cancel an unfinished job. Its handler is stopped within seconds.")
-_add_command(jobs, "retry", "Queue a failed or cancelled job again.")
+_add_bulk_command(jobs, "cancel", "Cancel unfinished jobs. Their handlers are stopped within seconds.", JobFilters)
+_add_bulk_command(jobs, "retry", "Queue failed or cancelled jobs again.", JobFilters)
 _add_command(dead_letters, "show", "Print a dead letter with its payload.")
-_add_bulk_command("retry", "Queue dead letters again: one, those that match filters, or all.")
-_add_bulk_command("delete", "Delete dead letters: one, those that match filters, or all.")
+_add_bulk_command(dead_letters, "retry", "Queue dead letters again.", DeadLetterFilters)
+_add_bulk_command(dead_letters, "delete", "Delete dead letters.", DeadLetterFilters)
 _add_command(events, "show", "Print a waiting event with its payload.")

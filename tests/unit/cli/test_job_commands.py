@@ -154,10 +154,20 @@ async def test_blocked_work_is_listed_and_counted(tmp_path):
     await store.close()
     [event] = (await asyncio.to_thread(document, "events list"))["events"]
     assert event["waits_for"] == "a host that can handle it"
+    assert (await asyncio.to_thread(run, "events list")).endswith("handles 'Refund'\n")
     assert "new" in await asyncio.to_thread(states, "--status queued")
     async with new_cluster() as cluster:
         host = await cluster.host(Worker, state=f"sqlite://{tmp_path}/shop.db")
         await eventually(lambda: [one.blocked for one in host._lifecycle.stats.take(Asked()).backlogs] == [2])
+
+
+def test_jobs_are_cancelled_and_retried_by_filter():
+    run("jobs cancel worker/1", 2)
+    assert run("jobs retry worker --message-type Work") == "retried 1 job\n"
+    assert run("jobs cancel worker/1 --status running") == "cancelled 0 jobs\n"
+    assert run("jobs cancel --all") == "cancelled 2 jobs\n"
+    assert states() == {"good": "succeeded", "bad": "cancelled", "old": "failed", "later": "cancelled"}
+    assert [one["name"] for one in document("state list --reminders")["reminders"]] == ["daily"]
 
 
 def test_import_restores_what_forget_has_deleted(tmp_path):

@@ -1,8 +1,7 @@
 """Finds the line at which a task awaits.
 
 ``Task.get_stack`` returns only the outermost coroutine, so this follows ``cr_await`` inwards, and into a task that is
-awaited directly or through ``wait_for``, ``wait`` or ``gather``, or in which the runtime runs a turn. Of several such
-tasks it follows one.
+awaited directly or through ``wait_for``, ``wait``, ``gather`` or ``shield``. Of several such tasks it follows one.
 """
 
 from __future__ import annotations
@@ -41,8 +40,11 @@ def _frames(awaitable: Any) -> Iterator[FrameType]:
             followed.add(awaitable)
             awaitable = awaitable.get_coro()
         elif isinstance(awaitable, asyncio.Future):
-            waited = frame.f_locals.values() if frame is not None and _may_await_task(frame) else ()
-            awaitable, frame = _pending_task([getattr(awaitable, "_children", None), *waited]), None
+            waited = frame.f_locals.values() if frame is not None and _is_asyncio(frame) else ()
+            awaitable, frame = (
+                _pending_task([getattr(awaitable, "_children", None), _shielded(awaitable), *waited]),
+                None,
+            )
         elif name := next((name for name in _AWAITS if getattr(awaitable, name, None) is not None), None):
             frame = getattr(awaitable, name)
             yield frame
@@ -63,9 +65,11 @@ def _pending_task(values: Iterable[object]) -> asyncio.Task[Any] | None:
     return None
 
 
-def _may_await_task(frame: FrameType) -> bool:
-    """Whether a task among its variables is the one that it waits for. An application's frame may hold any task."""
-    return _is_asyncio(frame) or str(frame.f_globals.get("__name__")).startswith("zmqagents.conversations.")
+def _shielded(future: asyncio.Future[Any]) -> list[object]:
+    """The variables of asyncio's own callbacks, which alone link a ``shield`` to its task."""
+    callbacks = [callback for callback, _ in getattr(future, "_callbacks", None) or ()]
+    functions = [one for one in callbacks if inspect.isfunction(one) and one.__module__ == "asyncio.tasks"]
+    return [value for function in functions for cell in function.__closure__ or () for value in gc.get_referents(cell)]
 
 
 def _is_asyncio(frame: FrameType) -> bool:
