@@ -148,8 +148,8 @@ class PersistentProcess(Process):
                 inbox=Inbox(
                     self._agents,
                     Receipts(states, 86_400),
-                    unhandled=lambda _: None,
-                    is_stopping=lambda: self.node.record.phase is LEAVING,
+                    may_retry=lambda: self.node.record.phase is not LEAVING,
+                    must_migrate=lambda _: False,
                 ),
                 interventions=Interventions(None, telemetry, log, intervene_incoming=False),
                 payloads=payloads,
