@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from tests.simulation.application import Handler, name_of
 from zmqagents.protocol import effects as e
-from zmqagents.protocol.agents.call_route import CallRoute, End, Wait
+from zmqagents.protocol.agents.call_route import CallRoute, End, RouteWait
 from zmqagents.protocol.link.calls import window_of
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId
@@ -70,7 +70,7 @@ class AgentCall:
         step = self._way.next(process.now_s)
         if isinstance(step, End):
             self.end(e.CallFailure.DEADLINE if step is End.LATE else e.CallFailure.UNDELIVERABLE, process.network.now_s)
-        elif isinstance(step, Wait):
+        elif isinstance(step, RouteWait):
             process.after(min(max(step.until_s - process.now_s, 0.0), LOOK_S), self.advance)
         elif step == process.node_id:
             self._handle()

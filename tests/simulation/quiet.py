@@ -23,7 +23,7 @@ from zmqagents.protocol.link.calls import Adoption
 from zmqagents.protocol.link.events import Origin, Sent
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.link.windows import weight_bytes, weight_of_event
-from zmqagents.protocol.members.membership import Change, MemberChange
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.state import NodeLimits, NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.bounds import MAX_EVENT_HOPS
@@ -377,7 +377,7 @@ class QuietMember(Dialler):
 
     def _changed(self, change: MemberChange | None) -> None:
         if change is not None:
-            gone = change.change in (Change.LEFT, Change.DIED)
+            gone = change.change in (MemberEvent.LEFT, MemberEvent.DIED)
             self.directory.replace(change.previous, None if gone else change.record)
             if gone:
                 self._forget(change.record.node_id)

@@ -7,7 +7,7 @@ from tests.simulation.process import Process, converged, start
 from tests.unit.protocol.builders import make_record, node_id
 from zmqagents.errors import WireCode
 from zmqagents.protocol.effects import CallFailure
-from zmqagents.protocol.members.membership import Change
+from zmqagents.protocol.members.membership import MemberEvent
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import encode_envelope, pack_records
 from zmqagents.protocol.wire.records import encode_record
@@ -116,7 +116,7 @@ class TestPorts:
         bye = envelope(b.node_id, a, f.Bye(WireCode.WRONG_NODE, "not here"), session=0)
         assert b._send_raw(a.node_id, bye)
         network.run(0.1)
-        assert Change.DIED not in [seen.change.change for seen in a.seen]
+        assert MemberEvent.DIED not in [seen.change.change for seen in a.seen]
 
     def test_process_restarted_at_its_old_port_supersedes_the_old_one(self) -> None:
         network = Network()

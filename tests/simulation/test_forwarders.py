@@ -11,7 +11,7 @@ from tests.simulation.network import Network
 from tests.simulation.process import Call, Process, converged
 from zmqagents.errors import WireCode
 from zmqagents.protocol import effects as e
-from zmqagents.protocol.members.membership import Change
+from zmqagents.protocol.members.membership import MemberEvent
 from zmqagents.protocol.wire import frames as f
 
 
@@ -236,7 +236,7 @@ def test_newcomer_gossiped_before_the_forwarder_announces_it_is_not_declared_dea
         network.run(2)
         network.loss = 0.0
         network.run_until(lambda: converged([*there, new]))  # noqa: B023
-        deaths = [seen for one in there for seen in one.seen if seen.change.change is Change.DIED]
+        deaths = [seen for one in there for seen in one.seen if seen.change.change is MemberEvent.DIED]
         assert not deaths, f"seed {seed}"
 
 

@@ -18,7 +18,7 @@ from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import FAILED
 from zmqagents.cli.target import Target
 from zmqagents.config import RuntimeConfig
-from zmqagents.discovery.interfaces import Adapter, choose, list_adapters, multicast_error
+from zmqagents.discovery.interfaces import NetworkInterface, choose, list_adapters, multicast_error
 from zmqagents.errors import ConfigError
 
 SETTINGS = "settings"
@@ -75,7 +75,7 @@ async def find(target: Target, wait_s: float) -> list[Finding]:
     ]
 
 
-def _check_network(config: RuntimeConfig, adapters: Sequence[Adapter]) -> list[Finding]:
+def _check_network(config: RuntimeConfig, adapters: Sequence[NetworkInterface]) -> list[Finding]:
     try:
         choice = choose(config.interfaces, adapters, multicast_error)
     except ConfigError as error:

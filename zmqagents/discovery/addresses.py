@@ -27,7 +27,7 @@ from typing import NamedTuple
 from zmqagents._platform.threads import resolve_tcp
 from zmqagents._secrets import quoted
 from zmqagents.discovery.advert import MAX_ENDPOINTS
-from zmqagents.discovery.interfaces import MAX_INTERFACES, VIRTUAL_PREFIXES, Adapter
+from zmqagents.discovery.interfaces import MAX_INTERFACES, VIRTUAL_PREFIXES, NetworkInterface
 from zmqagents.endpoints import Endpoint, ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
 
@@ -43,7 +43,7 @@ _NO_PORT = 1  # placeholder while a text without a port is parsed as an endpoint
 class HostNetwork(NamedTuple):
     """What the choice depends on: ``usable`` addresses can be bound, ``uplinks`` have a default route."""
 
-    adapters: Sequence[Adapter]
+    adapters: Sequence[NetworkInterface]
     usable: Callable[[str], bool]
     uplinks: Sequence[str]
 
@@ -148,7 +148,7 @@ def _format(address: str, port: int | None) -> str:
     return address if port is None else str(Endpoint(address, port)).removeprefix("tcp://")
 
 
-def this_host(adapters: Sequence[Adapter]) -> HostNetwork:
+def this_host(adapters: Sequence[NetworkInterface]) -> HostNetwork:
     """The current state of this host."""
     return HostNetwork(
         adapters, _can_bind, [address for family in _EXTERNAL if (address := _uplink(family)) is not None]

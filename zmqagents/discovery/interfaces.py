@@ -37,7 +37,7 @@ VIRTUAL_PREFIXES = (
 
 
 @dataclass(frozen=True, slots=True)
-class Adapter:
+class NetworkInterface:
     """A network interface of this host."""
 
     name: str
@@ -81,7 +81,7 @@ class Choice:
 Probe = Callable[[LocalAddress], OSError | None]
 
 
-def choose(wanted: Sequence[str], adapters: Sequence[Adapter], probe: Probe) -> Choice:
+def choose(wanted: Sequence[str], adapters: Sequence[NetworkInterface], probe: Probe) -> Choice:
     """The addresses for ``wanted``: ("all",), or any of "loopback", names ("eth0") and addresses ("10.0.0.5").
 
     Raises ConfigError for a name or address that this host doesn't have, and lists those it has.
@@ -106,7 +106,7 @@ def choose(wanted: Sequence[str], adapters: Sequence[Adapter], probe: Probe) -> 
     return Choice(tuple(working), tuple(broken))
 
 
-def list_adapters() -> list[Adapter]:
+def list_adapters() -> list[NetworkInterface]:
     """The interfaces of this host that have an address."""
     adapters = []
     for adapter in ifaddr.get_adapters():
@@ -115,7 +115,7 @@ def list_adapters() -> list[Adapter]:
         addresses = tuple(text.partition("%")[0] for text in texts)
         prefixes = [ip.network_prefix for ip in adapter.ips]
         networks = tuple(f"{address}/{prefix}" for address, prefix in zip(addresses, prefixes, strict=True))
-        adapters.append(Adapter(name, adapter.index or 0, addresses, networks))
+        adapters.append(NetworkInterface(name, adapter.index or 0, addresses, networks))
     return adapters
 
 
@@ -151,7 +151,7 @@ def group_address(local: LocalAddress) -> tuple[str, int] | tuple[str, int, int,
     return (MDNS_GROUP_IPV4, MDNS_PORT)
 
 
-def _choose_all(adapters: Sequence[Adapter], probe: Probe) -> Choice:
+def _choose_all(adapters: Sequence[NetworkInterface], probe: Probe) -> Choice:
     """Loopback and up to MAX_INTERFACES others; virtual ones only if there are no real ones."""
     loopback: list[LocalAddress] = []
     real: list[list[LocalAddress]] = []
@@ -166,7 +166,7 @@ def _choose_all(adapters: Sequence[Adapter], probe: Probe) -> Choice:
     return Choice((*loopback, *chosen), over_cap=tuple(group[0].interface for group in better[MAX_INTERFACES:]))
 
 
-def _named(wanted: str, adapters: Sequence[Adapter]) -> list[LocalAddress]:
+def _named(wanted: str, adapters: Sequence[NetworkInterface]) -> list[LocalAddress]:
     """The address itself, or one IPv4 and one IPv6 address of the named interface."""
     wanted_ip = ip_or_none(wanted.partition("%")[0])
     for adapter in adapters:
@@ -183,7 +183,7 @@ def _named(wanted: str, adapters: Sequence[Adapter]) -> list[LocalAddress]:
     )
 
 
-def _one_per_family(adapter: Adapter, *, loopback: bool) -> list[LocalAddress]:
+def _one_per_family(adapter: NetworkInterface, *, loopback: bool) -> list[LocalAddress]:
     """The first IPv4 and the first IPv6 address, either among the loopback addresses or among the others."""
     chosen: dict[int, LocalAddress] = {}
     for address in adapter.addresses:

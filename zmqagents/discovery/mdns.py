@@ -44,7 +44,14 @@ from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from zmqagents._logging import get_logger
 from zmqagents.discovery.advert import MAX_PEERS, PeerFilter, clusters_seen, dialable, write_txt
-from zmqagents.discovery.interfaces import MAX_INTERFACES, Adapter, LocalAddress, choose, list_adapters, multicast_error
+from zmqagents.discovery.interfaces import (
+    MAX_INTERFACES,
+    LocalAddress,
+    NetworkInterface,
+    choose,
+    list_adapters,
+    multicast_error,
+)
 from zmqagents.discovery.oneshot import ask
 from zmqagents.discovery.threaded import ThreadedDiscovery
 from zmqagents.errors import ConfigError
@@ -206,7 +213,7 @@ class MdnsFinder:
                 zeroconf.async_send(query)
                 await asyncio.sleep(ANSWERS_S)
 
-    def _choose(self, adapters: Sequence[Adapter]) -> tuple[LocalAddress, ...]:
+    def _choose(self, adapters: Sequence[NetworkInterface]) -> tuple[LocalAddress, ...]:
         choice = choose(self._interfaces, adapters, multicast_error)
         for interface, error in choice.broken:
             _log.warning("No multicast on %s (%s); peers are not discovered there: %s", interface, error, INSTEAD)

@@ -53,7 +53,7 @@ from zmqagents.protocol.link.fragments import BufferFactory, in_memory
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.departures import Departures
 from zmqagents.protocol.liveness.restarts import Restarts
-from zmqagents.protocol.members.membership import Change, MemberChange
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.receiving import MessageRouter
 from zmqagents.protocol.state import NodeLimits, NodeState
 from zmqagents.protocol.wire import frames as f
@@ -333,7 +333,7 @@ class Node:
     # -- members -----------------------------------------------------------------------------------------------
 
     def _member_changed(self, change: MemberChange, now_s: float) -> None:
-        gone = change.change in (Change.LEFT, Change.DIED)
+        gone = change.change in (MemberEvent.LEFT, MemberEvent.DIED)
         previous, record = self._greeter.if_compatible(change.previous), self._greeter.if_compatible(change.record)
         self.agents.record_changed(previous, None if gone else record)
         self._state.effects.append(MemberChanged(change))
@@ -345,7 +345,7 @@ class Node:
             self.agents.member_gone(node_id)
             self.activity.member_gone(node_id)
             self._sync.forget(node_id)
-            if change.change is Change.LEFT:
+            if change.change is MemberEvent.LEFT:
                 self._departures.left(node_id, now_s)
             else:
                 self._lost.forget(node_id)

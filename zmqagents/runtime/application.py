@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zmqagents.protocol.link.events import Receipt
-from zmqagents.protocol.members.membership import Change, MemberChange
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
@@ -104,10 +104,10 @@ class RuntimeApplication:
 
     def on_member_changed(self, change: MemberChange) -> None:
         self._storage.member_changed(change)
-        if change.change is not Change.UPDATED:
+        if change.change is not MemberEvent.UPDATED:
             record = change.record
             logger.info("%s (%s) %s", record.instance_id, record.node_id[:4].hex(), change.change.name.lower())
-        if change.change is Change.DIED:
+        if change.change is MemberEvent.DIED:
             self._warn_of_lost_states(change.record)
 
     def _warn_of_lost_states(self, record: Record) -> None:

@@ -23,7 +23,7 @@ from zmqagents.protocol.wire.records import Record
 Sender: TypeAlias = asyncio.Future[Any]
 
 
-class Kind(NamedTuple):
+class QueueKind(NamedTuple):
     """Messages that wait for the same window, and how to send one."""
 
     has_capacity: Callable[[NodeId], bool]
@@ -45,7 +45,7 @@ class _Queue:
     """The messages of one kind for one node."""
 
     node_id: NodeId
-    kind: Kind
+    kind: QueueKind
     accepted_s: float
     """When the node last accepted one."""
     waiting: deque[_Waiting] = field(default_factory=deque)
@@ -57,7 +57,7 @@ class SendQueues:
     def __init__(self, driver: Driver, timeout_s: float) -> None:
         self._driver = driver
         self._timeout_s = timeout_s
-        self._queues: dict[tuple[NodeId, Kind], _Queue] = {}
+        self._queues: dict[tuple[NodeId, QueueKind], _Queue] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._is_serving = False
 
@@ -71,11 +71,11 @@ class SendQueues:
         for queue in self._queues.values():
             yield queue.node_id, Counter(type_of(one.message) for one in queue.waiting if not one.sender.done())
 
-    def must_wait(self, node_id: NodeId, kind: Kind) -> bool:
+    def must_wait(self, node_id: NodeId, kind: QueueKind) -> bool:
         """Whether a message has to wait: the node has no capacity, or others are already waiting."""
         return not kind.has_capacity(node_id) or (bool(self._queues) and (node_id, kind) in self._queues)
 
-    def wait(self, node_id: NodeId, kind: Kind, message: Any, sender: Sender) -> None:
+    def wait(self, node_id: NodeId, kind: QueueKind, message: Any, sender: Sender) -> None:
         """Send the message once the node has capacity, unless ``sender`` is done by then.
 
         ``sender`` fails with BackpressureError if the node accepts nothing for ``timeout_s``, with

@@ -93,7 +93,7 @@ class Requester(Protocol):
         """The exception for a request that failed."""
 
 
-class Service(NamedTuple):
+class OperationHandler(NamedTuple):
     """How this node performs an operation that has arrived."""
 
     perform: RawHandler
@@ -109,7 +109,7 @@ class Operations:
         self._requester = requester
         self._max_message_bytes = max_message_bytes
         self._handlers: dict[f.Operation, Callable[[Any], Awaitable[Any]]] = {}
-        self.services: dict[int, Service] = {}
+        self.services: dict[int, OperationHandler] = {}
         """By wire code."""
         self.detached_calls = 0
         """How many of the node's pending calls are ``detached``."""
@@ -128,7 +128,7 @@ class Operations:
             return _encode(await handler(_decode(payload, decoder)))
 
         self._handlers[spec.code] = handler
-        self.services[spec.code] = Service(perform, spec.background)
+        self.services[spec.code] = OperationHandler(perform, spec.background)
 
     async def ask(
         self,

@@ -20,7 +20,7 @@ class _JournalEntry(NamedTuple):
     transactions: list[Transaction]
 
 
-class Journal:
+class TransactionLog:
     """Applied transactions by the number of their request. The oldest are dropped beyond MAX_BYTES or MAX_LAG_S."""
 
     def __init__(self) -> None:

@@ -34,7 +34,7 @@ from zmqagents._platform.threads import resolve_tcp
 from zmqagents._text import printable
 from zmqagents.errors import StoreError
 from zmqagents.state.engine import Engine, FullError, RejectedError
-from zmqagents.state.journal import MAX_LAG_S, Journal
+from zmqagents.state.journal import MAX_LAG_S, TransactionLog
 from zmqagents.state.records import Transaction
 from zmqagents.state.store import Change, Row
 
@@ -100,7 +100,7 @@ class ServerEngine(Engine):
         self._written_s = -math.inf
         self._live: dict[str, ConfirmedRow] = {}
         self._released: set[str] = set()
-        self._journal = Journal()
+        self._journal = TransactionLog()
         self._lost_rows: dict[str, ConfirmedRow] = {}
         self._lost_requests: deque[list[Transaction]] = deque()
         self._diverged: set[str] = set()

@@ -7,7 +7,7 @@ from tests.simulation.invariants.base import BrokenInvariantError, Invariant, Ru
 from tests.simulation.process import Process, converged
 from tests.simulation.quiet import QuietMember
 from zmqagents.errors import WireCode
-from zmqagents.protocol.members.membership import TOMBSTONE_LIFE_S, Change
+from zmqagents.protocol.members.membership import TOMBSTONE_LIFE_S, MemberEvent
 from zmqagents.protocol.wire.ids import NodeId
 
 KNOWN_WITHIN_S = 2.5  # some of it for delays, lost envelopes and helpers that are busy
@@ -46,11 +46,11 @@ class NoResurrection(Invariant):
         if record.version > subject.node.record.version:
             raise self.fail(f"{reader.name} holds v{record.version} of {subject.name}, which never published it")
         grave = (reader.node_id, subject.node_id)
-        if seen.change.change is Change.DIED and self.run.kills_only and seen.at_s < subject.ended_s:
+        if seen.change.change is MemberEvent.DIED and self.run.kills_only and seen.at_s < subject.ended_s:
             raise BrokenInvariantError(
                 "nobody alive is dead", f"{reader.name} took {subject.name} for dead, which lived"
             )
-        if seen.change.change in (Change.LEFT, Change.DIED):
+        if seen.change.change in (MemberEvent.LEFT, MemberEvent.DIED):
             if seen.tombstone_version is not None:
                 self._buried[grave] = (seen.tombstone_version, seen.at_s)
             self._held.pop(grave, None)

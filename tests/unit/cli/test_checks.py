@@ -20,16 +20,16 @@ from zmqagents.cli.checks.cluster import ClusterView
 from zmqagents.cli.checks.findings import Finding, Severity
 from zmqagents.cli.target import Target
 from zmqagents.config import RuntimeConfig
-from zmqagents.discovery.interfaces import Adapter, Choice, LocalAddress
+from zmqagents.discovery.interfaces import Choice, LocalAddress, NetworkInterface
 from zmqagents.keys import make_key
 from zmqagents.protocol.connections.greeting import VERSIONS
 from zmqagents.runtime.peer_info import HostedAgents, PeerInfo
 from zmqagents.runtime.telemetry.stats import Stats
 
 CONFIG = RuntimeConfig()
-LO = Adapter("lo", 1, ("127.0.0.1", "::1"))
-ETH = Adapter("eth0", 2, ("10.0.0.5",))
-DOCKER = Adapter("docker0", 3, ("172.17.0.1",))
+LO = NetworkInterface("lo", 1, ("127.0.0.1", "::1"))
+ETH = NetworkInterface("eth0", 2, ("10.0.0.5",))
+DOCKER = NetworkInterface("docker0", 3, ("172.17.0.1",))
 ON_LO = LocalAddress("lo", 1, "127.0.0.1")
 ON_ETH = LocalAddress("eth0", 2, "10.0.0.5")
 

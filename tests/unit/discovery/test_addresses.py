@@ -9,17 +9,17 @@ from collections.abc import Sequence
 import pytest
 
 from zmqagents.discovery.addresses import HostNetwork, advertised_as, resolved, this_host, to_advertise, to_bind
-from zmqagents.discovery.interfaces import Adapter, list_adapters
+from zmqagents.discovery.interfaces import NetworkInterface, list_adapters
 from zmqagents.errors import ConfigError
 
-LO = Adapter("lo", 1, ("127.0.0.1", "::1"))
-WLAN = Adapter("wlan0", 2, ("192.168.1.5", "fe80::5", "fd00::5"))
-ETH = Adapter("eth0", 3, ("10.0.0.5", "fe80::6"))
-DOCKER = Adapter("docker0", 4, ("172.17.0.1", "fe80::7"))
-BARE = Adapter("eth1", 5, ("169.254.3.4", "fe80::8"))
+LO = NetworkInterface("lo", 1, ("127.0.0.1", "::1"))
+WLAN = NetworkInterface("wlan0", 2, ("192.168.1.5", "fe80::5", "fd00::5"))
+ETH = NetworkInterface("eth0", 3, ("10.0.0.5", "fe80::6"))
+DOCKER = NetworkInterface("docker0", 4, ("172.17.0.1", "fe80::7"))
+BARE = NetworkInterface("eth1", 5, ("169.254.3.4", "fe80::8"))
 
 
-def host(*adapters: Adapter, uplinks: Sequence[str] = (), unusable: Sequence[str] = ()) -> HostNetwork:
+def host(*adapters: NetworkInterface, uplinks: Sequence[str] = (), unusable: Sequence[str] = ()) -> HostNetwork:
     return HostNetwork(adapters, lambda address: address not in unusable, uplinks)
 
 
@@ -68,7 +68,7 @@ class TestNames:
 
     def test_interface_without_address_is_a_config_error(self) -> None:
         with pytest.raises(ConfigError, match="bring it up"):
-            to_bind(("eth1",), host(LO, Adapter("eth1", 9, ("fe80::9",))))
+            to_bind(("eth1",), host(LO, NetworkInterface("eth1", 9, ("fe80::9",))))
 
 
 class TestTold:

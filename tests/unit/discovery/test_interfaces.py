@@ -5,15 +5,15 @@ from collections.abc import Callable
 
 import pytest
 
-from zmqagents.discovery.interfaces import MAX_INTERFACES, Adapter, LocalAddress, choose, multicast_error
+from zmqagents.discovery.interfaces import MAX_INTERFACES, LocalAddress, NetworkInterface, choose, multicast_error
 from zmqagents.errors import ConfigError
 
-LO = Adapter("lo", 1, ("127.0.0.1", "127.0.0.2", "::1"))
-ETH = Adapter("eth0", 2, ("10.0.0.5", "10.0.0.6", "fd00::5", "fe80::5"))
-WLAN = Adapter("wlan0", 3, ("192.168.1.5",))
-DOCKER = Adapter("docker0", 4, ("172.17.0.1",))
-VETH = Adapter("veth12ab", 5, ("fe80::7",))
-DOWN = Adapter("eth1", 6, ())
+LO = NetworkInterface("lo", 1, ("127.0.0.1", "127.0.0.2", "::1"))
+ETH = NetworkInterface("eth0", 2, ("10.0.0.5", "10.0.0.6", "fd00::5", "fe80::5"))
+WLAN = NetworkInterface("wlan0", 3, ("192.168.1.5",))
+DOCKER = NetworkInterface("docker0", 4, ("172.17.0.1",))
+VETH = NetworkInterface("veth12ab", 5, ("fe80::7",))
+DOWN = NetworkInterface("eth1", 6, ())
 HOST = (LO, ETH, WLAN, DOCKER, VETH, DOWN)
 
 
@@ -84,7 +84,7 @@ def test_all_takes_virtual_interfaces_when_nothing_better_works() -> None:
 
 
 def test_all_on_a_host_with_fifty_bridges_stays_under_the_cap() -> None:
-    bridges = [Adapter(f"br-{n:012x}", n + 10, (f"172.18.{n}.1",)) for n in range(50)]
+    bridges = [NetworkInterface(f"br-{n:012x}", n + 10, (f"172.18.{n}.1",)) for n in range(50)]
     chosen = choose(("all",), [LO, *bridges], works)
     assert len(chosen.addresses) == 2 + MAX_INTERFACES
     assert len(chosen.over_cap) == 50 - MAX_INTERFACES

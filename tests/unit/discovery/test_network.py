@@ -1,7 +1,7 @@
 """What a running node binds after its host has changed."""
 
 from tests.unit.discovery.test_addresses import ETH, LO, host
-from zmqagents.discovery.interfaces import Adapter
+from zmqagents.discovery.interfaces import NetworkInterface
 from zmqagents.discovery.network import can_change, read_network, to_rebind
 
 
@@ -10,7 +10,7 @@ def test_new_address_replaces_one_that_is_gone():
 
 
 def test_vpn_address_stays_when_a_cable_is_plugged_in():
-    there = host(LO, ETH, Adapter("wg0", 9, ("10.8.0.2",)))
+    there = host(LO, ETH, NetworkInterface("wg0", 9, ("10.8.0.2",)))
     assert set(to_rebind(["all"], there, ["10.8.0.2"])) == {"10.0.0.5", "10.8.0.2", "127.0.0.1"}
 
 

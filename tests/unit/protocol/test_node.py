@@ -12,7 +12,7 @@ from zmqagents.errors import WireCode
 from zmqagents.protocol import effects as e
 from zmqagents.protocol.link.events import EventLimits
 from zmqagents.protocol.link.link import LinkLimits
-from zmqagents.protocol.members.membership import Change
+from zmqagents.protocol.members.membership import MemberEvent
 from zmqagents.protocol.node import MAX_CONTROLS, Node
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
@@ -127,7 +127,7 @@ class TestMeeting:
         assert [type(frame) for frame in wire.frames()] == [f.Welcome, f.SyncPull]
         joined, subscribe = wire.effects(e.MemberChanged, e.Subscribe)
         assert isinstance(joined, e.MemberChanged)
-        assert (joined.change.change, joined.change.record) == (Change.JOINED, wire.record)
+        assert (joined.change.change, joined.change.record) == (MemberEvent.JOINED, wire.record)
         assert subscribe == e.Subscribe("gossip://peer")
         assert wire.is_up
 
@@ -569,7 +569,7 @@ class TestGoodbye:
         wire.say(f.Bye(0, "left"))
         [changed] = wire.effects(e.MemberChanged)
         assert isinstance(changed, e.MemberChanged)
-        assert changed.change.change is Change.DIED
+        assert changed.change.change is MemberEvent.DIED
         assert wire.node._state.peers == {}
 
     def test_call_that_a_leaving_peer_has_not_acknowledged_was_certainly_not_executed(self, wire: Wire) -> None:

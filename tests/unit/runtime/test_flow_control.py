@@ -14,7 +14,7 @@ from tests.unit.protocol.builders import node_id
 from zmqagents.driver import Driver
 from zmqagents.errors import BackpressureError, RuntimeNotStartedError, SerializationError
 from zmqagents.protocol.wire.ids import NodeId
-from zmqagents.runtime.flow_control import Kind, SendQueues
+from zmqagents.runtime.flow_control import QueueKind, SendQueues
 
 ONE, TWO = node_id(1), node_id(2)
 UNREADABLE = "unreadable"
@@ -43,7 +43,7 @@ class Senders:
     def __init__(self, timeout_s: float = DEADLINE_S) -> None:
         self.link = Link()
         self.queues = SendQueues(cast("Driver", self.link), timeout_s)
-        self.kind = Kind(lambda peer: self.link.room[peer] > 0, self._send)
+        self.kind = QueueKind(lambda peer: self.link.room[peer] > 0, self._send)
         self.sent: list[str] = []
 
     def _send(self, peer: NodeId, name: str, sender: asyncio.Future[None]) -> None:
@@ -53,7 +53,7 @@ class Senders:
         self.sent.append(name)
         sender.set_result(None)
 
-    def wait(self, name: str, peer: NodeId = ONE, kind: Kind | None = None) -> asyncio.Future[None]:
+    def wait(self, name: str, peer: NodeId = ONE, kind: QueueKind | None = None) -> asyncio.Future[None]:
         sender: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.queues.wait(peer, kind or self.kind, name, sender)
         return sender
@@ -93,7 +93,7 @@ async def test_each_node_and_each_kind_of_message_has_a_queue_of_its_own() -> No
     senders = Senders()
     senders.wait("a")
     senders.wait("b", TWO)
-    senders.wait("c", kind=Kind(lambda _: True, senders.kind.send))
+    senders.wait("c", kind=QueueKind(lambda _: True, senders.kind.send))
     senders.link.give(TWO, 1)
     assert senders.sent == ["b", "c"]
 

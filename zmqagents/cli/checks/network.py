@@ -11,7 +11,7 @@ from zmqagents.cli.checks.findings import Finding, fail, ok, warn
 from zmqagents.cli.checks.multicast import echo_error
 from zmqagents.config import RuntimeConfig
 from zmqagents.discovery.addresses import this_host, to_bind
-from zmqagents.discovery.interfaces import VIRTUAL_PREFIXES, Adapter, Choice, LocalAddress
+from zmqagents.discovery.interfaces import VIRTUAL_PREFIXES, Choice, LocalAddress, NetworkInterface
 from zmqagents.endpoints import Endpoint, ip_or_none
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.peer_info import PeerInfo
@@ -21,7 +21,7 @@ INTERFACES, MULTICAST, PORTS = "interfaces", "multicast", "ports"
 _SEEDS = "use seeds instead: --seed tcp://host:port, seeds=[...] or ZMQAGENTS_SEEDS"
 
 
-def check_interfaces(config: RuntimeConfig, adapters: Sequence[Adapter], choice: Choice) -> Finding:
+def check_interfaces(config: RuntimeConfig, adapters: Sequence[NetworkInterface], choice: Choice) -> Finding:
     """Which interfaces there are, and which of them mDNS uses."""
     used = {local.interface for local in choice.addresses}
     there = "; ".join(
@@ -47,7 +47,7 @@ def check_interfaces(config: RuntimeConfig, adapters: Sequence[Adapter], choice:
     return ok(INTERFACES, there)
 
 
-def _describe(adapter: Adapter, *, used: bool) -> str:
+def _describe(adapter: NetworkInterface, *, used: bool) -> str:
     words = ["used by mDNS"] if used else []
     if adapter.name.startswith(VIRTUAL_PREFIXES):
         words.append("of containers, virtual machines or a tunnel")
@@ -69,7 +69,7 @@ def check_multicast(config: RuntimeConfig, addresses: Sequence[LocalAddress]) ->
     )
 
 
-def check_ports(config: RuntimeConfig, adapters: Sequence[Adapter], peers: Sequence[PeerInfo]) -> Finding:
+def check_ports(config: RuntimeConfig, adapters: Sequence[NetworkInterface], peers: Sequence[PeerInfo]) -> Finding:
     """Whether the two sockets of a process can be bound to the addresses in ``listen``.
 
     A port that a process of this cluster uses is fine: the settings are most likely its own.
@@ -118,7 +118,7 @@ def bind_error(address: str, port: int) -> OSError | None:
     return None
 
 
-def _holder(peers: Sequence[PeerInfo], adapters: Sequence[Adapter], port: int) -> str:
+def _holder(peers: Sequence[PeerInfo], adapters: Sequence[NetworkInterface], port: int) -> str:
     """The process of the cluster that listens on this port of this host; "" if none says so."""
     own = {str(Endpoint(address, port)) for adapter in adapters for address in adapter.addresses}
     for peer in peers:

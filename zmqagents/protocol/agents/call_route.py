@@ -24,7 +24,7 @@ RETRY_S = 0.25  # retry while nodes disagree about an agent's home
 EARLY_S = 0.001  # timers may fire one clock tick early
 
 
-class Wait(NamedTuple):
+class RouteWait(NamedTuple):
     """Call ``next`` again when anything has changed at this node, and at ``until_s`` at the latest."""
 
     until_s: float
@@ -39,7 +39,7 @@ class End(Enum):
     CONFLICT = auto()  # the type's hosts name different policies
 
 
-Step: TypeAlias = "NodeId | Wait | End"
+Step: TypeAlias = "NodeId | RouteWait | End"
 
 
 class CallRoute:
@@ -116,7 +116,7 @@ class CallRoute:
         while (target := self._target(now_s)) == router.state.node_id and enter:
             place = router.arrivals.enter(self.key, self, now_s)
             if isinstance(place, Hold):
-                return End.LATE if self.is_late(now_s) else Wait(self.deadline_s)
+                return End.LATE if self.is_late(now_s) else RouteWait(self.deadline_s)
             if place == target:
                 return target
             if place is None:
@@ -135,7 +135,7 @@ class CallRoute:
             self._refused = None
         return None if self._refused is not None and target == self._refused[0] else target
 
-    def _wait(self, now_s: float, until_s: float) -> Wait | End:
+    def _wait(self, now_s: float, until_s: float) -> RouteWait | End:
         """Wait for a host, or end the call if it has waited long enough."""
         if self.is_late(now_s):
             return End.LATE
@@ -143,10 +143,10 @@ class CallRoute:
             self._give_up_s = now_s + self._patience_s
         late_s = now_s - self._give_up_s
         if late_s < 0:
-            return Wait(min(until_s, self._give_up_s, self.deadline_s))
+            return RouteWait(min(until_s, self._give_up_s, self.deadline_s))
         # A peer that is connected, but too busy to announce what it hosts, may host the type.
         if late_s < BUSY_S and self._router.has_unidentified_peers():
-            return Wait(min(now_s + RETRY_S, self.deadline_s))
+            return RouteWait(min(now_s + RETRY_S, self.deadline_s))
         return End.NO_HOST
 
     # -- outcomes ------------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from zmqagents.protocol.connections.greeting import Greeter
 from zmqagents.protocol.connections.seeds import Seeds
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.liveness.dial import Dial
-from zmqagents.protocol.members.membership import Change, MemberChange
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import Record
@@ -118,14 +118,14 @@ class ConnectionManager:
         record = change.record
         if self.discovered.changed(change, now_s):
             self.reach(self._state.peer(record.node_id), record.endpoints, now_s)
-        if change.change is Change.DIED:
+        if change.change is MemberEvent.DIED:
             self.candidates.died(record.node_id, record.endpoints, now_s)
             return
         self.candidates.drop(Reason.DEAD, record.node_id)
-        if change.change is Change.JOINED:
+        if change.change is MemberEvent.JOINED:
             self.candidates.drop(Reason.LOST, record.node_id)
             self.attachments.joined(record.node_id, now_s)
-        elif change.change is Change.UPDATED and change.previous and change.previous.endpoints != record.endpoints:
+        elif change.change is MemberEvent.UPDATED and change.previous and change.previous.endpoints != record.endpoints:
             self._follow(record, change.previous, now_s)
 
     def _follow(self, record: Record, previous: Record, now_s: float) -> None:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from zmqagents.protocol.connections.data_connections import DataConnections
 from zmqagents.protocol.liveness.dial import Dial
-from zmqagents.protocol.members.membership import Change, MemberChange
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.members.overlay import CLIQUE_MAX, FULL_MESH_MAX, place
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId
@@ -113,9 +113,9 @@ class DiscoveredNodes:
         """A member joined, changed or is gone. True if it was waiting here, and the caller should still dial it."""
         node_id = change.record.node_id
         self._joining.discard(node_id)
-        if change.record.phase is Phase.JOINING and change.change is not Change.DIED:
+        if change.record.phase is Phase.JOINING and change.change is not MemberEvent.DIED:
             self._joining.add(node_id)
-        if change.change is not Change.JOINED:
+        if change.change is not MemberEvent.JOINED:
             return False
         self._dialled.pop(node_id, None)
         was_waiting = self._waiting.pop(node_id, None) is not None

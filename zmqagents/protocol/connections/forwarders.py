@@ -41,7 +41,7 @@ GREET_UNKNOWN_EVERY_S = 5.0  # a node that is still unknown by then is out of re
 
 
 @dataclass(slots=True, eq=False)
-class Attachment:
+class ForwarderAttachment:
     """One configured forwarder."""
 
     endpoint: str
@@ -80,9 +80,9 @@ class Attachments:
         self._greeter = greeter
         self._data = data
         self._gossip = gossip
-        self._all: dict[str, Attachment] = {}
-        self._by_path: dict[int, Attachment] = {}
-        self._serving: list[Attachment] = []
+        self._all: dict[str, ForwarderAttachment] = {}
+        self._by_path: dict[int, ForwarderAttachment] = {}
+        self._serving: list[ForwarderAttachment] = []
         """The forwarders that relay for us, in an order that is the same on all nodes."""
         self._refusing: set[NodeId] = set()
         """Nodes at a forwarder that refused us."""
@@ -162,7 +162,7 @@ class Attachments:
                 return
             self._disconnect(down[0])
             del self._all[down[0].endpoint]
-        attachment = self._all[endpoint] = Attachment(endpoint, Dial((endpoint,), now_s))
+        attachment = self._all[endpoint] = ForwarderAttachment(endpoint, Dial((endpoint,), now_s))
         self._dial(attachment)
 
     def withdraw(self, endpoint: str) -> None:
@@ -170,12 +170,12 @@ class Attachments:
         if endpoint in self._all:
             self._all[endpoint].withdrawn = True
 
-    def _dial(self, attachment: Attachment) -> None:
+    def _dial(self, attachment: ForwarderAttachment) -> None:
         path = attachment.path = self._state.take_path()
         self._by_path[path] = attachment
         self._state.effects.append(OpenPath(path, attachment.endpoint))
 
-    def _disconnect(self, attachment: Attachment) -> None:
+    def _disconnect(self, attachment: ForwarderAttachment) -> None:
         if attachment.path is not None:
             del self._by_path[attachment.path]
             self._state.effects.append(ClosePath(attachment.path))
@@ -232,7 +232,7 @@ class Attachments:
                 self._bye(attachment, frame, now_s)
         return True
 
-    def _roster(self, attachment: Attachment, frame: f.Roster, now_s: float) -> None:
+    def _roster(self, attachment: ForwarderAttachment, frame: f.Roster, now_s: float) -> None:
         listed = set(frame.attached) - {self._state.node_id}
         if not frame.whole:
             if attachment.attached:
@@ -252,7 +252,7 @@ class Attachments:
             self._attach(attachment, now_s)
         self._changed(attachment, gained, gone, now_s, reported_gone=bool(page))
 
-    def _attach(self, attachment: Attachment, now_s: float) -> None:
+    def _attach(self, attachment: ForwarderAttachment, now_s: float) -> None:
         attachment.attached, attachment.listen_sent, attachment.attach_at_s = True, False, math.inf
         attachment.refused = False
         older = [one for one in self._serving if one.forwarder_id == attachment.forwarder_id]
@@ -266,7 +266,7 @@ class Attachments:
 
     def _changed(
         self,
-        attachment: Attachment,
+        attachment: ForwarderAttachment,
         gained: set[NodeId],
         gone: Iterable[NodeId],
         now_s: float,
@@ -287,7 +287,7 @@ class Attachments:
             self._greet_unknown(attachment, gained, now_s)
         self._greet_at_s = min(self._greet_at_s, now_s + GREET_UNKNOWN_EVERY_S)
 
-    def _bye(self, attachment: Attachment, frame: f.Bye, now_s: float) -> None:
+    def _bye(self, attachment: ForwarderAttachment, frame: f.Bye, now_s: float) -> None:
         """The forwarder stops relaying for us, or refuses to."""
         text = frame.text[:1_000] or "it ends"
         if frame.code in REFUSALS:
@@ -299,7 +299,7 @@ class Attachments:
         else:
             self._state.effects.append(ForwarderLost(attachment.endpoint, text))
 
-    def _detach(self, attachment: Attachment, why: str, now_s: float) -> None:
+    def _detach(self, attachment: ForwarderAttachment, why: str, now_s: float) -> None:
         attachment.page.clear()
         if not attachment.attached:
             return
@@ -307,20 +307,20 @@ class Attachments:
         self._reroute(attachment, now_s)
         self._state.effects.append(ForwarderLost(attachment.endpoint, why))
 
-    def _drop(self, attachment: Attachment) -> None:
+    def _drop(self, attachment: ForwarderAttachment) -> None:
         attachment.attached = attachment.listen_sent = False
         attachment.roster = set()
         attachment.relays.clear()
         self._serve([one for one in self._serving if one is not attachment])
 
-    def _serve(self, serving: list[Attachment]) -> None:
+    def _serve(self, serving: list[ForwarderAttachment]) -> None:
         """Set the forwarders that relay for us."""
         self._serving = sorted(serving, key=lambda one: one.forwarder_id)
         self._state.forwarders = {one.path: one.roster for one in self._serving if one.path is not None}
 
     # -- the paths of peers ------------------------------------------------------------------------------------
 
-    def _reroute(self, attachment: Attachment, now_s: float) -> None:
+    def _reroute(self, attachment: ForwarderAttachment, now_s: float) -> None:
         """Find other paths for the peers that were reached by this forwarder."""
         for peer in list(self._state.peers.values()):
             if peer.forwarded is not None and peer.forwarded == attachment.path:
@@ -340,7 +340,7 @@ class Attachments:
         if new is not None and peer.path == new != was:
             self._greeter.greet_anew(peer, new, now_s)
 
-    def _greet_unknown(self, attachment: Attachment, candidates: Iterable[NodeId], now_s: float) -> None:
+    def _greet_unknown(self, attachment: ForwarderAttachment, candidates: Iterable[NodeId], now_s: float) -> None:
         """Send HELLO to attached nodes that are not members yet, to get their membership tables."""
         state = self._state
         unknown = [
@@ -419,7 +419,7 @@ class Attachments:
             for one in self._serving:
                 self._greet_unknown(one, one.roster, now_s)
 
-    def _send_attach(self, attachment: Attachment, now_s: float) -> None:
+    def _send_attach(self, attachment: ForwarderAttachment, now_s: float) -> None:
         if attachment.path is None:
             return
         own = self._state.membership.own

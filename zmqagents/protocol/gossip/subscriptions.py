@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from zmqagents.protocol.connections.gossip_connections import GossipConnections
-from zmqagents.protocol.members.membership import Change, MemberChange
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.members.overlay import CLIQUE_MAX, FULL_MESH_MAX, Ring
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId
@@ -37,14 +37,14 @@ class GossipSubscriptions:
         node_id = change.record.node_id
         if change.record.quiet:  # it publishes nothing, and relays nothing
             self._quiet.pop(node_id, None)
-            if change.change in (Change.JOINED, Change.UPDATED):
+            if change.change in (MemberEvent.JOINED, MemberEvent.UPDATED):
                 self._quiet[node_id] = None
             return
-        if change.change is Change.UPDATED:
+        if change.change is MemberEvent.UPDATED:
             if node_id in self._heard:
                 self._connections.subscribe(change.record, now_s)
             return
-        if change.change is Change.JOINED:
+        if change.change is MemberEvent.JOINED:
             self._ring.add(node_id)
         else:
             self._ring.discard(node_id)

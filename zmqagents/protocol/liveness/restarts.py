@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 
 from zmqagents.protocol.effects import Superseded
-from zmqagents.protocol.members.membership import Change, MemberChange
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import Phase, Record
@@ -33,11 +33,11 @@ class Restarts:
         new, old = change.record, change.previous
         if old is not None:
             self._drop(old)
-        if change.change in (Change.LEFT, Change.DIED) or not new.instance_id:
+        if change.change in (MemberEvent.LEFT, MemberEvent.DIED) or not new.instance_id:
             return
         self._incarnations.setdefault(new.instance_id, {})[new.node_id] = new
         own = self._state.membership.own
-        if change.change is not Change.JOINED or own.phase is Phase.JOINING:  # a newcomer can't know who was first
+        if change.change is not MemberEvent.JOINED or own.phase is Phase.JOINING:  # a newcomer can't know who was first
             return
         older = [record for record in self._incarnations[new.instance_id].values() if self._supersedes(new, record)]
         if own.instance_id == new.instance_id and self._supersedes(new, own):

@@ -43,7 +43,7 @@ CROWDED_S = 5.0  # after the last sign of a mass start
 MAX_PUSH_BYTES = 1 << 20
 
 
-class Change(Enum):
+class MemberEvent(Enum):
     """How a merge changed one member."""
 
     JOINED = auto()
@@ -55,7 +55,7 @@ class Change(Enum):
 class MemberChange(NamedTuple):
     """One change. ``record`` is the newest known, or the last one if the node is gone."""
 
-    change: Change
+    change: MemberEvent
     record: Record
     previous: Record | None
 
@@ -224,13 +224,13 @@ class Membership:
             raise RemoteProtocolError(WireCode.TOO_LARGE, f"the table holds {MAX_NODES:,} nodes already")
         if left:
             self._remove(node_id, record.version, now_s)
-            return MemberChange(Change.LEFT, record, known.record) if known is not None else None
+            return MemberChange(MemberEvent.LEFT, record, known.record) if known is not None else None
         if tombstone is not None:
             del self._tombstones[node_id]
         self._put(entry)
         if known is None:
-            return MemberChange(Change.JOINED, record, None)
-        return MemberChange(Change.UPDATED, record, known.record)
+            return MemberChange(MemberEvent.JOINED, record, None)
+        return MemberChange(MemberEvent.UPDATED, record, known.record)
 
     def _at_version(self, node_id: NodeId, version: int) -> bytes | None:
         entry = self._entries.get(node_id)
@@ -262,7 +262,7 @@ class Membership:
         if (known is not None and known.version > version) or (tombstone is not None and tombstone[0] >= version):
             return None
         self._remove(node_id, version, now_s)
-        return MemberChange(Change.DIED, known.record, known.record) if known is not None else None
+        return MemberChange(MemberEvent.DIED, known.record, known.record) if known is not None else None
 
     def _supersede(self, version: int) -> None:
         """Raise our record's version above ``version``."""

@@ -18,7 +18,7 @@ from zmqagents.runtime.calls.schemas import SchemaDirectory, handler_schemas
 from zmqagents.runtime.context import current_chain
 from zmqagents.runtime.flow_control import check_size
 from zmqagents.runtime.limits.pool import RedirectedError
-from zmqagents.runtime.operations import UNREACHABLE, OperationCall, Operations, OperationSpec, Service
+from zmqagents.runtime.operations import UNREACHABLE, OperationCall, OperationHandler, Operations, OperationSpec
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.state import decode_state, encode_state
 
@@ -60,7 +60,7 @@ class AgentOperations:
         self.schemas = SchemaDirectory(
             driver.node, operations, catalog, payloads, partial(self.ask, Operation.MESSAGES)
         )
-        operations.services.update({code: Service(partial(self._perform, code)) for code in _SERVED})
+        operations.services.update({code: OperationHandler(partial(self._perform, code)) for code in _SERVED})
 
     async def ask(self, operation: Operation, key: AgentKey, state: Any = None) -> Any:
         """Perform an operation on an agent; ``state`` is the argument of LOAD_STATE. Raises what it raises there."""

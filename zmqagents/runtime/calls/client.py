@@ -35,7 +35,7 @@ from zmqagents.runtime.context import Lineage, RunningHandler, current_chain
 from zmqagents.runtime.dispatch.delivery import Delivery
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.execution import after_lost_attempt, denies_execution
-from zmqagents.runtime.flow_control import Kind, SendQueues, check_size, min_payload_bytes
+from zmqagents.runtime.flow_control import QueueKind, SendQueues, check_size, min_payload_bytes
 from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.limits.turns import add_lineage
@@ -121,7 +121,7 @@ class RpcClient:
         self.queues = SendQueues(driver, config.send_timeout_s)
         """Messages that wait because their receiver's window is full."""
         self._kinds = tuple(
-            Kind(partial(driver.node.can_send, window=window), self._send, window is NESTED) for window in Window
+            QueueKind(partial(driver.node.can_send, window=window), self._send, window is NESTED) for window in Window
         )
 
     # -- routing -----------------------------------------------------------------------------------------------

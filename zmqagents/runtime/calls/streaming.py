@@ -21,7 +21,7 @@ from zmqagents.driver import Driver
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import CallId, NodeId
 from zmqagents.runtime.context import running_handler
-from zmqagents.runtime.flow_control import Kind, Sender, SendQueues, check_size
+from zmqagents.runtime.flow_control import QueueKind, Sender, SendQueues, check_size
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 MAX_BUFFERED_PARTS = 32  # parts that a handler may be ahead of a reader in its own process
@@ -214,7 +214,7 @@ class PartTransmitter:
         self.driver = driver
         self.node = driver.node
         self.queues = queues
-        self.kind = Kind(driver.node.parts.has_capacity, self._take_turn)
+        self.kind = QueueKind(driver.node.parts.has_capacity, self._take_turn)
         self._payloads = payloads
         self._max_message_bytes = max_message_bytes
 

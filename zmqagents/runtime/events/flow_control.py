@@ -17,7 +17,7 @@ from zmqagents.protocol.link.windows import weight_of_event
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
-from zmqagents.runtime.flow_control import Kind, Sender, SendQueues
+from zmqagents.runtime.flow_control import QueueKind, Sender, SendQueues
 
 
 class _Waiting(NamedTuple):
@@ -35,8 +35,8 @@ class EventQueues:
         self._order = node.order
         self._queues = queues
         self._deliver = deliver
-        self._all = Kind(partial(node.can_publish, small=True), self._send_or_set_aside)
-        self._aside = Kind(node.can_publish, self._send, first=True)
+        self._all = QueueKind(partial(node.can_publish, small=True), self._send_or_set_aside)
+        self._aside = QueueKind(node.can_publish, self._send, first=True)
         self._blocked: Counter[AgentKey] = Counter()
 
     def must_wait(self, node_id: NodeId, event: Event) -> bool:

@@ -28,7 +28,7 @@ from zmqagents.runtime.events.delivery import EventDelivery, Opened, frame_of
 from zmqagents.runtime.events.flow_control import EventQueues
 from zmqagents.runtime.events.recipients import Readers, RecipientFinder, Recipients
 from zmqagents.runtime.events.storage import Accepted, EventStorage
-from zmqagents.runtime.flow_control import Kind, SendQueues
+from zmqagents.runtime.flow_control import QueueKind, SendQueues
 from zmqagents.runtime.identities import agent_key, check_topic
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.telemetry.tracing import Telemetry
@@ -74,7 +74,7 @@ class Publisher:
         self._burst = 0
         self._queues = queues
         self._event_queues = EventQueues(driver.node, queues, self._deliver)
-        self._own_in_turn = Kind(lambda _: delivery.own_running < MAX_RUNNING, _start_in_turn)
+        self._own_in_turn = QueueKind(lambda _: delivery.own_running < MAX_RUNNING, _start_in_turn)
         self._unstorable: set[type] = set()
 
     async def publish(  # noqa: PLR0917 - an object for each event would only cost time

@@ -34,7 +34,7 @@ ROUND_S = 1.0
 RESPONSE_S = 2.0  # a process that is slower is left out of this round
 
 
-class Wait(msgspec.Struct, frozen=True, array_like=True):
+class WaitEdge(msgspec.Struct, frozen=True, array_like=True):
     """All of ``lineage`` wait until one of ``holders`` ends."""
 
     kind: str
@@ -44,7 +44,7 @@ class Wait(msgspec.Struct, frozen=True, array_like=True):
     holders: frozenset[int]
 
 
-WAITS = OperationSpec[None, set[Wait]](Operation.WAITS, NoneType, set[Wait])
+WAITS = OperationSpec[None, set[WaitEdge]](Operation.WAITS, NoneType, set[WaitEdge])
 
 
 class DeadlockDetector:
@@ -68,7 +68,7 @@ class DeadlockDetector:
             self._task = Context().run(create_task, self._run())
 
     async def _run(self) -> None:
-        earlier: set[Wait] = set()
+        earlier: set[WaitEdge] = set()
         while True:
             await asyncio.sleep(ROUND_S)
             waits = self._own_waits()
@@ -79,18 +79,18 @@ class DeadlockDetector:
             self._resolve({wait.lineage[-1] for wait in victims(waits & earlier)})
             earlier = waits
 
-    def _own_waits(self) -> set[Wait]:
-        waits = {Wait("job", lineage, frozenset({marker})) for lineage, marker in self._turns.awaited_jobs}
+    def _own_waits(self) -> set[WaitEdge]:
+        waits = {WaitEdge("job", lineage, frozenset({marker})) for lineage, marker in self._turns.awaited_jobs}
         for pool in self._turns.pools.values():
             for turn, holders, for_slot in pool.nested_waits():
                 holder_ids = frozenset(holder.id for holder in holders)
-                waits.add(Wait("slot" if for_slot else "turn", (*turn.lineage, turn.id), holder_ids))
+                waits.add(WaitEdge("slot" if for_slot else "turn", (*turn.lineage, turn.id), holder_ids))
         return waits
 
-    async def _report(self, _argument: None) -> set[Wait]:
+    async def _report(self, _argument: None) -> set[WaitEdge]:
         return self._own_waits()
 
-    async def _waits_of(self, peer: NodeId) -> set[Wait]:
+    async def _waits_of(self, peer: NodeId) -> set[WaitEdge]:
         try:
             return await self._operations.ask(peer, WAITS, None, timeout_s=RESPONSE_S)
         except (ZmqAgentsError, UndeliverableException, ValueError):
@@ -112,16 +112,16 @@ class DeadlockDetector:
                 fail(turn, DeadlockError(text, peer=label))
 
 
-def victims(waits: Iterable[Wait]) -> list[Wait]:
+def victims(waits: Iterable[WaitEdge]) -> list[WaitEdge]:
     """The waits to end: of each group that wait for each other, all for a slot, or else one for a turn."""
     stuck = _stuck(set(waits))
-    blocking: dict[int, list[Wait]] = defaultdict(list)
+    blocking: dict[int, list[WaitEdge]] = defaultdict(list)
     for wait in stuck:
         for turn_id in wait.lineage:
             blocking[turn_id].append(wait)
     reached = {holders: _reachable(holders, blocking) for holders in {wait.holders for wait in stuck}}
     cyclic = {wait for wait in stuck if wait in reached[wait.holders]}
-    found: list[Wait] = []
+    found: list[WaitEdge] = []
     while cyclic:
         first = next(iter(cyclic))
         group = {wait for wait in reached[first.holders] if first in reached[wait.holders]}
@@ -131,7 +131,7 @@ def victims(waits: Iterable[Wait]) -> list[Wait]:
     return found
 
 
-def _stuck(waits: set[Wait]) -> set[Wait]:
+def _stuck(waits: set[WaitEdge]) -> set[WaitEdge]:
     """The waits that can't end, because every one of their holders is in such a wait."""
     while True:
         blocked = {turn_id for wait in waits for turn_id in wait.lineage}
@@ -141,8 +141,8 @@ def _stuck(waits: set[Wait]) -> set[Wait]:
         waits = remaining
 
 
-def _reachable(holders: frozenset[int], blocking: dict[int, list[Wait]]) -> set[Wait]:
-    found: set[Wait] = set()
+def _reachable(holders: frozenset[int], blocking: dict[int, list[WaitEdge]]) -> set[WaitEdge]:
+    found: set[WaitEdge] = set()
     seen, pending = set(holders), list(holders)
     while pending:
         for wait in blocking[pending.pop()]:

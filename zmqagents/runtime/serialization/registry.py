@@ -56,7 +56,7 @@ from zmqagents.runtime.serialization.names import (
 )
 from zmqagents.runtime.serialization.numpy_scalars import python_scalar
 from zmqagents.runtime.serialization.secret_values import holds_secret
-from zmqagents.runtime.serialization.selection import Codec, as_bytes, builtin_codecs, is_builtin
+from zmqagents.runtime.serialization.selection import ClassCodec, as_bytes, builtin_codecs, is_builtin
 from zmqagents.runtime.serialization.serializer import unreadable, unwritable
 from zmqagents.runtime.serialization.shape import bounded
 from zmqagents.runtime.serialization.tagged.document import simplified
@@ -76,7 +76,7 @@ class _Entry(NamedTuple):
     """The type name and codecs of a class."""
 
     type_name: str
-    codecs: tuple[Codec, ...]
+    codecs: tuple[ClassCodec, ...]
 
 
 class PayloadRegistry:
@@ -85,7 +85,7 @@ class PayloadRegistry:
     def __init__(self, on_change: Callable[[], None] | None = None) -> None:
         """``on_change`` is called whenever ``readable`` has changed, so that it can be published."""
         self._custom: dict[str, dict[str, MessageSerializer[Any]]] = {}
-        self._builtin: dict[str, tuple[Codec, ...]] = {}
+        self._builtin: dict[str, tuple[ClassCodec, ...]] = {}
         self._classes: dict[str, type[Any]] = {}
         self._own_names: dict[type[Any], str] = {}
         # Where unknown type names are looked up. Only this process's own classes add modules.
@@ -124,7 +124,7 @@ class PayloadRegistry:
             self.add_class(cls)
             return
         self._custom.setdefault(name, {})[serializer.data_content_type] = serializer
-        self._readers[name, serializer.data_content_type] = Codec.of(serializer).read
+        self._readers[name, serializer.data_content_type] = ClassCodec.of(serializer).read
         self._refresh(name)
 
     def add_class(self, cls: type[Any]) -> None:
@@ -312,7 +312,7 @@ class PayloadRegistry:
             if name in self._custom:
                 self._claim(cls, name)
         custom = self._custom.get(name, {})
-        codecs = [Codec.of(serializer)._replace(fits=None) for serializer in custom.values()]
+        codecs = [ClassCodec.of(serializer)._replace(fits=None) for serializer in custom.values()]
         codecs += [codec for codec in builtin if codec.content_type not in custom]
         if not codecs:
             _raise_unserializable(cls)
@@ -382,7 +382,7 @@ class PayloadRegistry:
 
 
 @lru_cache(maxsize=256)
-def _unregistered_codecs(cls: Any) -> dict[str, Codec]:
+def _unregistered_codecs(cls: Any) -> dict[str, ClassCodec]:
     return {codec.content_type: codec for codec in builtin_codecs(cls)}
 
 

@@ -21,7 +21,7 @@ from zmqagents.runtime.serialization.serializer import Serializer
 from zmqagents.runtime.serialization.values import VALUE_SERIALIZERS, ValueSerializer
 
 
-class Codec(NamedTuple):
+class ClassCodec(NamedTuple):
     """How one class is written and read in one content type."""
 
     content_type: str
@@ -31,7 +31,7 @@ class Codec(NamedTuple):
     """Whether a message is represented without loss; None if that is always so."""
 
     @classmethod
-    def of(cls, serializer: Any) -> Codec:
+    def of(cls, serializer: Any) -> ClassCodec:
         """The parts of a ``MessageSerializer`` that the registry needs."""
         if isinstance(serializer, Serializer):
             return cls(serializer.data_content_type, serializer.write, serializer.read, serializer.fits)
@@ -53,23 +53,23 @@ def as_bytes(payload: object, origin: str) -> bytes:
     raise TypeError(f"{origin} gave {type(payload).__name__} instead of bytes")
 
 
-def builtin_codecs(cls: type[Any]) -> tuple[Codec, ...]:
+def builtin_codecs(cls: type[Any]) -> tuple[ClassCodec, ...]:
     """The codecs of a class, best first; empty if it isn't a message class.
 
     Plain JSON comes first, and is used if it loses nothing. Then tagged JSON, which never does. Last, for receivers
     that read nothing else, plain JSON whatever it loses.
     """
     if cls in VALUE_SERIALIZERS:
-        return tuple(map(Codec.of, VALUE_SERIALIZERS[cls]))
+        return tuple(map(ClassCodec.of, VALUE_SERIALIZERS[cls]))
     if not is_message_class(cls):
         return ()
     if issubclass(cls, Message):
-        return (Codec.of(ProtobufMessageSerializer(cls)),)
+        return (ClassCodec.of(ProtobufMessageSerializer(cls)),)
     serializer = JsonSerializer(cls)
-    plain = Codec.of(serializer)
+    plain = ClassCodec.of(serializer)
     return (
         plain._replace(write=serializer.write_fitting),
-        Codec.of(TaggedJsonSerializer(cls)),
+        ClassCodec.of(TaggedJsonSerializer(cls)),
         plain._replace(fits=None),
     )
 

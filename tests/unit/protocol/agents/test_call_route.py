@@ -7,7 +7,7 @@ import math
 import pytest
 
 from tests.unit.protocol.agents.wiring import Site, Wiring, keys_at, node_id
-from zmqagents.protocol.agents.call_route import MAX_HOPS, RETRY_S, CallRoute, End, Step, Wait
+from zmqagents.protocol.agents.call_route import MAX_HOPS, RETRY_S, CallRoute, End, RouteWait, Step
 from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 
@@ -64,7 +64,7 @@ def test_call_in_a_redirection_loop_pauses_and_starts_again(wiring: Wiring, call
         steps.append(way.next(0.0))
         assert way.should_retry(node_id(1 + hop % 2), moved_to(2 - hop % 2), 0.0)
     assert steps == [node_id(1), node_id(2)] * 2
-    assert (way.next(0.0), way.hops) == (Wait(RETRY_S), 0)
+    assert (way.next(0.0), way.hops) == (RouteWait(RETRY_S), 0)
     assert way.next(RETRY_S) == node_id(1)
 
 
@@ -73,18 +73,18 @@ def test_node_that_refused_is_asked_again_after_a_while(wiring: Wiring, caller: 
     way = way_from(caller, key)
     assert way.next(1.0) == node_id(1)
     assert way.should_retry(node_id(1), UNKNOWN_THERE, 1.0)
-    assert way.next(1.0) == Wait(1.0 + RETRY_S)
+    assert way.next(1.0) == RouteWait(1.0 + RETRY_S)
     assert way.next(1.0 + RETRY_S) == node_id(1)
 
 
 def test_wait_for_a_host_excludes_time_spent_awaiting_responses(caller: Site) -> None:
     way = way_from(caller, "clerk/a")
-    assert way.next(10.0) == Wait(10.0 + PATIENCE_S)
+    assert way.next(10.0) == RouteWait(10.0 + PATIENCE_S)
     caller.node.agents.locations.learn("clerk/a", node_id(1))
     assert way.next(14.0) == node_id(1)
     assert way.should_retry(node_id(1), UNKNOWN_THERE, 24.0)
-    assert way.next(24.0) == Wait(24.0 + RETRY_S)
-    assert way.next(25.0 - 0.01) == Wait(25.0)
+    assert way.next(24.0) == RouteWait(24.0 + RETRY_S)
+    assert way.next(25.0 - 0.01) == RouteWait(25.0)
     assert way.next(25.0) is End.NO_HOST
 
 
@@ -93,15 +93,15 @@ def test_call_keeps_waiting_for_a_connected_peer_whose_record_is_missing(
 ) -> None:
     monkeypatch.setattr(caller.node.agents, "has_unidentified_peers", lambda: True)
     way = way_from(caller, "clerk/a")
-    assert way.next(0.0) == Wait(PATIENCE_S)
-    assert way.next(PATIENCE_S) == Wait(PATIENCE_S + RETRY_S)
-    assert way.next(PATIENCE_S + 119.0) == Wait(PATIENCE_S + 119.0 + RETRY_S)
+    assert way.next(0.0) == RouteWait(PATIENCE_S)
+    assert way.next(PATIENCE_S) == RouteWait(PATIENCE_S + RETRY_S)
+    assert way.next(PATIENCE_S + 119.0) == RouteWait(PATIENCE_S + 119.0 + RETRY_S)
     assert way.next(PATIENCE_S + 120.0) is End.NO_HOST
 
 
 def test_deadline_ends_the_wait_with_a_reason_of_its_own(caller: Site) -> None:
     way = way_from(caller, "clerk/a", deadline_s=2.0)
-    assert way.next(0.0) == Wait(2.0)
+    assert way.next(0.0) == RouteWait(2.0)
     assert way.next(2.0) is End.LATE
 
 
@@ -112,7 +112,7 @@ def test_local_agent_admits_the_call_when_its_census_is_complete(wiring: Wiring,
     way = way_from(host, key)
     assert way.next(wiring.now_s, enter=False) == host.node_id
     assert host.node.agents.activations.get(key) is None
-    assert way.next(wiring.now_s) == Wait(math.inf)
+    assert way.next(wiring.now_s) == RouteWait(math.inf)
     wiring.release(host, other)
     wiring.settle()
     assert way.next(wiring.now_s) == host.node_id

@@ -21,7 +21,7 @@ from tests.unit.protocol.builders import event, make_record, node_id, request
 from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol import effects as e
 from zmqagents.protocol.agents.activations import ActivationState
-from zmqagents.protocol.agents.call_route import RETRY_S, CallRoute, End, Wait
+from zmqagents.protocol.agents.call_route import RETRY_S, CallRoute, End, RouteWait
 from zmqagents.protocol.link.events import Receipt
 from zmqagents.protocol.members.placement import rendezvous_home
 from zmqagents.protocol.node import Node
@@ -80,8 +80,8 @@ class Call:
         """Ask the agent's node, or wait."""
         node, now_s = self.site.node, self.site.wiring.now_s
         step = self._way.next(now_s)
-        self.pauses = isinstance(step, Wait) and step.until_s <= now_s + RETRY_S
-        self.waits = isinstance(step, Wait) and not self.pauses
+        self.pauses = isinstance(step, RouteWait) and step.until_s <= now_s + RETRY_S
+        self.waits = isinstance(step, RouteWait) and not self.pauses
         if isinstance(step, End):
             self.outcomes.append(step.name)
         elif step == node.node_id:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from tests.unit.protocol.builders import EXACT, make_record, node_id
 from tests.unit.protocol.gossip.test_sync_relay import LARGE, SOURCE, Listener, told
-from zmqagents.protocol.members.membership import Change, Membership
+from zmqagents.protocol.members.membership import MemberEvent, Membership
 from zmqagents.protocol.wire.codec import Delta, encode_gossip
 from zmqagents.protocol.wire.record_pages import Pages, changed, paged
 from zmqagents.protocol.wire.records import Phase, Record, SubscriptionEntry
@@ -58,7 +58,7 @@ def test_receiver_decodes_one_page_for_a_new_subscription() -> None:
     [change] = [reader.merge(news, 0.0) for news in author.subscribe("new")]
 
     assert change is not None
-    assert change.change is Change.UPDATED
+    assert change.change is MemberEvent.UPDATED
     assert reader.get(A) == author.own
     assert reader.encoded(A) == author.own_encoded
     assert sum(page not in before for page in pages_of(reader.get(A))) == 1

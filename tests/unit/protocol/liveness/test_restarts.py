@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tests.unit.protocol.builders import make_record, node_id
 from zmqagents.protocol.effects import Superseded
 from zmqagents.protocol.liveness.restarts import Restarts
-from zmqagents.protocol.members.membership import Change, MemberChange
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.state import NodeLimits, NodeState
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import Phase, Record
@@ -27,10 +27,10 @@ class Registry:
         self.lives = Restarts(self.state, lambda node_id, _now_s: self.buried.append(node_id))
 
     def joins(self, record: Record) -> None:
-        self.lives.changed(MemberChange(Change.JOINED, record, None), 0.0)
+        self.lives.changed(MemberChange(MemberEvent.JOINED, record, None), 0.0)
 
     def is_gone(self, record: Record) -> None:
-        self.lives.changed(MemberChange(Change.DIED, record, record), 0.0)
+        self.lives.changed(MemberChange(MemberEvent.DIED, record, record), 0.0)
 
 
 @pytest.fixture

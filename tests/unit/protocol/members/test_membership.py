@@ -11,7 +11,13 @@ from msgspec.structs import replace
 from tests.unit.protocol.builders import make_record, node_id
 from zmqagents.errors import LocalProtocolError, RemoteProtocolError, WireCode
 from zmqagents.protocol.members import membership as membership_module
-from zmqagents.protocol.members.membership import MAX_PUSH_BYTES, TOMBSTONE_LIFE_S, Change, MemberChange, Membership
+from zmqagents.protocol.members.membership import (
+    MAX_PUSH_BYTES,
+    TOMBSTONE_LIFE_S,
+    MemberChange,
+    MemberEvent,
+    Membership,
+)
 from zmqagents.protocol.wire.bounds import MAX_UINT
 from zmqagents.protocol.wire.frames import VersionEntry
 from zmqagents.protocol.wire.records import Phase, encode_record
@@ -78,9 +84,9 @@ class TestMerging:
         one, two, three = (
             make_record("a", v, phase) for v, phase in enumerate([Phase.JOINING, Phase.ACTIVE, Phase.LEFT], 1)
         )
-        assert merge(table, version=1, phase=Phase.JOINING) == (Change.JOINED, one, None)
-        assert merge(table, version=2) == (Change.UPDATED, two, one)
-        assert merge(table, version=3, phase=Phase.LEFT) == (Change.LEFT, three, two)
+        assert merge(table, version=1, phase=Phase.JOINING) == (MemberEvent.JOINED, one, None)
+        assert merge(table, version=2) == (MemberEvent.UPDATED, two, one)
+        assert merge(table, version=3, phase=Phase.LEFT) == (MemberEvent.LEFT, three, two)
         assert table.get(A) is None
 
     def test_merging_an_older_record_changes_nothing(self) -> None:
@@ -128,7 +134,7 @@ class TestDeath:
         table = make_table()
         merge(table, version=2)
         record = table.get(A)
-        assert table.mark_dead(A, 2, NOW_S) == (Change.DIED, record, record)
+        assert table.mark_dead(A, 2, NOW_S) == (MemberEvent.DIED, record, record)
         assert (table.get(A), table.has_tombstone(A), table.tombstone_version(A)) == (None, True, 2)
 
     def test_death_at_an_older_version_changes_nothing(self) -> None:
@@ -150,7 +156,7 @@ class TestDeath:
         table.mark_dead(A, 2, NOW_S)
         change = merge(table, version=3)
         assert change is not None
-        assert change.change is Change.JOINED
+        assert change.change is MemberEvent.JOINED
         assert not table.has_tombstone(A)
         assert table.tombstone_version(A) is None
 

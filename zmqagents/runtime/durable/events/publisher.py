@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from zmqagents._text import abridged
 from zmqagents.errors import MessageTooLargeError, StateError, StateVersionError, StoreError
 from zmqagents.protocol.agents.event_order import POISON
-from zmqagents.protocol.members.membership import Change, MemberChange
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
@@ -315,7 +315,7 @@ class DurableEvents:
 
     def member_changed(self, change: MemberChange) -> None:
         """See ``EventStorage``."""
-        record, is_gone = change.previous or change.record, change.change in (Change.LEFT, Change.DIED)
+        record, is_gone = change.previous or change.record, change.change in (MemberEvent.LEFT, MemberEvent.DIED)
         has_store = self._records.has_our_store(record)
         self._has_seen_store |= has_store
         self._announcements.member_changed(change.record)
