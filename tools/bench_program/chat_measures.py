@@ -6,13 +6,15 @@ import asyncio
 import tempfile
 
 from .contenders import MODEL_LIMIT, Contender
-from .measures import Bench, Sample
+from .measures import TEXT_SIZE, Bench, Sample
 from .stages import Stage, new_address, open_stage
 
 TURNS = 200
 LONG_MESSAGES = 2_000
 LONG_TURNS = 21  # of a round; each lengthens the conversation
 PARTS_PER_S = 3_000  # of all streams together: at a higher rate, batching would flatter the larger number
+HTTP_PARTS_PER_S = 1_000  # likewise
+A2A_TURNS_AT_ONCE = 4
 
 
 async def limited_turns(bench: Bench, contender: Contender) -> Sample:
@@ -55,15 +57,28 @@ async def submitted_turn(stage: Stage, seconds: float) -> Sample:
     return Sample(await stage.caller.ask("job", seconds=seconds), {})
 
 
+async def cpu_per_a2a_turn(stage: Stage, seconds: float) -> Sample:
+    """Milliseconds of CPU time for a streamed turn, in the worker and the web server together."""
+    await stage.caller.ask("call_once", size=TEXT_SIZE)
+    before_s = sum([await side.ask("cpu_s") for side in stage.measured])
+    turns = A2A_TURNS_AT_ONCE * max(round(seconds), 1)
+    await stage.caller.ask("take_turns", count=turns, at_once=A2A_TURNS_AT_ONCE)
+    return Sample((sum([await side.ask("cpu_s") for side in stage.measured]) - before_s) / turns * 1e3, {})
+
+
 async def cpu_per_part(stage: Stage, seconds: float) -> Sample:
-    """Microseconds of CPU time for a part, in the worker and the caller together."""
+    """Microseconds of CPU time for a part, in the worker and the web server together."""
 
     async def counters() -> tuple[float, int]:
-        cpu_s = sum([await side.ask("cpu_s") for side in (stage.caller, *stage.servers)])
+        cpu_s = sum([await side.ask("cpu_s") for side in stage.measured])
         return cpu_s, await stage.caller.ask("parts_read")
 
     count = stage.contender.options["streams"]
-    await stage.caller.ask("open_streams", count=count, every_s=count / PARTS_PER_S)
+    await stage.caller.ask(
+        "open_streams",
+        count=count,
+        every_s=count / (HTTP_PARTS_PER_S if stage.contender.options.get("http") else PARTS_PER_S),
+    )
     before_s, before = await counters()
     await asyncio.sleep(seconds)
     after_s, after = await counters()
@@ -72,11 +87,11 @@ async def cpu_per_part(stage: Stage, seconds: float) -> Sample:
 
 
 async def memory_per_stream(bench: Bench, contender: Contender) -> Sample:
-    """KiB for an open stream and its agent, in the worker and the caller together."""
+    """KiB for an open stream and its agent, in the worker and the web server together."""
     count = contender.options["streams"]
     stage = await open_stage(bench.workers, contender)
     try:
-        sides = [stage.caller, *stage.servers]
+        sides = stage.measured
         await stage.caller.ask("open_streams", count=1, every_s=1)  # fills the caches
         await stage.caller.ask("close_streams")
         for side in sides:

@@ -201,6 +201,17 @@ _ALL = (
         package="nats-server",
     ),
     Contender("a2a", "A2A over HTTP", "a2a_turns", imports=("a2a", "autogen_agentchat", "sse_starlette", "uvicorn")),
+    *(
+        Contender(
+            name, title, "zmqagents_http", {"http": True, **options}, _WITH_HOST, imports=("a2a", "jsonschema_rs")
+        )
+        for name, title, options in (
+            ("zmqagents-a2a", "zmqagents, server and worker", {}),
+            ("http-100-streams", "zmqagents, 100 streams", {"streams": 100}),
+            ("http-1000-streams", "zmqagents, 1,000 streams", {"streams": 1_000}),
+        )
+    ),
+    Contender("a2a-sqlite", "A2A SDK, SQLite store", "a2a_streams", {"http": True}, imports=("a2a", "aiosqlite")),
     Contender("xoscar", "xoscar", "xoscar_actors", imports=("xoscar",)),
 )
 

@@ -13,6 +13,7 @@ MORE, LESS = Better.MORE, Better.LESS
 OWN, CEILING, AUTOGEN = "zmqagents", "pyzmq", "autogen-grpc"
 _LIMITED = ("zmqagents-per-process", "zmqagents-per-cluster")
 _STREAMS = ("zmqagents-1000-streams", "zmqagents-100-streams")
+_HTTP_STREAMS = ("http-1000-streams", "http-100-streams")
 _CALLED = (OWN, AUTOGEN, CEILING, "pyzmq-json", "grpc", "nats", "xoscar")
 
 
@@ -109,6 +110,34 @@ _ALL = (
         _STREAMS,
         how_alone=chat_measures.memory_per_stream,
         goals=(Goal(*_STREAMS, must=1.3, aim=1.0),),
+        most_rounds=1,
+    ),
+    Row(
+        "a2a-turns",
+        f"a streamed A2A turn of 100 tokens, {chat_measures.A2A_TURNS_AT_ONCE} at once, CPU of server and worker",
+        "ms",
+        LESS,
+        ("zmqagents-a2a", "a2a-sqlite"),
+        chat_measures.cpu_per_a2a_turn,
+        goals=(Goal("zmqagents-a2a", "a2a-sqlite", must=0.33, aim=0.15),),
+    ),
+    Row(
+        "http-stream-cpu",
+        f"open event streams, {chat_measures.HTTP_PARTS_PER_S:,} parts a second, server's and worker's CPU per part",
+        "µs",
+        LESS,
+        _HTTP_STREAMS,
+        chat_measures.cpu_per_part,
+        goals=(Goal(*_HTTP_STREAMS, must=1.3, aim=1.0),),
+    ),
+    Row(
+        "http-stream-memory",
+        "open event streams, memory of server and worker per stream",
+        "KiB",
+        LESS,
+        _HTTP_STREAMS,
+        how_alone=chat_measures.memory_per_stream,
+        goals=(Goal(*_HTTP_STREAMS, must=1.3, aim=1.0),),
         most_rounds=1,
     ),
     Row(

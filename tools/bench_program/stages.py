@@ -44,6 +44,11 @@ class Stage:
             raise BenchError(f"{self.contender.name} is not started")
         return self._caller
 
+    @property
+    def measured(self) -> list[Worker]:
+        """The processes whose resources count: not an HTTP client, which stands for other people's programs."""
+        return [*self._hosts, *self.servers, *(() if self.contender.options.get("http") else (self.caller,))]
+
     async def launch(self) -> None:
         """Start the processes and wait for their imports; no side has started yet."""
         roles = self.contender.roles

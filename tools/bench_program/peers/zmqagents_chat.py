@@ -91,7 +91,7 @@ async def _traced_bytes() -> int:
     return size_bytes
 
 
-_MEMORY: dict[str, Command] = {"trace_memory": _trace_memory, "traced_bytes": _traced_bytes}
+MEMORY_COMMANDS: dict[str, Command] = {"trace_memory": _trace_memory, "traced_bytes": _traced_bytes}
 
 
 class ChatServer(ZmqServer):
@@ -99,7 +99,7 @@ class ChatServer(ZmqServer):
 
     def commands(self) -> dict[str, Command]:
         """See Side."""
-        return super().commands() | _MEMORY
+        return super().commands() | MEMORY_COMMANDS
 
     async def start(self, address: Address) -> Address:
         """See Side."""
@@ -121,7 +121,7 @@ class ChatCaller(ZmqCaller):
             "parts_read": self.parts_read,
             "close_streams": self.close_streams,
         }
-        return super().commands() | _MEMORY | own
+        return super().commands() | MEMORY_COMMANDS | own
 
     async def take_turns(self, count: int, mean_s: float, hosts: int) -> Json:
         """One turn in each of ``count`` conversations, all sent at once."""
