@@ -9,7 +9,7 @@ import sys
 from dataclasses import dataclass
 from datetime import date
 from subprocess import PIPE
-from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
+from urllib.request import HTTPCookieProcessor, ProxyHandler, Request, build_opener
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, message_handler, type_subscription
 from pydantic import BaseModel
@@ -94,6 +94,22 @@ async def check_dashboard(_):
     await process.communicate()
 
 
+async def check_http(_):
+    process = await asyncio.create_subprocess_exec(
+        "zmqagents", "serve", "--agent=cart", "--bind=127.0.0.1:0", stdout=PIPE
+    )
+    url = (await process.stdout.readline()).decode().strip()
+    while "/calls/Add" not in await asyncio.to_thread(fetch, f"{url}/openapi.json"):  # noqa: ASYNC110
+        await asyncio.sleep(0.1)
+    headers = {"Content-Type": "application/json", "Idempotency-Key": "j"}
+    assert '"count":0' in await asyncio.to_thread(
+        fetch, Request(f"{url}/agents/cart/b/calls/Add", b'{"count":0}', headers)
+    )
+    assert "event: done" in await asyncio.to_thread(fetch, f"{url}/agents/cart/b/jobs/j/events")
+    process.terminate()
+    await process.communicate()
+
+
 async def check_mcp(_):
     from mcp import ClientSession, StdioServerParameters, stdio_client
 
@@ -103,7 +119,13 @@ async def check_mcp(_):
         assert [tool.name for tool in (await session.list_tools()).tools] == ["cart-Add"]
 
 
-CHECKS = {"prometheus": check_prometheus, "otel": check_otel, "dashboard": check_dashboard, "mcp": check_mcp}
+CHECKS = {
+    "prometheus": check_prometheus,
+    "otel": check_otel,
+    "dashboard": check_dashboard,
+    "http": check_http,
+    "mcp": check_mcp,
+}
 
 
 async def main(extras):

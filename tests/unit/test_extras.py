@@ -19,6 +19,7 @@ PRODUCER = "from zmqagents import ZmqAgentRuntime; ZmqAgentRuntime().metric_prod
     [
         ("grpc", COMMAND.format("gateway"), "grpc"),
         ("jsonschema", COMMAND.format("mcp"), "mcp"),
+        ("sse_starlette", "import zmqagents.http", "http"),
         ("uvicorn", COMMAND.format("dashboard"), "dashboard"),
         ("opentelemetry.sdk", PRODUCER, "otel"),
     ],

@@ -26,6 +26,7 @@ from zmqagents.http.problems import ProblemError, call_problem, job_problem
 from zmqagents.http.routing import app_path, route
 from zmqagents.http.settings import AppSettings
 from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.durable.jobs.steps import MAX_NAME_CHARS, check_name
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.registry import PayloadRegistry
@@ -154,7 +155,11 @@ class AgentRoutes:
         return await job_events(request, job, self._part, lambda: document_of(job, self._json_of))
 
     async def _signal(self, request: Request) -> Response:
-        job, name = self._job(request), check_id("signal", request.path_params["signal"])
+        job, name = self._job(request), request.path_params["signal"]
+        try:
+            check_name(name)
+        except ValueError:
+            raise invalid_field("signal", f"write 1 to {MAX_NAME_CHARS} printable characters") from None
         try:
             await job.signal(name, await read_json(request), signal_id=_idempotency_key(request))
         except JobError as error:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import re
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
 import msgspec
+from msgspec import Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -75,10 +77,23 @@ def plain_payload(content_type: str, payload: bytes) -> tuple[str, bytes]:
 
 def encode_json(content: Any) -> bytes:
     """``content`` may hold structs and dataclasses; bytes become Base64."""
+    content = _with_all_fields(content)
     try:
         return msgspec.json.encode(content)
     except UnicodeEncodeError:  # a lone surrogate, which only the standard library escapes
         return json.dumps(msgspec.to_builtins(content)).encode()
+
+
+def _with_all_fields(value: Any) -> Any:
+    """Msgspec skips some of a dataclass's fields that have their default, and clients would have to expect that."""
+    if isinstance(value, Struct):
+        pairs = zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True)
+        return {name: _with_all_fields(item) for name, item in pairs if item is not msgspec.UNSET}
+    if isinstance(value, (list, tuple)):
+        return list(map(_with_all_fields, value))
+    if dataclasses.is_dataclass(value):
+        return {field.name: _with_all_fields(getattr(value, field.name)) for field in dataclasses.fields(value)}
+    return value
 
 
 def json_response(content: Any, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:

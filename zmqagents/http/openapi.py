@@ -69,6 +69,12 @@ class OpenApiDocument:
         _, self._schemas = msgspec.json.schema_components(own, ref_template=_COMPONENTS + "{name}")
         self._schemas["Problem"] = _PROBLEM
         self._schemas["JobDocument"]["properties"]["error"] = _ref("Problem")
+        self._schemas["Attachment"]["oneOf"] = [_object(content=_TEXT), _object(url={**_TEXT, "pattern": "^https?://"})]
+        fields = self._schemas["TurnBody"].pop("properties")
+        answers = {"answers": fields.pop("answers")}
+        closed = {"type": "object", "minProperties": 1, "additionalProperties": False}
+        forms = [{**closed, "properties": properties} for properties in (fields, answers)]
+        self._schemas["TurnBody"] = {"description": TurnBody.__doc__, "anyOf": forms}
         self._paths: dict[str, dict[str, Any]] = {}
 
     def build(self, root: str, *, is_protected: bool) -> dict[str, Any]:
@@ -99,7 +105,7 @@ class OpenApiDocument:
                 f"POST {base}/calls/{quote(name)}",
                 prefix,
                 one.message.get("description", f"Send a {name}."),
-                {"200": ok, "202": _accepted(_job(_any_of(responses)))},
+                {"200": ok, "202": _accepted(_job(_any_of(responses)), f"{agent_type}.jobs", "key", "job")},
                 parameters=[
                     _parameter("header", "Idempotency-Key", _ID, "Runs the call once, as a job with this id."),
                     _parameter("header", "Prefer", _TEXT, "With `respond-async`, the call is submitted as a job."),
@@ -134,7 +140,7 @@ class OpenApiDocument:
         self._operation(f"GET {base}", f"{name}.conversation.get", "Read a conversation.", read)
         deleted = {"204": {"description": "It no longer exists."}}
         self._operation(f"DELETE {base}", f"{name}.conversation.delete", "Delete a conversation.", deleted)
-        path, accepted = f"{base}/turns/{{turn}}", {"202": _accepted(turn)}
+        path, accepted = f"{base}/turns/{{turn}}", {"202": _accepted(turn, f"{name}.turns", "id", "turn")}
         self._operation(f"PUT {path}", f"{name}.turns.submit", "Submit a turn, once.", accepted, body=_ref("TurnBody"))
         self._add_job(path, f"{name}.turns", "turn", turn, {kind: _ref(c.__name__) for c, kind in PART_EVENTS.items()})
 
@@ -233,8 +239,13 @@ def _json(description: str, schema: Schema) -> dict[str, Any]:
     return {"description": description, "content": {"application/json": {"schema": schema}}}
 
 
-def _accepted(job: Schema) -> dict[str, Any]:
-    return _json("It is stored.", job) | {"headers": {"Location": {"required": True, "schema": _TEXT}}}
+def _accepted(job: Schema, operations: str, owner: str, noun: str) -> dict[str, Any]:
+    """It links to the operations on the job, whose path parameters are ``owner`` and ``noun``."""
+    parameters = {owner: f"$request.path.{owner}", noun: "$response.body#/id"}
+    links = {
+        one: {"operationId": f"{operations}.{one}", "parameters": parameters} for one in ("get", "cancel", "events")
+    }
+    return _json("It is stored.", job) | {"headers": {"Location": {"required": True, "schema": _TEXT}}, "links": links}
 
 
 def _parameter(place: str, name: str, schema: Schema, description: str) -> dict[str, Any]:

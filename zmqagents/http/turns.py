@@ -7,7 +7,6 @@ import json
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
-from urllib.parse import urlsplit
 
 import msgspec
 from autogen_core import UnknownPayload
@@ -106,11 +105,7 @@ def open_requests(history: Sequence[HistoryEntry]) -> tuple[InputRequest, ...]:
 def _check_urls(files: Iterable[File]) -> None:
     """Frameworks and model providers fetch them, and some know schemes such as ``file`` and ``s3``."""
     for file in files:
-        try:
-            is_allowed = file.url is None or urlsplit(file.url).scheme in ("http", "https")
-        except ValueError:
-            is_allowed = False
-        if not is_allowed:
+        if file.url is not None and not file.url.startswith(("http://", "https://")):
             raise invalid_field("files", "the URL of a file must start with https:// or http://")
 
 

@@ -60,6 +60,7 @@ async def test_job_waits_for_a_signal_and_streams_its_parts(client):
         first, second, status = [await anext(events) for _ in range(3)]
         assert (first.name, first.data) == ("part", {"type": "Progress", "value": {"step": 1}})
         assert status.data["waiting_for"] == [{"kind": "signal", "name": "approval", "deadline": None}]
+        assert (await client.post(f"{job}/signals/%C2%93", json=True)).json()["field"] == "signal"
         assert (await client.post(f"{job}/signals/approval", json=True)).status_code == 204
         rest = [event async for event in events]
     assert [event.name for event in rest] == ["restart", "part", "part", "done"]

@@ -18,6 +18,7 @@ async def test_turns_stream_and_are_the_history_that_python_sees(client, worker)
     await Conversation(worker, "support", user_key("ann", "c")).send("Again", turn_id="m2")
     history = (await client.get(CHAT)).json()["history"]
     assert [entry["text"] for entry in history] == ["Hello", "Turn 1", "Again", "Turn 2"]
+    assert all((entry["files"], entry["requests"], entry["answers"]) == ([], [], None) for entry in history)
     [done] = await all_events(client, f"{CHAT}/turns/m2/events")  # it has no job, as after its retention
     assert done.data == (await client.get(f"{CHAT}/turns/m2")).json()
     assert done.data["response"]["text"] == "Turn 2"

@@ -8,8 +8,16 @@ from importlib.util import find_spec
 import pytest
 
 from tests.integration.clusters import within
+from tests.integration.http.servers import take_turn
 from tests.timeouts import DEADLINE_S
+from zmqagents.http import TokenFile
 
+TOKEN = "0123456789abcdef"
+EXISTING_IDS = """
+[[operations]]
+include-method = "GET"
+parameters = { key = "k", job = "j", id = "c", turn = "m1" }
+"""
 CHECKS = (
     "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,"
     "response_schema_conformance,negative_data_rejection,ignored_auth,unsupported_method"
@@ -37,15 +45,22 @@ async def test_document_has_the_schemas_of_messages_responses_and_parts(client, 
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.version_info < (3, 11) and not find_spec("schemathesis"), reason="needs Python 3.11")
-@pytest.mark.parametrize("examples", [5, pytest.param(100, marks=pytest.mark.soak)])
-async def test_schemathesis_finds_no_deviation_from_the_document(serve, tmp_path, examples):
-    client = await serve(agents=["shop"])
+@pytest.mark.parametrize(
+    ("examples", "phases"), [(10, "fuzzing"), pytest.param(100, "coverage,fuzzing,stateful", marks=pytest.mark.soak)]
+)
+async def test_schemathesis_finds_no_deviation_from_the_document(serve, tmp_path, examples, phases):
+    (tmp_path / "tokens").write_text(TOKEN)
+    client = await serve(agents=["shop"], authenticate=TokenFile(tmp_path / "tokens"))
+    client.headers["authorization"] = f"Bearer {TOKEN}"
+    await client.post("/agents/shop/k/calls/Refund", json={"order": 1}, headers={"idempotency-key": "j"})
+    await take_turn(client, "m1", text="tool")
+    (tmp_path / "schemathesis.toml").write_text(EXISTING_IDS)
     options = {
-        "--header": "Authorization: Bearer ann",
+        "--header": f"Authorization: Bearer {TOKEN}",
         "--checks": CHECKS,
         "--seed": 42,
         "--max-examples": examples,
-        "--phases": "coverage,fuzzing" if examples < 100 else "coverage,fuzzing,stateful",
+        "--phases": phases,
         "--generation-database": "none",
         "--request-timeout": DEADLINE_S,
         "--exclude-operation-id": "shop.Refund",  # it may wait for a signal
