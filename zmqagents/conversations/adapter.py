@@ -87,6 +87,10 @@ class Adapter(ABC, Generic[AgentT]):
         """Return what must be closed with the agent. The host closes only what a factory has created for it alone."""
         return ()
 
+    async def migrated(self, state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
+        """Return a state of an earlier version, converted. Override it to show ``migrate`` a more readable form."""
+        return await convert(state)
+
     async def recover(self) -> bool:
         """Return whether this adapter can take another turn after one that was aborted. If not, it is replaced."""
         return False

@@ -162,7 +162,7 @@ async def register(
     """Register a subclass of ``base`` with these options."""
     takes_turns = source.is_shared and source.first.is_exclusive
     cls = limited(base, replace(options.limits, per_process=1) if takes_turns else options.limits)
-    migrate = None if options.migrate is None else _migration(base.state_key, options.migrate)
+    migrate = None if options.migrate is None else _migration(source.first, base.state_key, options.migrate)
     persistent(expire_s=options.expire_s, version=options.version, migrate=migrate)(cls)
     await cls.register(runtime, type_name or agent_type(name), lambda: cls(source, name, options.max_history))
     if unrecorded := list(source.first.unrecorded()):
@@ -175,16 +175,20 @@ def limited(base: AgentClassT, limits: Concurrency) -> AgentClassT:
     return concurrency(**{one.name: getattr(limits, one.name) for one in fields(limits)})(cls)
 
 
-def _migration(state_key: str, migrate: Migrate) -> Migrate:
+def _migration(adapter: Adapter[Any], state_key: str, migrate: Migrate) -> Migrate:
     """Applies the application's ``migrate`` to the agent's states within a stored conversation."""
+
+    async def apply(state: Any, version: int) -> Any:
+        state = migrate(state, version)
+        state = await state if inspect.isawaitable(state) else state
+        if state is None:
+            raise TypeError("migrate returned None: return the state in its present shape")
+        return state
 
     async def convert(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
         state = stored[state_key]
         if state is not None:
-            state = migrate(state, version)
-            state = await state if inspect.isawaitable(state) else state
-            if state is None:
-                raise TypeError("migrate returned None: return the state in its present shape")
+            state = await adapter.migrated(state, lambda shown: apply(shown, version))
         waiting = stored.get(TRANSCRIPT_KEY, {}).get("waiting") or {}
         if "before" in waiting:
             waiting["before"] = await convert(waiting["before"], version)

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing
-from typing import Any, TypeAlias, cast
+from dataclasses import replace
+from typing import Any, ClassVar, TypeAlias, cast
 
 from langchain_core.messages import HumanMessage, convert_to_messages
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
-from langgraph.graph.state import CompiledStateGraph
+from langgraph import errors
+from langgraph.channels import DeltaChannel
+from langgraph.graph.state import CompiledStateGraph, StateGraph
 from langgraph.pregel import Pregel
 from langgraph.types import Command, Interrupt
 
 from zmqagents.conversations import Adapter, File, InputRequest, TurnContext, TurnResponse, TurnResult
 from zmqagents.conversations.messages import to_json
+from zmqagents.errors import InvalidAnswerError
 from zmqagents.langgraph.saver import TurnSaver
 from zmqagents.langgraph.steps import NodeScope, PartCollector, current_scope, graphs_in, record_nodes
 
@@ -24,10 +28,16 @@ Graph: TypeAlias = Pregel[Any, Any, Any, Any]
 
 BREAKPOINT = "breakpoint"  # the id of the request at interrupt_before or interrupt_after
 STRUCTURED = "structured_response"  # the key under which create_agent returns its response_format
+_INTERNAL = ("branch:", "join:", "__start__", "__pregel")  # the channels that are no keys of the state
+
+_is_invalid_resume = getattr(errors, "is_invalid_resume", lambda _: False)  # earlier releases don't tell
 
 
 class LangGraphAdapter(Adapter[Graph]):
     """The adapter for LangGraph. Subclass it for a graph with its own input, output or ``context``."""
+
+    reviews_as_approvals: ClassVar[bool] = True
+    """If False, a request of ``HumanInTheLoopMiddleware`` is a question, which takes all its kinds of decisions."""
 
     def __init__(self, agent: Graph) -> None:
         super().__init__(agent)
@@ -35,7 +45,9 @@ class LangGraphAdapter(Adapter[Graph]):
 
     @classmethod
     def accepts(cls, agent: object) -> bool:
-        """Return whether this is a compiled graph, or an ``@entrypoint``."""
+        """Return whether this is a compiled graph, or an ``@entrypoint``. Raises TypeError for an uncompiled one."""
+        if isinstance(agent, StateGraph):
+            raise TypeError("host() takes a compiled graph: pass graph.compile()")
         return isinstance(agent, Pregel)
 
     @property
@@ -80,24 +92,48 @@ class LangGraphAdapter(Adapter[Graph]):
         state, answers, thread_id = turn.state or {}, turn.input.answers, turn.identity.conversation
         if answers is not None and answers.get(BREAKPOINT) is False:
             return TurnResult(state["before"], TurnResponse())
-        saver = TurnSaver(serde=getattr(self.agent.checkpointer, "serde", None))
+        saver = self._new_saver()
         saver.restore(thread_id, state.get("checkpoints", {}))
         graph = self.agent.copy({"checkpointer": saver})
         config: RunnableConfig = {"configurable": {"thread_id": thread_id}}
         current_scope.set(NodeScope(turn, saver))
-        values, is_interrupted = await self._stream(graph, turn, config)
+        try:
+            values, is_interrupted = await self._stream(graph, turn, config)
+        except ValueError as error:
+            if _is_invalid_resume(error):
+                raise InvalidAnswerError(f"the answer doesn't match its response_schema: {error}") from None
+            raise
         requests = []
         if is_interrupted:
             waiting = await graph.aget_state(config)
-            requests = [request for interrupt in waiting.interrupts for request in _requests_of(interrupt)]
+            requests = [request for interrupt in waiting.interrupts for request in self._requests_of(interrupt)]
             if waiting.next and not requests:
-                requests = [InputRequest(BREAKPOINT, "approval", f"Continue with {', '.join(waiting.next)}?")]
+                requests = [_breakpoint_before(waiting.next, waiting.values)]
         namespaces = [name for name in saver.namespaces(thread_id) if requests or ":" not in name]
         result: dict[str, Any] = {"checkpoints": saver.snapshot(thread_id, namespaces)}
         if requests and requests[0].id == BREAKPOINT:
             result["before"] = state.get("before", state)
-        response = self.response_of(values)
-        return TurnResult(result, TurnResponse(response.text, response.output, response.files, tuple(requests)))
+        return TurnResult(result, replace(self.response_of(values), requests=tuple(requests)))
+
+    def _new_saver(self) -> TurnSaver:
+        return TurnSaver(serde=getattr(self.agent.checkpointer, "serde", None))
+
+    def _requests_of(self, interrupt: Interrupt) -> list[InputRequest]:
+        return (list(_reviews_in(interrupt)) if self.reviews_as_approvals else []) or [_request_of(interrupt)]
+
+    async def migrated(self, state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
+        """Show ``migrate`` the keys of the graph's state with their values, except those of a ``DeltaChannel``."""
+        if not state:
+            return state
+        saver, (*ancestors, latest) = self._new_saver(), state["checkpoints"][""]
+        values = {
+            name: saver.load(value)
+            for name, value in latest["values"].items()
+            if not name.startswith(_INTERNAL) and not isinstance(self.agent.channels.get(name), DeltaChannel)
+        }
+        latest = saver.with_values(latest, list(values), await convert(values))
+        result = {"checkpoints": {**state["checkpoints"], "": [*ancestors, latest]}}
+        return result | ({"before": await self.migrated(state["before"], convert)} if "before" in state else {})
 
     async def _stream(self, graph: Graph, turn: TurnContext, config: RunnableConfig) -> tuple[Any, bool]:
         """Returns the output, and whether the graph was interrupted."""
@@ -153,20 +189,33 @@ def _block_of(file: File) -> dict[str, Any]:
     return {**block, **source, **({"extras": {"filename": file.name}} if file.name else {})}
 
 
-def _requests_of(interrupt: Interrupt) -> Iterator[InputRequest]:
+def _request_of(interrupt: Interrupt) -> InputRequest:
+    value, schema = interrupt.value, getattr(interrupt, "response_schema", None)
+    text, arguments = (value, None) if isinstance(value, str) else ("", to_json(value))
+    if schema is None:
+        return InputRequest(interrupt.id, "question", text, None, arguments)
+    if schema.get("type") == "boolean":
+        return InputRequest(interrupt.id, "approval", text, None, arguments)
+    return InputRequest(interrupt.id, "question", text, None, {"value": to_json(value), "response_schema": schema})
+
+
+def _breakpoint_before(nodes: Sequence[str], values: Any) -> InputRequest:
+    messages = values.get("messages", ()) if isinstance(values, dict) else ()
+    calls = [call for last in messages[-1:] for call in getattr(last, "tool_calls", ())]
+    arguments = {"tool_calls": [{"name": call["name"], "args": to_json(call["args"])} for call in calls]}
+    text = f"Continue with {', '.join(dict.fromkeys(nodes))}?"
+    return InputRequest(BREAKPOINT, "approval", text, None, arguments if calls else None)
+
+
+def _reviews_in(interrupt: Interrupt) -> Iterator[InputRequest]:
     value = interrupt.value
     if _is_review(value):
         for index, action in enumerate(value["action_requests"]):
             text = action.get("description", "")
             yield InputRequest(f"{interrupt.id} {index}", "approval", text, action["name"], to_json(action["args"]))
-        return
-    if isinstance(value, dict) and value.get("type") == "tool_approval":  # the same middleware, asking per call
+    elif isinstance(value, dict) and value.get("type") == "tool_approval":  # the same middleware, asking per call
         text, arguments = value.get("description", ""), to_json(value.get("args"))
         yield InputRequest(f"{interrupt.id} call", "approval", text, value.get("name"), arguments)
-        return
-    is_approval = (getattr(interrupt, "response_schema", None) or {}).get("type") == "boolean"
-    text, arguments = (value, None) if isinstance(value, str) else ("", to_json(value))
-    yield InputRequest(interrupt.id, "approval" if is_approval else "question", text, None, arguments)
 
 
 def _is_review(value: Any) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import builtins
 import threading
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, TypeAlias
 
@@ -72,6 +72,15 @@ class TurnSaver(BaseCheckpointSaver[int]):
             needed.append({**parent, "values": values, "writes": writes})
             missing -= values.keys()
         return needed[::-1]
+
+    def with_values(self, record: Record, removed: Iterable[str], added: Mapping[str, Any]) -> Record:
+        """A record with other values. LangGraph saves only the channels that have a version."""
+        checkpoint, gone = self.load(record["checkpoint"]), set(removed) - added.keys()
+        versions = dict.fromkeys(added, 1) | checkpoint["channel_versions"]
+        checkpoint["channel_versions"] = {name: version for name, version in versions.items() if name not in gone}
+        values = {name: value for name, value in record["values"].items() if name not in gone}
+        values |= {name: self.dump(value) for name, value in added.items()}
+        return {**record, "checkpoint": self.dump(checkpoint), "values": values}
 
     def _records(self, config: RunnableConfig) -> dict[str, Record]:
         given = config["configurable"]

@@ -114,7 +114,7 @@ class _RecordedNode(Runnable[Any, Any]):
 
     async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
         outer = current_scope.get()
-        if outer is None or config is None or (name := _step_name(outer, config)) is None:
+        if outer is None or config is None or (name := _step_name(outer, input, config)) is None:
             return await self._inner.ainvoke(input, config, **kwargs)
         scope = NodeScope(outer.turn, outer.saver, config["configurable"]["checkpoint_ns"])
         outcome = None
@@ -156,7 +156,7 @@ class _RecordedNode(Runnable[Any, Any]):
         raise outcome.error
 
 
-def _step_name(outer: NodeScope, config: RunnableConfig) -> str | None:
+def _step_name(outer: NodeScope, given: Any, config: RunnableConfig) -> str | None:
     """None for a graph that a ``@task`` runs, or that is no subgraph: nothing identifies its run in a retry."""
     namespace, metadata = config["configurable"]["checkpoint_ns"], config["metadata"]
     if not namespace.startswith(outer.namespace) or config["configurable"].get("thread_id") != _thread_of(outer):
@@ -165,9 +165,15 @@ def _step_name(outer: NodeScope, config: RunnableConfig) -> str | None:
     if not all(map(str.isdigit, calls)):
         return None
     sends = [str(index) for index in metadata["langgraph_path"] if type(index) is int]
-    return f"{metadata['langgraph_node']} {'.'.join([str(metadata['langgraph_step']), *sends])}" + "".join(
-        f" of call {call}" for call in calls
-    )
+    position = ".".join([str(metadata["langgraph_step"]), *sends])
+    return " ".join([metadata["langgraph_node"], *_tools_in(given), position, *(f"of call {call}" for call in calls)])
+
+
+def _tools_in(given: Any) -> list[str]:
+    """The name of the tool, if this is the input that a ToolNode gets by ``Send``."""
+    call = given[0] if isinstance(given, list) and len(given) == 1 else given
+    call = call.get("tool_call", call) if isinstance(call, dict) else None
+    return [call["name"]] if isinstance(call, dict) and call.get("type") == "tool_call" else []
 
 
 def _thread_of(scope: NodeScope) -> str:

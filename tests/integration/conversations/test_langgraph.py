@@ -12,6 +12,7 @@ from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain.agents.structured_output import ToolStrategy
 from langchain_core.language_models import FakeListChatModel, FakeMessagesListChatModel
 from langchain_core.messages import AIMessage, RemoveMessage
+from langgraph import errors
 from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.func import entrypoint, task
@@ -20,7 +21,7 @@ from langgraph.types import Command, RetryPolicy, Send, interrupt
 
 from tests.integration.clusters import within
 from zmqagents import Retry
-from zmqagents.conversations import Conversation, File, ask, host
+from zmqagents.conversations import Conversation, File, InvalidAnswerError, ToolResult, ask, host
 from zmqagents.langgraph import LangGraphAdapter
 from zmqagents.langgraph.saver import TurnSaver
 
@@ -29,6 +30,20 @@ pytestmark = pytest.mark.integration
 
 class Notes(TypedDict):
     notes: Annotated[list, operator.add]
+
+
+class Model(FakeMessagesListChatModel):
+    def bind_tools(self, tools, **options):
+        return self
+
+
+def calling(name, **arguments):
+    return AIMessage("", tool_calls=[{"name": name, "args": arguments, "id": name}])
+
+
+def refund(order: int) -> str:
+    """Refunds."""
+    return f"refunded {order}"
 
 
 @pytest.fixture(autouse=True)
@@ -285,24 +300,78 @@ async def test_transcript_channel_is_refused(hosted):
 
 
 async def test_structured_response_of_an_earlier_turn_is_not_repeated(hosted):
-    class Model(FakeMessagesListChatModel):
-        def bind_tools(self, tools, **options):
-            return self
-
     @dataclass
     class Order:
         number: int
 
-    def refund() -> str:
-        """Refunds."""
-
-    calls = [{"name": "Order", "args": {"number": 7}, "id": "1"}, {"name": "refund", "args": {}, "id": "2"}]
-    model = Model(responses=[AIMessage("", tool_calls=[call]) for call in calls])
+    model = Model(responses=[calling("Order", number=7), calling("refund", order=7)])
     approvals = HumanInTheLoopMiddleware({"refund": True})
     chat = await hosted(create_agent(model, [refund], response_format=ToolStrategy(Order), middleware=[approvals]))
     first, second = await chat.send("Find it"), await chat.send("Refund it")
     assert (first.text, first.output) == ("", {"number": 7})
     assert (second.output, [request.tool for request in second.requests]) == (None, ["refund"])
+
+
+async def test_breakpoint_shows_the_tool_calls_and_their_steps_are_named_after_them(hosted):
+    model = Model(responses=[calling("refund", order=7), AIMessage("Done")])
+    chat = await hosted(create_agent(model, [refund], interrupt_before=["tools"]))
+    (request,) = (await chat.send("Refund it")).requests
+    assert request.arguments == {"tool_calls": [{"name": "refund", "args": {"order": 7}}]}
+    turn = await chat.answer({request.id: True})
+    assert (await turn.result()).text == "Done"
+    assert (await (await turn.job()).steps())[0].name.startswith("tools refund ")
+
+
+async def test_review_can_be_edited_if_it_is_no_approval(hosted):
+    class Editing(LangGraphAdapter):
+        reviews_as_approvals = False
+
+    model = Model(responses=[calling("refund", order=7), AIMessage("Done")])
+    agent = create_agent(model, [refund], middleware=[HumanInTheLoopMiddleware({"refund": True})])
+    chat = await hosted(agent, adapter=Editing)
+    (request,) = (await chat.send("Refund it")).requests
+    edit = {"type": "edit", "edited_action": {"name": "refund", "args": {"order": 8}}}
+    parts = [part async for part in chat.stream(answers={request.id: {"decisions": [edit]}})]
+    assert [part.result for part in parts if isinstance(part, ToolResult)] == ["refunded 8"]
+
+
+@pytest.mark.skipif(not hasattr(errors, "is_invalid_resume"), reason="needs a later LangGraph")
+async def test_question_has_its_response_schema_and_stays_open_after_an_invalid_answer(hosted):
+    def form(state):
+        return {"notes": [interrupt("How many?", response_schema=int), interrupt("Sure?", response_schema=bool)]}
+
+    chat = await hosted(chain(form=form))
+    (request,) = (await chat.send(data={"notes": []})).requests
+    assert request.arguments == {"value": "How many?", "response_schema": {"type": "integer"}}
+    with pytest.raises(InvalidAnswerError, match="response_schema"):
+        await chat.send(answers={request.id: "many"})
+    (request,) = (await chat.send(answers={request.id: 3})).requests
+    assert request.kind == "approval"
+    assert (await chat.send(answers={request.id: False})).output == {"notes": [3, False]}
+
+
+async def test_migrate_renames_a_key_of_a_waiting_graph(hosted, here, there, cluster, store, note):
+    class Renamed(TypedDict):
+        remarks: Annotated[list, operator.add]
+        other: int
+
+    def migrate(state, version):
+        assert (state.keys(), version) == ({"notes"}, 1)
+        return {"remarks": state["notes"]}
+
+    chat = await hosted(chain(Notes, {"interrupt_before": ["b"]}, a=note("a"), b=note("b")))
+    (request,) = (await chat.send(data={"notes": []})).requests
+    await there.close()
+    graph = chain(Renamed, a=lambda state: None, b=lambda state: {"other": 1})
+    await host(await cluster.host(state=store), graph, name="graph", version=2, migrate=migrate)
+    await here.wait_for_agents("graph")
+    assert (await chat.send(answers={request.id: True})).output == {"remarks": ["a"], "other": 1}
+    assert (await chat.send(data={"remarks": ["c"]})).output == {"remarks": ["a", "c"], "other": 1}
+
+
+async def test_uncompiled_graph_is_refused(hosted):
+    with pytest.raises(TypeError, match=r"pass graph\.compile"):
+        await hosted(StateGraph(Notes))
 
 
 async def test_subclass_passes_a_context(hosted):

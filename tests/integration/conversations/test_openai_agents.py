@@ -1,5 +1,7 @@
 """What is particular to the example adapter for OpenAI Agents. conformance/ has what all frameworks share."""
 
+# ruff: noqa: E402
+
 import pytest
 
 agents = pytest.importorskip("agents", reason="is installed only from Python 3.11")

@@ -35,5 +35,5 @@ def structured():
 
 
 def with_mcp():
-    toolset = MCPToolset(StdioTransport(**script.MCP_SERVER))
+    toolset = MCPToolset(StdioTransport(**script.MCP_SERVER), init_timeout=300)
     return Agent(FunctionModel(stream_function=stream), tools=[script.work], toolsets=[toolset])
