@@ -28,9 +28,10 @@ from zmqagents.agent_framework.wire import (  # noqa: F401
     FrameworkSession,
     FrameworkTurn,
     FrameworkUpdate,
+    agent_type,
 )
 from zmqagents.conversations.context import ask
 from zmqagents.conversations.handles import TurnJob
-from zmqagents.conversations.turn import Turn, agent_type, current_turn  # noqa: F401
+from zmqagents.conversations.turn import Turn, current_turn
 
 __all__ = ["RemoteAgent", "Turn", "TurnJob", "ask", "current_turn", "host"]

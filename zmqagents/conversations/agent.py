@@ -16,7 +16,7 @@ from autogen_core import MessageContext, RoutedAgent, rpc
 from autogen_core.exceptions import CantHandleException
 
 from zmqagents.conversations.adapter import Adapter, TurnResult
-from zmqagents.conversations.context import Journal, PausedError, TurnContext
+from zmqagents.conversations.context import PausedError, TurnContext, TurnNotes
 from zmqagents.conversations.messages import (
     ConversationDismissal,
     ConversationPart,
@@ -42,7 +42,7 @@ from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.durable.jobs.steps import MAX_NAME_CHARS, is_recording, step
 from zmqagents.runtime.limits.concurrency import concurrency, interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.serialization.state import FrozenState, JsonList
+from zmqagents.runtime.serialization.state import FrozenState
 
 TRANSCRIPT_KEY = "conversation"
 DEFAULT_MAX_HISTORY = 1_000
@@ -108,7 +108,8 @@ class ConversationAgent(HostedAgent):
         if message.turn_id:
             turns = list(filter(None, [transcript.find(message.turn_id)]))
         else:
-            turns = transcript.turns[0 if message.last is None else max(len(transcript.turns) - message.last, 0) :]
+            count = self._max_history if message.last is None else min(message.last, self._max_history)
+            turns = transcript.turns[-count:] if count else []
         return ConversationView(turns, transcript.requests)
 
     @rpc
@@ -148,12 +149,10 @@ class ConversationAgent(HostedAgent):
                 f"{self.id} is called by its own turn, and could never respond: use another conversation"
             )
         identity, earlier = Turn(self._name, self.id.key, turn_id), self._transcript.waiting or {}
-        resumed, journal = _resumed(given, earlier)
+        resumed, notes = _resumed(given, earlier)
         adapter = await self._ready_adapter()
         store = partial(_store_step, self._transcript.revision) if is_recording() else None
-        turn = TurnContext(
-            identity, resumed, self._state, self.token_class(), send=send, store_step=store, journal=journal
-        )
+        turn = TurnContext(identity, resumed, self._state, self.token_class(), send=send, store_step=store, notes=notes)
         waiting = {"turns": earlier.get("turns", 0) + 1} | {key: earlier[key] for key in ("before",) if key in earlier}
         self._is_in_turn = True
         try:
@@ -161,7 +160,7 @@ class ConversationAgent(HostedAgent):
         except PausedError:
             self._was_aborted = True
             result = TurnResult(self._state, TurnResponse(requests=tuple(turn.requests.values())))
-            waiting["paused"] = {"input": dump(resumed), **vars(turn.journal)}
+            waiting["paused"] = {"input": dump(resumed), **vars(turn.notes)}
         except BaseException as error:
             self._was_aborted = True
             cause = turn.token.cause_of(error) if isinstance(error, Exception) and is_job(ctx) else error
@@ -206,7 +205,7 @@ class ConversationAgent(HostedAgent):
         if self._saved is None or self._saved[0] is not state or self._saved[1] is not transcript:
             stored = FrozenState(await self._stored_members())
             if transcript.revision:
-                stored[TRANSCRIPT_KEY] = vars(transcript) | {"turns": JsonList(transcript.turns)}
+                stored[TRANSCRIPT_KEY] = transcript.stored()
             self._saved = state, transcript, stored
         return self._saved[2]
 
@@ -234,14 +233,14 @@ async def _store_step(revision: int, name: str, function: Callable[[], Awaitable
     return await step(f"{name} @{revision}", function)
 
 
-def _resumed(given: TurnInput, waiting: Mapping[str, Any]) -> tuple[TurnInput, Journal | None]:
-    """The input for the adapter, and the journal of the paused turn that ``given`` answers."""
+def _resumed(given: TurnInput, waiting: Mapping[str, Any]) -> tuple[TurnInput, TurnNotes | None]:
+    """The input for the adapter, and the notes of the paused turn that ``given`` answers."""
     if given.answers is None:
         return given, None
     answers = {waiting["ids"][public]: answer for public, answer in given.answers.items()}
     if (paused := waiting.get("paused")) is None:
         return replace(given, answers=answers), None
-    return load(TurnInput, paused["input"]), Journal(dict(paused["steps"]), paused["answers"] | answers)
+    return load(TurnInput, paused["input"]), TurnNotes(dict(paused["steps"]), paused["answers"] | answers)
 
 
 async def _send_part(part: TurnPart) -> None:

@@ -36,7 +36,7 @@ StoreStep = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
 
 
 @dataclass
-class Journal:
+class TurnNotes:
     """The notes of a turn and of the paused turns that it continues, by the path of the step or question."""
 
     steps: dict[str, Any] = field(default_factory=dict)
@@ -44,7 +44,7 @@ class Journal:
 
 
 @dataclass
-class _Scope:
+class _StepScope:
     """A turn, or a running step."""
 
     turn: TurnContext
@@ -58,7 +58,7 @@ class _Scope:
         return name if self.counts[name] == 1 else f"{name} #{self.counts[name]}"
 
 
-_scope: ContextVar[_Scope | None] = ContextVar("zmqagents_turn_scope", default=None)
+_scope: ContextVar[_StepScope | None] = ContextVar("zmqagents_turn_scope", default=None)
 
 
 @dataclass
@@ -89,7 +89,7 @@ class TurnContext:
         *,
         send: Callable[[TurnPart], Awaitable[None]] | None = None,
         store_step: StoreStep | None = None,
-        journal: Journal | None = None,
+        notes: TurnNotes | None = None,
     ) -> None:
         self.identity = identity
         """The same as ``current_turn()``."""
@@ -99,14 +99,14 @@ class TurnContext:
         """From the last ``TurnResult``; None in the first turn. Don't change it: a rollback needs it."""
         self.token = token
         """Cancelled when the turn is aborted."""
-        self.journal = journal or Journal()
+        self.notes = notes or TurnNotes()
         self.requests: dict[str, InputRequest] = {}
         self.has_ended = False
         self._send = send
         self._store_step = store_step
-        self._root = _Scope(self, "", is_recording=True)
+        self._root = _StepScope(self, "", is_recording=True)
         self._running: set[str] = set()
-        self._is_catching_up = bool(self.journal.steps)  # the paused turn has sent those parts
+        self._is_catching_up = bool(self.notes.steps)  # the paused turn has sent those parts
         self._pausing: asyncio.TimerHandle | None = None
         self._is_paused = False
 
@@ -147,14 +147,14 @@ class TurnContext:
         scope = current if current is not None and current.turn is self else self._root
         name = scope.child(name)
         path = f"{scope.path}{name}/"
-        if path in self.journal.steps:
-            return load(self.journal.steps[path])
+        if path in self.notes.steps:
+            return load(self.notes.steps[path])
         self._is_catching_up = False
         results: list[T] = []
         is_recording = scope.is_recording
 
         async def perform() -> Any:
-            previous = _scope.set(_Scope(self, path, is_recording))
+            previous = _scope.set(_StepScope(self, path, is_recording))
             try:
                 results.append(await function())
             finally:
@@ -217,7 +217,7 @@ class TurnContext:
             task.cancel()
 
     def _note(self, path: str, record: Any) -> None:
-        steps = self.journal.steps
+        steps = self.notes.steps
         for inner in [known for known in steps if known.startswith(path)]:
             del steps[inner]
         steps[path] = record
@@ -240,12 +240,12 @@ class TurnContext:
             if self._pausing is not None:
                 self._pausing.cancel()
 
-    async def _ask(self, scope: _Scope, request: InputRequest) -> Any:
+    async def _ask(self, scope: _StepScope, request: InputRequest) -> Any:
         path = scope.path + scope.child("ask")
         if not scope.is_recording:  # the model is asked again, and its next wish must not get this approval
             path += f" {digest_of(vars(request))}"
-        if path in self.journal.answers:
-            return self.journal.answers[path]
+        if path in self.notes.answers:
+            return self.notes.answers[path]
         self.requests[path] = replace(request, id=path)
         loop = asyncio.get_running_loop()
         if self._pausing is None:

@@ -10,6 +10,7 @@ from typing import Any
 from zmqagents.conversations.messages import HistoryEntry, InputRequest, TurnInput, TurnResponse, dump, load
 from zmqagents.conversations.turn import Turn, digest_of
 from zmqagents.errors import InputRequiredError, InvalidAnswerError, JobConflictError
+from zmqagents.runtime.serialization.state import JsonList
 
 MAX_RECENT = 16  # their responses are part of the conversation's state
 
@@ -25,12 +26,16 @@ class Transcript:
     waiting: dict[str, Any] | None = None
     """While requests are open. ``ids`` maps their ids to the adapter's. ``turns`` counts the turns that a dismissal
     rolls back, and ``before``, unless it is missing, is the agent's state before them. ``paused`` has the input and the
-    journal of a turn that has called ``ask``."""
+    notes of a turn that has called ``ask``."""
 
     @classmethod
     def of(cls, stored: Mapping[str, Any]) -> Transcript:
-        """The inverse of ``vars``. It skips what a later release has added."""
-        return cls(stored.get("revision", 0), stored.get("turns", []), stored.get("waiting"))
+        """The inverse of ``stored``. It skips what a later release has added."""
+        return cls(stored.get("revision", 0), stored.get("latest_turns", [])[::-1], stored.get("waiting"))
+
+    def stored(self) -> dict[str, Any]:
+        """The newest turn comes first, next to the end of the agent's state, so that a turn changes one chunk."""
+        return {"revision": self.revision, "waiting": self.waiting, "latest_turns": JsonList(reversed(self.turns))}
 
     @property
     def requests(self) -> list[dict[str, Any]]:
@@ -57,7 +62,9 @@ class Transcript:
         finished = datetime.now(timezone.utc).isoformat(timespec="milliseconds")
         written = dump(replace(response, requests=requests))
         turns = [*self.turns, {"id": turn.id, "finished": finished, "input": dump(given), "response": written}]
-        return Transcript(self.revision + 1, turns[-max_turns:], {**waiting, "ids": ids} if ids else None)
+        if len(turns) > max_turns + max_turns // 10:  # in batches, since this changes another chunk
+            del turns[:-max_turns]
+        return Transcript(self.revision + 1, turns, {**waiting, "ids": ids} if ids else None)
 
     def dismissed(self) -> Transcript:
         """After the open requests were dropped."""

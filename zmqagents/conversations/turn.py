@@ -87,7 +87,8 @@ class TurnToken(CancellationToken):
     def __init__(self) -> None:
         super().__init__()
         self._turn = _turn.get()
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks: list[asyncio.Task[Any]] = []
+        """The newest first."""
         self._shared: dict[ContextVar[Any], Any] = {}
         self._outcome: asyncio.Future[Any] | None = None
 
@@ -142,15 +143,18 @@ class TurnToken(CancellationToken):
             for variable, value in self._shared.items():
                 variable.set(value)
         task = asyncio.current_task()
-        added = set() if task is None or task in self._tasks else {task}
-        self._tasks |= added
+        if task is None or task in self._tasks:
+            yield
+            return
+        self._tasks.insert(0, task)
         try:
             yield
         finally:
-            self._tasks -= added
+            self._tasks.remove(task)
 
     async def run(self, turn: Turn, work: Callable[[], Awaitable[T]], caller: CancellationToken) -> T:
         """Run the turn in a task of its own, so that it can be abandoned if it ignores its cancellation."""
+        tasks = self._tasks  # noqa: F841 - `zmqagents inspect` follows this to the newest, such as a tool's
         self._turn = turn
         self._outcome = caller.link_future(self._start(work))
         try:

@@ -1,7 +1,6 @@
 """``expire_s`` deletes agents that are unused, and no others."""
 
 import asyncio
-import time
 
 import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
@@ -10,6 +9,7 @@ from tests.conformance.speakers import Speaker
 from tests.integration.clusters import eventually, within
 from zmqagents import persistent
 from zmqagents.agentchat import RemoteAgent, host
+from zmqagents.state.clock import StoreClock
 
 pytestmark = pytest.mark.integration
 
@@ -47,14 +47,11 @@ def store(engine_url):
 
 @pytest.fixture
 def pass_days(monkeypatch):
-    """Advances the wall clock."""
+    """Advances the stores' clocks."""
     monkeypatch.setattr("zmqagents.runtime.durable.expiry.MAX_PAUSE_S", 0.02)
-
-    def advance(days):
-        time_ns = time.time_ns
-        monkeypatch.setattr(time, "time_ns", lambda: time_ns() + days * DAY_S * 10**9)
-
-    return advance
+    days, now_us = [], StoreClock.now_us
+    monkeypatch.setattr(StoreClock, "now_us", lambda clock: now_us(clock) + sum(days) * DAY_S * 10**6)
+    return days.append
 
 
 def note(runtime, key, text):

@@ -23,6 +23,7 @@ from zmqagents.conversations import (
     ask,
     host,
 )
+from zmqagents.runtime.inspection.stacks import await_stack
 
 pytestmark = pytest.mark.integration
 
@@ -120,6 +121,38 @@ async def test_failed_and_cancelled_turns_leave_no_trace(hosted):
     with pytest.raises(JobCancelledError):
         await turn.result()
     assert (await ann.send("b")).text == "a b"
+
+
+async def test_error_while_cancelling_does_not_replace_the_turns_own(hosted):
+    called = []
+
+    async def respond(turn):
+        for callback in (lambda: 1 / 0, lambda: called.append("next")):
+            turn.token.add_callback(callback)
+        raise ConnectionError
+
+    with pytest.raises(ConnectionError):
+        await (await hosted(respond)).send("a")
+    assert called == ["next"]
+
+
+async def test_stack_of_a_hung_turn_ends_in_the_applications_code(hosted, there):
+    started = asyncio.Event()
+
+    async def hang(turn):
+        started.set()
+        await asyncio.Event().wait()
+
+    await hosted(hang)
+    before = asyncio.all_tasks()
+    turn = asyncio.create_task(Conversation(there, "plain", "ann").send("a"))
+    await within(started.wait())
+    stacks = [await_stack(task) for task in asyncio.all_tasks() - before - {turn}]
+    turn.cancel()
+
+    assert (
+        sum(stack[-1].function.endswith("hang") for stack in stacks if stack) == 2
+    )  # the turn's task, and the handler's
 
 
 async def test_open_request_takes_only_its_answer(hosted):
