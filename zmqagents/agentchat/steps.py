@@ -80,7 +80,7 @@ async def _streamed_step(turn: TurnContext, name: str, create: Callable[[], Any]
     """A replay yields its text as one chunk."""
     async with turn.open_step(name, dump=_dump, load=CreateResult.model_validate) as step:
         if step.is_replayed:
-            if isinstance(step.result.content, str) and step.result.content:
+            if isinstance(step.result.content, str) and step.result.content and not turn.is_catching_up:
                 yield step.result.content
         else:
             stream = create()

@@ -148,7 +148,8 @@ class ConversationAgent(HostedAgent):
             raise RuntimeError(
                 f"{self.id} is called by its own turn, and could never respond: use another conversation"
             )
-        identity, earlier = Turn(self._name, self.id.key, turn_id), self._transcript.waiting or {}
+        earlier = self._transcript.waiting or {}
+        identity = Turn(self._name, self.id.key, turn_id, "" if given.answers is None else earlier["key"])
         resumed, notes = _resumed(given, earlier)
         adapter = await self._ready_adapter()
         store = partial(_store_step, self._transcript.revision) if is_recording() else None
@@ -161,6 +162,7 @@ class ConversationAgent(HostedAgent):
             self._was_aborted = True
             result = TurnResult(self._state, TurnResponse(requests=tuple(turn.requests.values())))
             waiting["paused"] = {"input": dump(resumed), **vars(turn.notes)}
+            waiting["key"] = identity.idempotency_key  # its tools run again
         except BaseException as error:
             self._was_aborted = True
             cause = turn.token.cause_of(error) if isinstance(error, Exception) and is_job(ctx) else error
@@ -168,6 +170,7 @@ class ConversationAgent(HostedAgent):
                 raise
             raise cause from None  # so that Retry(on=...) matches
         else:
+            waiting["key"] = digest_of([identity.idempotency_key, "answered"])
             if result.response.requests and "before" not in waiting:
                 waiting["before"] = self._pack(self._state)
         finally:
@@ -240,7 +243,9 @@ def _resumed(given: TurnInput, waiting: Mapping[str, Any]) -> tuple[TurnInput, T
     answers = {waiting["ids"][public]: answer for public, answer in given.answers.items()}
     if (paused := waiting.get("paused")) is None:
         return replace(given, answers=answers), None
-    return load(TurnInput, paused["input"]), TurnNotes(dict(paused["steps"]), paused["answers"] | answers)
+    return load(TurnInput, paused["input"]), TurnNotes(
+        dict(paused["steps"]), paused["answers"] | answers, list(paused["sent"])
+    )
 
 
 async def _send_part(part: TurnPart) -> None:

@@ -21,7 +21,7 @@ from typing import Any, Literal, TypeVar
 from autogen_core import CancellationToken
 
 from zmqagents._tasks import create_task
-from zmqagents.conversations.messages import InputRequest, TurnInput, TurnPart, to_json
+from zmqagents.conversations.messages import InputRequest, TextDelta, TurnInput, TurnPart, to_json
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
 from zmqagents.errors import MessageTooLargeError, SerializationError
 
@@ -41,6 +41,8 @@ class TurnNotes:
 
     steps: dict[str, Any] = field(default_factory=dict)
     answers: dict[str, Any] = field(default_factory=dict)
+    sent: list[str] = field(default_factory=list)
+    """Names the tool calls and results that were streamed."""
 
 
 @dataclass
@@ -106,7 +108,9 @@ class TurnContext:
         self._store_step = store_step
         self._root = _StepScope(self, "", is_recording=True)
         self._running: set[str] = set()
-        self._is_catching_up = bool(self.notes.steps)  # the paused turn has sent those parts
+        self.is_catching_up = bool(self.notes.steps)
+        """Whether it still replays a turn that has called ``ask``, and has streamed its text already."""
+        self._sent_earlier = Counter(self.notes.sent)
         self._pausing: asyncio.TimerHandle | None = None
         self._is_paused = False
 
@@ -117,7 +121,13 @@ class TurnContext:
 
     async def emit(self, part: TurnPart) -> None:
         """Stream a part to the caller. Within a step, it is stored with the step, and sent again on replay."""
-        if self._send is not None and not self._is_catching_up:
+        if isinstance(part, TextDelta):
+            is_repeat = self.is_catching_up
+        elif is_repeat := self._sent_earlier[name := f"{type(part).__name__} {part.name} {part.id}"] > 0:
+            self._sent_earlier[name] -= 1
+        else:
+            self.notes.sent.append(name)
+        if self._send is not None and not is_repeat:
             await self._send(part)
 
     async def step(
@@ -149,7 +159,7 @@ class TurnContext:
         path = f"{scope.path}{name}/"
         if path in self.notes.steps:
             return load(self.notes.steps[path])
-        self._is_catching_up = False
+        self.is_catching_up = False
         results: list[T] = []
         is_recording = scope.is_recording
 
@@ -241,9 +251,8 @@ class TurnContext:
                 self._pausing.cancel()
 
     async def _ask(self, scope: _StepScope, request: InputRequest) -> Any:
-        path = scope.path + scope.child("ask")
-        if not scope.is_recording:  # the model is asked again, and its next wish must not get this approval
-            path += f" {digest_of(vars(request))}"
+        # The tool runs again, and must not get this approval for a request that has changed meanwhile.
+        path = f"{scope.path}{scope.child('ask')} {digest_of(vars(request))}"
         if path in self.notes.answers:
             return self.notes.answers[path]
         self.requests[path] = replace(request, id=path)
@@ -278,7 +287,9 @@ async def ask(
 ) -> Any:
     """In a tool of a hosted agent: end the turn with a request, and return its answer in the turn that brings it.
 
-    The tool then runs again from its start, so ask before it has any effect. Finished steps are not repeated.
+    The tool then runs again from its start, with any steps inside it, so ask before it has an effect. The model calls
+    and tool calls that have finished are not repeated. If the tool then asks with other arguments or another text, that
+    is a new request.
 
     Args:
         text: What to show to the person.

@@ -24,9 +24,9 @@ class Transcript:
     turns: list[dict[str, Any]] = field(default_factory=list)
     """The id, end time, input and response of each."""
     waiting: dict[str, Any] | None = None
-    """While requests are open. ``ids`` maps their ids to the adapter's. ``turns`` counts the turns that a dismissal
-    rolls back, and ``before``, unless it is missing, is the agent's state before them. ``paused`` has the input and the
-    notes of a turn that has called ``ask``."""
+    """While requests are open. ``ids`` maps their ids to the adapter's, and ``key`` is the idempotency key of the turn
+    that answers. ``turns`` counts the turns that a dismissal rolls back, and ``before``, unless it is missing, is the
+    agent's state before them. ``paused`` has the input and the notes of a turn that has called ``ask``."""
 
     @classmethod
     def of(cls, stored: Mapping[str, Any]) -> Transcript:

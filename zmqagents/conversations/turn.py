@@ -10,7 +10,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from autogen_core import CancellationToken
@@ -35,11 +35,16 @@ class Turn:
     """The name of the conversation, or the id of the caller's session."""
     id: str
     """The caller's ``turn_id``, or else the id of the message."""
+    origin: str = field(default="", repr=False)
+    """In a turn that answers requests, it stands for them. Answering again after a failure takes another id."""
 
     @property
     def idempotency_key(self) -> str:
-        """32 hexadecimal digits that differ between turns, also across conversations and agents."""
-        return digest_of([self.agent, self.conversation, self.id])
+        """32 hexadecimal digits that differ between turns, also across conversations and agents.
+
+        All turns that answer the same requests have one key.
+        """
+        return self.origin or digest_of([self.agent, self.conversation, self.id])
 
 
 _turn: ContextVar[Turn | None] = ContextVar("zmqagents_turn", default=None)

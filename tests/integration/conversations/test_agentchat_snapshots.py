@@ -306,3 +306,21 @@ async def test_agent_whose_thread_is_in_a_service_is_refused_or_named(cluster, c
     await agentchat.host(cluster.make(), team)
     assert "OpenAIAssistantAgent 'helper' can't be isolated" in caplog.text
     await client.close()
+
+
+async def test_file_surfer_has_a_history_and_a_page_per_conversation(cluster, store, tmp_path):
+    file_surfer = pytest.importorskip("autogen_ext.agents.file_surfer", reason="needs autogen-ext[file-surfer]")
+    (note := tmp_path / "note.txt").write_text("Ann's note")
+    log = []
+
+    def respond(request):
+        return [FunctionCall("1", json.dumps({"path": str(note)}), "open_path")] if request[-1] == "open" else "fine"
+
+    for turns in ([("ann", "open"), ("bob", "hi")], [("ann", "again")]):
+        runtime = await cluster.host(state=store)
+        await host(runtime, file_surfer.FileSurfer("files", Witness(log, respond), base_path=str(tmp_path)))
+        for user, text in turns:
+            await within(Conversation(runtime, "files", user).send(text))
+        await within(runtime.close())
+
+    assert [("open" in request, "note.txt" in str(request)) for request in log[1:]] == [(False, False), (True, True)]

@@ -60,7 +60,9 @@ async def test_tool_asks_and_continues_after_a_restart(cluster, there, here, sto
     await host(await cluster.host(state=store), lambda: build(assistant("clerk", refund)), name="desk")
 
     assert (request.kind, request.arguments, paid) == ("approval", {"order": "7"}, [])
-    assert (await within((await ann.answer({request.id: True})).result())).text == "7"
+    turn = await ann.answer({request.id: True})
+    assert (await within(turn.result())).text == "7"
+    assert [part.message async for part in turn.parts()][:2] == [ToolResult("1", "refund", ""), TextDelta("7")]
     assert paid == ["7"]
     assert (await RemoteAgent(here, "desk").run(task="8")).messages[-1].content == "Refund it?"
 

@@ -217,6 +217,43 @@ async def test_ask_pauses_the_turn_and_finished_steps_are_not_repeated(hosted):
     assert calls == ["plan", "slow", "pay", "ship"]
 
 
+async def test_approval_does_not_cover_a_request_that_has_changed(hosted):
+    amounts = [10, 5_000, 5_000]
+
+    async def respond(turn):
+        return str(await ask("Refund?", kind="approval", arguments=amounts.pop(0)))
+
+    ann = await hosted(respond)
+    [first] = (await ann.send("go")).requests
+    [second] = (await ann.send(answers={first.id: True})).requests
+
+    assert second.arguments == 5_000
+    assert (await ann.send(answers={second.id: False})).text == "False"
+
+
+@pytest.mark.parametrize("is_native", [True, False], ids=["the framework's request", "ask"])
+async def test_answering_again_after_a_failure_has_the_same_idempotency_key(hosted, is_native):
+    keys = []
+
+    async def respond(turn):
+        if not is_native:
+            await ask("May I?")
+        elif turn.input.answers is None:
+            return await approving(turn)
+        keys.append(turn.identity.idempotency_key)
+        return str(1 / (len(keys) - 1))
+
+    ann = await hosted(respond)
+    [request] = (await ann.send("refund")).requests
+    with pytest.raises(ZeroDivisionError):
+        await ann.send(answers={request.id: True})
+    await ann.send(answers={request.id: True})
+    [request] = (await ann.send("refund")).requests
+    await ann.send(answers={request.id: True})
+
+    assert keys[0] == keys[1] != keys[2]
+
+
 async def test_retry_replays_finished_steps_with_their_parts(hosted):
     calls = []
 
