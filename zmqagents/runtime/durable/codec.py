@@ -15,6 +15,10 @@ from zmqagents.runtime.flow_control import limit_bytes
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.lookup import loaded_class
 from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.serialization.state import decode_state, encode_state
+
+STATE_VALUE = "@value"
+"""The type name of a step's result that is no message. It is encoded as the member ``value`` of an agent's state."""
 
 
 class Codec:
@@ -29,10 +33,21 @@ class Codec:
     def encode(self, message: Any, reader: Record | None = None) -> Payload:
         """Raises SerializationError or MessageTooLargeError."""
         type_name, content_type, payload = self._payloads.encode(message, {} if reader is None else reader.readable)
-        limit = limit_bytes(self._max_message_bytes, reader) // 2
-        if len(payload) > limit:
-            raise MessageTooLargeError(len(payload), limit)
+        _check_size(len(payload), limit_bytes(self._max_message_bytes, reader) // 2)
         return type_name, content_type, bytes(payload)
+
+    def encode_own(self, value: Any) -> Payload:
+        """As ``encode``, for what only hosts read. It may also be anything that a state can hold, such as a date."""
+        try:
+            payload = self.encode(value)
+            self.decode(payload, response=True)  # else the error would come days later, in a replay
+        except SerializationError as error:
+            try:
+                payload = STATE_VALUE, "application/json", encode_state({"value": value})
+            except SerializationError:
+                raise error from None
+            _check_size(len(payload[2]), self.max_bytes)
+        return payload
 
     def decode(self, payload: Payload, *, response: bool = False) -> Any:
         """Raises SerializationError, also if the class is unknown."""
@@ -45,7 +60,9 @@ class Codec:
         return message
 
     def decode_own(self, payload: Payload, module: str) -> Any:
-        """As ``decode``, for what a host has stored. No handler need name its class, if its module is loaded."""
+        """The inverse of ``encode_own``. No handler need name the class, if its module is loaded."""
+        if payload[0] == STATE_VALUE:
+            return decode_state(payload[2])["value"]
         if (cls := loaded_class(payload[0], [module])) is not None:
             with suppress(SerializationError):  # another class has its name by now
                 self._payloads.add_class(cls)
@@ -53,6 +70,8 @@ class Codec:
 
     def decode_or_unknown(self, payload: Payload) -> Any:
         """As ``decode``, for a process that only displays it: an unknown class gives an ``UnknownPayload``."""
+        if payload[0] == STATE_VALUE:
+            return decode_state(payload[2], lenient=True)["value"]
         return self._payloads.decode_response(*payload)
 
     def are_equal(self, one: Payload, other: Payload) -> bool:
@@ -70,3 +89,8 @@ class Codec:
     def decode_error(self, stored: tuple[str, str, bytes]) -> BaseException:
         """The exception, or a RemoteCallError if its class is not registered."""
         return self._exceptions.decode(Error(0, ErrorCode.RAISED, *stored), "the process that ran the job")
+
+
+def _check_size(size_bytes: int, max_bytes: int) -> None:
+    if size_bytes > max_bytes:
+        raise MessageTooLargeError(size_bytes, max_bytes)

@@ -33,7 +33,8 @@ async def step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs:
         **kwargs: Its keyword arguments.
 
     Returns:
-        What the function returned, now or in an earlier attempt. It can be any value that a message can be.
+        What the function returned, now or in an earlier attempt. It can be any value that a message can be, or that
+        an agent's state can hold.
 
     Raises:
         SerializationError: The result can't be stored.

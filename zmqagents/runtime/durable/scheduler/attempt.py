@@ -111,7 +111,7 @@ class Attempt:
         self._timer: asyncio.TimerHandle | None = None
         self._parts: PartBuffer | None = None
         self._tokens: list[str] = []
-        self._has_handler_ended = False
+        self._has_handler_ended = self._has_raised = False
         self._blocked = message.blocked
         """Its earlier wait for a host, which the start of this attempt erases from the record."""
         self.steps: StepRunner | None = None
@@ -143,6 +143,8 @@ class Attempt:
         if self.interruptible and self._handler.task is not None:
             self._handler.task.cancel(SUSPENDED if reason is Interruption.SUSPEND else None)
             self._token.cancel()
+        elif self.steps is not None:
+            self.steps.abort_drain()
 
     def suspend(self) -> None:
         """See ``Suspendable``."""
@@ -158,8 +160,8 @@ class Attempt:
         return self._services.telemetry.step(step)
 
     def runs_this_code(self) -> bool:
-        """Whether the caller is a job's handler, or one of its tasks. Those of an interrupted attempt stay its own."""
-        is_over = self._has_handler_ended and self._interruption is None
+        """Whether the caller is a job's handler, or one of its tasks. Those of a failed attempt stay its own."""
+        is_over = self._has_handler_ended and self._interruption is None and not self._has_raised
         return self._message.kind is Kind.JOB and running_handler() is self._handler and not is_over
 
     def all_hosts_run_steps(self) -> bool:
@@ -220,15 +222,18 @@ class Attempt:
         delivery = self._delivery_of(queued, body)
         self.interruptible = True
         outcome = await self._dispatch(self._handler, delivery)
-        self.interruptible, self._has_handler_ended = False, True
+        self.interruptible, self._has_raised = False, outcome.error is not None
         if not self.has_started:
             return await self._not_started(queued, body, outcome)
         was_interrupted = self.is_interrupted()
-        if self._timer is not None:
-            self._timer.cancel()
-        if self._tokens and outcome.error is not None:  # a retry will publish these events again
-            self._create_steps()
         with self._services.states.turn_extended(delivery.activation if self._handler.is_exclusive else None):
+            if self.steps is not None and self._has_raised and not was_interrupted:
+                await self.steps.drain()
+            self._has_handler_ended = True
+            if self._timer is not None:
+                self._timer.cancel()
+            if self._tokens and self._has_raised:  # a retry will publish these events again
+                self._create_steps()
             if self.steps is not None:
                 self.steps.close()
                 await self.steps.journal.settle()

@@ -98,6 +98,10 @@ class StepRunner:
         """Steps and requests to the store that must finish before the job counts as idle."""
         self._waits: dict[asyncio.Event, Wait] = {}
         self._timer: asyncio.TimerHandle | None = None
+        self._running: dict[_Scope, asyncio.Task[Any] | None] = {}
+        """The outermost steps that are running."""
+        self._drained: asyncio.Event | None = None
+        """Created when the handler raises while steps are running."""
         self._is_closed = False
         self.suspended_on: list[Wait] = []
 
@@ -130,14 +134,12 @@ class StepRunner:
 
     def _encode(self, entry: Entry, result: Any) -> Payload:
         try:
-            payload = self.codec.encode(result)
-            self.codec.decode(payload, response=True)  # else the error would come days later, in a replay
+            return self.codec.encode_own(result)
         except SerializationError as error:
             raise SerializationError(f"the result of step {entry.name!r} can't be stored: {error}") from error
         except MessageTooLargeError as error:
             error.args = (f"the result of step {entry.name!r} can't be stored: {error}",)
             raise
-        return payload
 
     async def _replay(self, entry: Entry, output: StepOutput) -> Any:
         try:
@@ -270,6 +272,8 @@ class StepRunner:
     def _named(self, scope: _Scope, kind: EntryKind, name: str) -> Iterator[Path]:
         """A use that raises counts too, or the next item of a loop would take its place in a replay."""
         self._check_running()
+        if self._drained is not None and scope is self._root:
+            raise asyncio.CancelledError
         task, seen, previous = asyncio.current_task(), _seen.get() or {}, scope.uses.get((kind, name))
         if previous is not None and not _happened_before(previous, seen):
             raise RuntimeError(
@@ -289,10 +293,15 @@ class StepRunner:
         scope = _Scope(self.journal, outer, path)
         token, path_token = _scope.set(scope), current_step.set(repr(path))
         self._add_active(1)
+        if outer is self._root:
+            self._running[scope] = asyncio.current_task()
         try:
             with self._awaiting(outer):
                 yield scope
         finally:
+            self._running.pop(scope, None)
+            if self._drained is not None and not self._running:
+                self._drained.set()
             scope.has_ended = True
             self._add_active(0 if scope.awaited else -1)
             _scope.reset(token)
@@ -338,7 +347,7 @@ class StepRunner:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if self._is_closed or self._attempt.is_interrupted():
+        if self._is_closed or self._drained is not None or self._attempt.is_interrupted():
             return
         if self.journal.waits:
             self.journal.waits = ()
@@ -382,6 +391,20 @@ class StepRunner:
                 f"{name!r} can't be stored: a job can have {MAX_STEPS:,} steps and waits with"
                 f" {MAX_JOURNAL_BYTES >> 20} MiB in all. Continue in another job, or store large results elsewhere"
             )
+
+    async def drain(self) -> None:
+        """The handler has raised. Let the steps in its other tasks finish, or a retry would run them a second time."""
+        if self._running:
+            self._drained = asyncio.Event()
+            self._add_active(0)
+            await self._drained.wait()
+
+    def abort_drain(self) -> None:
+        """The attempt was interrupted: cancel the steps that ``drain`` waits for."""
+        if self._drained is not None and not self._drained.is_set():
+            self._drained.set()
+            for task in filter(None, self._running.values()):
+                task.cancel()
 
     def close(self) -> None:
         """The handler has ended. Waits in tasks that it has left behind are cancelled."""

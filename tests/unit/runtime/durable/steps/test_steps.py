@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime, timezone
+from decimal import Decimal
+from uuid import uuid4
 
 import pytest
 from autogen_core import AgentId
@@ -64,6 +67,54 @@ async def test_retry_gets_the_stored_results_whatever_the_arguments(caller):
         ("ask#2", "prompt 1 2"),
         ("sync", 11),
     ]
+
+
+@pytest.mark.parametrize("value", [datetime.now(timezone.utc), Decimal("1.10"), uuid4(), {1, 2}, [uuid4()]])
+async def test_result_that_is_no_message_is_replayed(caller, value):
+    async def varying(_):
+        result = await step("value", paid, "a", value)
+        fail_once()
+        return result
+
+    job = await caller.submit(script(varying), ACTOR, retry=QUICKLY)
+    assert (await job.result(), calls["a"]) == (repr(value), 1)
+    assert [one.result for one in await job.steps()] == [value]
+
+
+async def slow_payment():
+    calls["started"] += 1
+    await gates["slow"].wait()
+    return await step("inner", paid, "payment")
+
+
+async def test_running_step_is_stored_and_no_other_starts_when_its_sibling_raises(host):
+    async def pay_and_notify():
+        await step("pay", slow_payment)
+        await step("notify", paid, "notice")
+
+    async def siblings(_):
+        await asyncio.gather(pay_and_notify(), step("bad", fail_once))
+
+    job = await host.submit(script(siblings), SOLOIST, retry=QUICKLY)
+    await eventually(lambda: calls["failure"] and calls["started"])
+    assert (await job.status()).state == "running"
+    gates["slow"].set()
+    await job.result()
+    assert [calls[name] for name in ("siblings", "started", "payment", "notice")] == [2, 1, 1, 1]
+
+
+async def test_cancel_ends_a_step_that_has_outlived_its_failed_handler(host):
+    async def siblings(_):
+        tasks.append(asyncio.create_task(step("pay", slow_payment)))
+        await eventually(lambda: calls["started"])
+        fail_once()
+
+    tasks = []
+    job = await host.submit(script(siblings), ACTOR, retry=QUICKLY)
+    await eventually(lambda: calls["failure"])
+    assert await job.cancel()
+    await eventually(tasks[0].cancelled)
+    assert ((await job.status()).state, calls["payment"]) == ("cancelled", 0)
 
 
 async def test_new_host_replays_a_result_whose_class_no_handler_names(host, start_host):
