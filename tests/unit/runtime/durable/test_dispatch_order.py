@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from tests.integration.clusters import eventually
 from zmqagents.runtime.durable.message import DurableMessage, Kind
 from zmqagents.runtime.durable.scheduler import dispatch_order
 
@@ -15,8 +16,12 @@ def order():
     return dispatch_order.DispatchOrder(OWN, lambda agent: agent.startswith("keyless"))
 
 
+def job(number, agent="a/1"):
+    return DurableMessage(Kind.JOB, agent, str(number), "Work", created_us=number, due_ms=0)
+
+
 def held(order, number, agent="a/1"):
-    message = DurableMessage(Kind.JOB, agent, str(number), "Work", created_us=number, due_ms=0)
+    message = job(number, agent)
     order.hold(message)
     return message
 
@@ -50,3 +55,18 @@ async def test_message_that_a_previous_host_retains_blocks_only_for_a_while(orde
 async def test_keyless_agents_are_spread_over_hosts(order):
     assert order.admit(held(order, 1, "keyless/1"), OLD)
     assert order.admit(held(order, 2, "keyless/1"), NEW)
+
+
+async def test_host_refuses_later_messages_until_the_returned_ones_have_come_again():
+    returned = dispatch_order.ReturnedMessages()
+    returned.add(job(1))
+    assert returned.admit(job(2, "a/2"))
+    arrivals = [(2, False), (1, True), (3, False), (2, True), (3, True), (4, True)]
+    assert [(number, returned.admit(job(number))) for number, _ in arrivals] == arrivals
+
+
+async def test_returned_message_that_never_comes_again_is_forgotten(monkeypatch):
+    monkeypatch.setattr(dispatch_order, "RESEND_S", 0.01)
+    returned = dispatch_order.ReturnedMessages()
+    returned.add(job(1))
+    await eventually(lambda: returned.admit(job(2)))

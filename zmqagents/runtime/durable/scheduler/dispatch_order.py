@@ -2,6 +2,7 @@
 
 Messages that were sent to a stopping or lost host come back one by one, and may have to be read from the store again,
 whereas a new one could go to the next host at once. So a message goes only to the host that has all earlier ones.
+While a returned message is on its way back, the home still takes it to be there, so that host refuses later ones.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime.durable.message import DurableMessage
 
 RETURN_S = 2.0  # for a previous host to return a message; after a partition, its own instance may be running it
+RESEND_S = 5.0  # for the home to send a returned message again; it may have been cancelled, or have gone elsewhere
 
 
 @dataclass(slots=True)
@@ -82,3 +84,36 @@ class DispatchOrder:
 
     def _earlier(self, entry: _Entry) -> list[_Entry]:
         return [one for one in self._by_agent.get(entry.agent, {}).values() if one.rank < entry.rank]
+
+
+class ReturnedMessages:
+    """The messages that this host has given back to their home without running them."""
+
+    def __init__(self) -> None:
+        self._ranks: dict[AgentKey, dict[str, tuple[int, int]]] = {}
+        self._timers: dict[AgentKey, asyncio.TimerHandle] = {}
+
+    def add(self, message: DurableMessage) -> None:
+        """Refuse the agent's later messages until this one has come again."""
+        agent = message.agent
+        self._ranks.setdefault(agent, {})[message.key] = message.due_ms, message.created_us
+        if agent in self._timers:
+            self._timers[agent].cancel()
+        self._timers[agent] = asyncio.get_running_loop().call_later(RESEND_S, self._forget, agent)
+
+    def admit(self, message: DurableMessage) -> bool:
+        """Whether it overtakes none of them. If it does, it counts as returned too."""
+        ranks = self._ranks.get(message.agent)
+        if ranks is None:
+            return True
+        ranks.pop(message.key, None)
+        if not ranks:
+            self._forget(message.agent)
+        elif min(ranks.values()) < (rank := (message.due_ms, message.created_us)):
+            ranks[message.key] = rank
+            return False
+        return True
+
+    def _forget(self, agent: AgentKey) -> None:
+        del self._ranks[agent]
+        self._timers.pop(agent).cancel()

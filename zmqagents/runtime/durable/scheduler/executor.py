@@ -20,6 +20,7 @@ from zmqagents.runtime.durable.liveness import POLL_S, RunnerStatus
 from zmqagents.runtime.durable.message import DurableMessage, split_key
 from zmqagents.runtime.durable.parts import JOB_PARTS
 from zmqagents.runtime.durable.scheduler.attempt import Attempt, AttemptServices, Dispatch, Interruption
+from zmqagents.runtime.durable.scheduler.dispatch_order import ReturnedMessages
 from zmqagents.runtime.durable.storage import Storage, Swap
 from zmqagents.runtime.member_record import has_withdrawn
 from zmqagents.runtime.operations import Operations, OperationSpec
@@ -74,7 +75,10 @@ class Executor:
         self._storages = {storage.name: storage for storage in storages}
         self._tasks = tasks
         self._attempts: dict[str, tuple[Attempt, asyncio.Future[DurableMessage | None]]] = {}
+        self._asked: dict[str, DurableMessage] = {}
+        """By key: the message of each attempt, as its home sent it."""
         self._order = Lanes()
+        self._returned = ReturnedMessages()
         self._last_spawned: Attempt | None = None
         """Set until the task of the latest attempt has started. Tasks start in the order of their creation."""
         self._closed = False
@@ -99,9 +103,9 @@ class Executor:
             self._homes.node.agents.send_home(message.agent)
             return message
         if key not in self._attempts:
-            if self._closed:
+            if self._closed or not self._returned.admit(message):
                 return message
-            attempt = Attempt(self._services, storage, message, dispatch)
+            attempt, self._asked[key] = Attempt(self._services, storage, message, dispatch), message
             # The caller's task was created for a new job, and has done nothing else. But it must not overtake.
             if not message.version and self._last_spawned is None:
                 return await self._run_here(attempt, storage, message)
@@ -144,7 +148,7 @@ class Executor:
                 return asked.header()
             raise
         finally:
-            del self._attempts[attempt.key]
+            del self._attempts[attempt.key], self._asked[attempt.key]
             if holds_agent:
                 self._client.left(asked.agent)
 
@@ -179,7 +183,13 @@ class Executor:
         """An outage has ended an attempt, and those that wait for the agent's turn must not overtake its retry."""
         for attempt, _ in list(self._attempts.values()):
             if attempt.agent == agent and not attempt.has_started:
-                attempt.interrupt(Interruption.STOP)
+                self._return(attempt)
+
+    def _return(self, attempt: Attempt) -> None:
+        """Give a message that has not started back to its home, which may send it here again."""
+        attempt.interrupt(Interruption.STOP)
+        if not self._homes.node.directory.is_keyless(attempt.agent):
+            self._returned.add(self._asked[attempt.key])
 
     async def _serve_run(self, request: RunRequest) -> RunResponse:
         if request.store != self._services.states.store_identity:
@@ -223,7 +233,7 @@ class Executor:
         for pause_s in RELEASE_PAUSES_S:
             for attempt, _ in list(self._attempts.values()):
                 if attempt.interruptible and not attempt.has_started and self._is_misplaced(attempt.agent):
-                    attempt.interrupt(Interruption.STOP)
+                    self._return(attempt)
                     agents.add(attempt.agent)
             if not agents:
                 return
