@@ -208,9 +208,9 @@ def run_workers(
     """
     from zmqagents.cli.runner import serve
     from zmqagents.runner.control import AppSpec
-    from zmqagents.runner.release import Release
+    from zmqagents.runner.release import ReleasePaths
 
-    release = Release(app_dir)
+    release = ReleasePaths(app_dir)
     serve(
         AppSpec(setup, runtime, str(release.app_dir), verbose, monitored=health is not None),
         release,

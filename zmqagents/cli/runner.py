@@ -27,7 +27,7 @@ from zmqagents.runner.control import AppSpec
 from zmqagents.runner.health import health_pages
 from zmqagents.runner.loading import parse_reference
 from zmqagents.runner.process import Timeouts
-from zmqagents.runner.release import Release
+from zmqagents.runner.release import ReleasePaths
 from zmqagents.runner.slots import Slots
 from zmqagents.runner.supervisor import StartError, Supervisor
 
@@ -40,7 +40,7 @@ _DUPLICATE_S = 0.5  # a launcher may forward a signal that the whole process gro
 
 def serve(
     application: AppSpec,
-    release: Release,
+    release: ReleasePaths,
     target: Target,
     *,
     workers: int,

@@ -16,7 +16,7 @@ from zmqagents.errors import ConfigError
 from zmqagents.state import urls
 
 
-class Release:
+class ReleasePaths:
     """The runner's working directory, application directory and interpreter, with their links unresolved."""
 
     def __init__(self, app_dir: Path) -> None:

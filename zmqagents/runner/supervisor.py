@@ -19,7 +19,7 @@ from zmqagents._tasks import create_task
 from zmqagents.errors import ConfigError
 from zmqagents.runner.control import AppSpec, Launch
 from zmqagents.runner.process import Timeouts, WorkerProcess
-from zmqagents.runner.release import Release
+from zmqagents.runner.release import ReleasePaths
 from zmqagents.runner.slots import Slots
 
 logger = get_logger("zmqagents.runner")
@@ -42,7 +42,7 @@ class _Position:
 class Supervisor:
     """The workers of one ``zmqagents run``."""
 
-    def __init__(self, application: AppSpec, release: Release, slots: Slots, timeouts: Timeouts) -> None:
+    def __init__(self, application: AppSpec, release: ReleasePaths, slots: Slots, timeouts: Timeouts) -> None:
         self.slots = slots
         self._application = application
         self._release = release

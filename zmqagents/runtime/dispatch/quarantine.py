@@ -20,7 +20,7 @@ ONE_BY_ONE_S = 5.0  # then the suspects that still wait run in groups
 MAX_ROUND_S = 120.0  # a suspect that waits for a person must not hold up the others for longer
 
 
-class Admission(NamedTuple):
+class Clearance(NamedTuple):
     """A suspect may start."""
 
     leave: Callable[[], None]
@@ -30,7 +30,7 @@ class Admission(NamedTuple):
 
 
 class _Suspect(NamedTuple):
-    admitted: asyncio.Future[Admission]
+    admitted: asyncio.Future[Clearance]
     max_group: float
 
 
@@ -43,7 +43,7 @@ class Quarantine:
             MAX_ROUND_S, lambda _, age_s: 1 if age_s < ONE_BY_ONE_S else math.inf, is_isolating=True
         )
 
-    async def enter(self, crashes: int, *, max_group: float = 1, pauses: bool = True) -> Admission:
+    async def enter(self, crashes: int, *, max_group: float = 1, pauses: bool = True) -> Clearance:
         """Wait until a suspect may start. After two crashes, it runs in a group of at most ``max_group``."""
         await asyncio.sleep(PAUSE_S * crashes if pauses else 0)
         return await (self._staggered.enter(math.inf) if crashes == 1 else self._isolated.enter(max_group))
@@ -60,14 +60,14 @@ class _Rounds:
         self._size = size
         self._is_isolating = is_isolating
         self._waiting: deque[_Suspect] = deque()
-        self._running: set[asyncio.Future[Admission]] = set()
+        self._running: set[asyncio.Future[Clearance]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._rounds = 0
         self._since_s = 0.0
 
-    async def enter(self, max_group: float) -> Admission:
+    async def enter(self, max_group: float) -> Clearance:
         loop = asyncio.get_running_loop()
-        admitted: asyncio.Future[Admission] = loop.create_future()
+        admitted: asyncio.Future[Clearance] = loop.create_future()
         self._waiting.append(_Suspect(admitted, max_group))
         if self._timer is None:
             self._rounds, self._since_s = 0, loop.time()
@@ -78,7 +78,7 @@ class _Rounds:
             self._leave(admitted)
             raise
 
-    def _leave(self, member: asyncio.Future[Admission]) -> None:
+    def _leave(self, member: asyncio.Future[Clearance]) -> None:
         if member in self._running:
             self._running.remove(member)
             if not self._running:
@@ -89,7 +89,7 @@ class _Rounds:
         if self._timer is not None:
             self._timer.cancel()
         size = self._size(min(self._rounds, 32), loop.time() - self._since_s)
-        group: list[asyncio.Future[Admission]] = []
+        group: list[asyncio.Future[Clearance]] = []
         while self._waiting and len(group) < min(size, self._waiting[0].max_group):
             suspect = self._waiting.popleft()
             if not suspect.admitted.done():
@@ -98,4 +98,4 @@ class _Rounds:
         self._running, self._rounds = set(group), self._rounds + 1
         self._timer = loop.call_later(self._round_s, self._next_round) if group else None
         for member in group:
-            member.set_result(Admission(partial(self._leave, member), len(group) * self._is_isolating))
+            member.set_result(Clearance(partial(self._leave, member), len(group) * self._is_isolating))

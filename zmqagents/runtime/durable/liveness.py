@@ -67,7 +67,7 @@ class RunnerStatus(Enum):
     LOST = auto()
 
 
-class Heartbeat(Struct, frozen=True, omit_defaults=True):
+class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
     """The header of a heartbeat record, whose due time is its expiry."""
 
     node_id: NodeId
@@ -85,7 +85,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
 class _NonMember:
     """A process whose heartbeat has not expired."""
 
-    heartbeat: Heartbeat
+    heartbeat: StoreHeartbeat
     since_s: float
     has_renewed: bool = False
     probe_at_s: float = 0.0
@@ -99,7 +99,7 @@ class _NonMember:
         """A heartbeat after a refusal shows that a firewall refused."""
         return self.refused_ms is None or self.heartbeat.written_ms > self.refused_ms
 
-    def update(self, heartbeat: Heartbeat) -> None:
+    def update(self, heartbeat: StoreHeartbeat) -> None:
         if heartbeat != self.heartbeat:
             self.heartbeat, self.has_renewed = heartbeat, True
             self.running.clear()
@@ -202,7 +202,7 @@ class Liveness:
         membership = self._node.membership
         return any(other.is_alive and node_id not in membership for node_id, other in self._non_members.items())
 
-    async def _rival(self, agent: AgentKey) -> Heartbeat | None:
+    async def _rival(self, agent: AgentKey) -> StoreHeartbeat | None:
         await self._scan(max_age_s=0)
         others = (other for _, other in sorted(self._non_members.items()) if other.is_alive)
         return next((one.heartbeat for one in others if agent in one.heartbeat.agents or agent in one.running), None)
@@ -249,7 +249,7 @@ class Liveness:
             started_s, now_ms, own = self._now_s(), store.now_ms(), self._node.record
             agents = frozenset(self._busy if self._is_split else ())
             self._reserved &= agents
-            heartbeat = Heartbeat(
+            heartbeat = StoreHeartbeat(
                 own.node_id,
                 own.instance_id,
                 own.cluster,
@@ -307,7 +307,7 @@ class Liveness:
         known, non_members, first_probes = set(), {}, []
         for record in records:
             try:
-                heartbeat = msgspec.msgpack.decode(record.header, type=Heartbeat)
+                heartbeat = msgspec.msgpack.decode(record.header, type=StoreHeartbeat)
             except msgspec.DecodeError:
                 continue
             node_id = heartbeat.node_id
@@ -355,7 +355,7 @@ class Liveness:
             logger.info("the cluster is no longer split")
 
 
-def _label(heartbeat: Heartbeat) -> str:
+def _label(heartbeat: StoreHeartbeat) -> str:
     return printable(f"{heartbeat.instance_id} ({short(heartbeat.node_id)})")
 
 

@@ -24,7 +24,7 @@ from zmqagents.runtime.serialization.registry import PayloadRegistry
 __all__ = [
     "DURABLE",
     "OUTBOX",
-    "History",
+    "EventHistory",
     "current_step",
     "derived_token",
     "message_id_of",
@@ -44,7 +44,7 @@ current_step: ContextVar[str] = ContextVar("zmqagents_step_path", default="")
 _idempotent_messages = cache(idempotent_messages)
 
 
-class History(NamedTuple):
+class EventHistory(NamedTuple):
     """What has happened to a stored event at its subscribers. It travels in the token, which every release relays."""
 
     first_us: int = 0
@@ -53,7 +53,7 @@ class History(NamedTuple):
     was_blocked: bool = False
 
     @classmethod
-    def of(cls, token: str | None) -> History:
+    def of(cls, token: str | None) -> EventHistory:
         """The history in a token."""
         found = _HISTORY.match(token or "")
         if found is None:

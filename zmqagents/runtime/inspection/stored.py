@@ -30,7 +30,7 @@ from zmqagents.runtime.durable.message import (
 )
 from zmqagents.runtime.durable.reminders import rows as reminder_rows
 from zmqagents.runtime.durable.scheduler.backlogs import markers_of
-from zmqagents.runtime.durable.steps.records import History, read_history
+from zmqagents.runtime.durable.steps.records import JobHistory, read_history
 from zmqagents.runtime.durable.storage import PAGE, START, MessageStore
 from zmqagents.runtime.inspection.reports import (
     Inspection,
@@ -162,7 +162,7 @@ async def details_of(
 ) -> JobDetails:
     """The history and payloads of a message that has its body. ``brief`` formats those in the history."""
     details = JobDetails(**asdict(summary_of(message)))
-    history = await read_history(store, message) if message.kind is Kind.JOB else History([], [])
+    history = await read_history(store, message) if message.kind is Kind.JOB else JobHistory([], [])
     events = timeline_of(message, history, store.now_ms())
     details.omitted = 0 if max_entries is None else max(len(events) - max_entries, 0)
     for entry, payload in events[details.omitted :]:

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta, timezone
 from typing import TypeAlias
 
 from zmqagents.runtime.durable.message import NEVER_MS, DurableMessage, Payload, Wait, split_key
-from zmqagents.runtime.durable.steps.records import Entry, History
+from zmqagents.runtime.durable.steps.records import Entry, JobHistory
 from zmqagents.runtime.inspection.reports import TimelineEntry
 
 _EPOCH = datetime.fromtimestamp(0, timezone.utc)
@@ -17,7 +17,7 @@ _WAIT_STATUSES = {"done": "done", "timeout": "timed out", "abandoned": "abandone
 TimelineEvent: TypeAlias = "tuple[TimelineEntry, Payload | None]"
 
 
-def timeline_of(job: DurableMessage, history: History, now_ms: int) -> list[TimelineEvent]:
+def timeline_of(job: DurableMessage, history: JobHistory, now_ms: int) -> list[TimelineEvent]:
     """In the order of their start, each with a step's result or a signal's value."""
     events: list[TimelineEvent] = [(_entry("submitted", job.type_name, job.created_us // 1_000), None)]
     events += ((attempt, None) for attempt in _attempts(job, now_ms))

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime.activations.state_manager import StateManager
-from zmqagents.runtime.durable.events.records import UNAVAILABLE, EventRecords, StoreRequest
+from zmqagents.runtime.durable.events.records import UNAVAILABLE, EventRecords, EventRequest
 from zmqagents.runtime.durable.message import DurableMessage
 from zmqagents.runtime.durable.storage import record_of, versioned
 from zmqagents.runtime.tasks import Tasks
@@ -133,5 +133,5 @@ def _write_with_state(held: HeldEvent) -> Write:
     return Write(held.message.key, None, record_of(versioned(held.message)))
 
 
-def _request_for(held: HeldEvent) -> StoreRequest:
-    return StoreRequest(delete=held.message.key) if held.is_finished else StoreRequest(put=held.message)
+def _request_for(held: HeldEvent) -> EventRequest:
+    return EventRequest(delete=held.message.key) if held.is_finished else EventRequest(put=held.message)

@@ -30,13 +30,13 @@ from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.dispatch.inbox import base_of
 from zmqagents.runtime.durable.announcements import Announcements
 from zmqagents.runtime.durable.events.outbox import RETRY_S, HeldEvent, Outbox
-from zmqagents.runtime.durable.events.records import ABSENT_SUBSCRIBERS, UNAVAILABLE, EventRecords, StoreRequest
+from zmqagents.runtime.durable.events.records import ABSENT_SUBSCRIBERS, UNAVAILABLE, EventRecords, EventRequest
 from zmqagents.runtime.durable.events.subscribers import Subscribers
 from zmqagents.runtime.durable.events.upkeep import EventUpkeep
 from zmqagents.runtime.durable.message import MAX_ERROR_CHARS, PREFIX, DurableMessage
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.storage import Accepted
-from zmqagents.runtime.events.tokens import History, new_token, revived
+from zmqagents.runtime.events.tokens import EventHistory, new_token, revived
 from zmqagents.runtime.identities import is_agent_key
 from zmqagents.runtime.operations import UNREACHABLE, Operations
 from zmqagents.runtime.tasks import Tasks
@@ -148,10 +148,10 @@ class DurableEvents:
     async def _put(self, message: DurableMessage) -> None:
         for _ in range(MAX_LOST_STORES):
             with suppress(*UNREACHABLE):
-                await self._records.ask(message.agent, StoreRequest(put=message))
+                await self._records.ask(message.agent, EventRequest(put=message))
                 return
             await asyncio.sleep(RETRY_S)
-        await self._records.ask(message.agent, StoreRequest(put=message))
+        await self._records.ask(message.agent, EventRequest(put=message))
 
     async def _must_park(self, agent: AgentKey) -> bool:
         if not self._records.has_host(agent):
@@ -160,7 +160,7 @@ class DurableEvents:
         if last is None:
             return False
         with suppress(*UNAVAILABLE):
-            if last not in self._outbox.keys and not await self._records.ask(agent, StoreRequest(is_parked=last)):
+            if last not in self._outbox.keys and not await self._records.ask(agent, EventRequest(is_parked=last)):
                 self._parked(agent, None if self._last_parked.get(agent) == last else self._last_parked.get(agent))
         return agent in self._last_parked
 
@@ -170,7 +170,7 @@ class DurableEvents:
         self._parked(agent, message.key)
         if self._records.has_host(agent):
             with suppress(*UNAVAILABLE):
-                request = StoreRequest(put=message, rescan=rescan)
+                request = EventRequest(put=message, rescan=rescan)
                 await self._records.ask(agent, request, self._records.scheduler_of(agent))
                 self._unannounced.discard(agent)
                 return
@@ -226,7 +226,7 @@ class DurableEvents:
 
     async def must_block(self, recipient: AgentKey, type_name: str, token: str) -> bool:
         """See ``EventStorage``."""
-        while not History.of(token).was_blocked:
+        while not EventHistory.of(token).was_blocked:
             with suppress(*UNAVAILABLE):
                 return await self._announcements.is_expected(recipient, type_name)
             await asyncio.sleep(RETRY_S)
@@ -235,8 +235,8 @@ class DurableEvents:
     async def block(self, event: Event, error: StateVersionError | None) -> None:
         """See ``EventStorage``."""
         await self._records.sync_clock()
-        earlier = History.of(event.token)
-        history = History(earlier.first_us or self._records.next_us(), was_blocked=True)
+        earlier = EventHistory.of(event.token)
+        history = EventHistory(earlier.first_us or self._records.next_us(), was_blocked=True)
         message = self._next_copy(event, history)
         message = replace(message, created_us=history.first_us, due_ms=history.first_us // 1_000)
         now_ms, retention_ms = self._records.now_us() // 1_000, self._announcements.retention_ms
@@ -245,12 +245,12 @@ class DurableEvents:
     async def retry(self, event: Event, reason: str) -> None:
         """See ``EventStorage``. A failure during an outage of the store may be due to that, and doesn't count."""
         await self._records.sync_clock()
-        earlier, now_us = History.of(event.token), self._records.next_us()
+        earlier, now_us = EventHistory.of(event.token), self._records.next_us()
         failures = earlier.failures
         with suppress(*UNAVAILABLE):
-            await self._records.ask(event.recipients[0], StoreRequest(is_parked=PREFIX))
+            await self._records.ask(event.recipients[0], EventRequest(is_parked=PREFIX))
             failures += 1
-        history = History(earlier.first_us or now_us, failures)
+        history = EventHistory(earlier.first_us or now_us, failures)
         message = replace(self._next_copy(event, history), attempts=failures, error=abridged(reason, MAX_ERROR_CHARS))
         if failures > len(RETRY_PAUSES_MS):
             await self._store_copy(event, message.dead_lettered(reason, now_us // 1_000))
@@ -258,7 +258,7 @@ class DurableEvents:
             due_ms = now_us // 1_000 + RETRY_PAUSES_MS[max(failures - 1, 0)]
             await self._store_copy(event, replace(message, created_us=history.first_us, due_ms=due_ms))
 
-    def _next_copy(self, event: Event, history: History) -> DurableMessage:
+    def _next_copy(self, event: Event, history: EventHistory) -> DurableMessage:
         """It has a record of its own, because the holder of the present one deletes that."""
         token = history.token(event.token or "")
         return self._records.message_of(replace(event, token=token), event.recipients[0], token)
@@ -284,7 +284,7 @@ class DurableEvents:
 
     async def _store_dead_letter(self, event: Event, key: AgentKey, reason: str) -> None:
         await self._records.sync_clock()
-        history, earlier = History.of(event.token), event.token or new_token()
+        history, earlier = EventHistory.of(event.token), event.token or new_token()
         token = history.token(earlier) if history.was_blocked else revived(earlier)  # a retry must not ignore it
         message = self._records.message_of(replace(event, token=token), key, event.message_id)
         crashes, failures = event.crashes or 0, history.failures  # before the last attempt
@@ -297,7 +297,7 @@ class DurableEvents:
         at = None if message.dead else self._records.scheduler_of(key)
         while True:
             try:
-                await self._records.ask(key, StoreRequest(put=message), at)
+                await self._records.ask(key, EventRequest(put=message), at)
                 break
             except UNAVAILABLE as error:
                 at = None

@@ -29,7 +29,7 @@ SYNC_TIMEOUT_S = 5.0
 MAX_DRIFT_US = 1_000_000  # a smaller change of the offset doesn't disturb the order of events
 
 
-class StoreRequest(Struct, omit_defaults=True):
+class EventRequest(Struct, omit_defaults=True):
     """The argument of STORE_EVENT, with one of the first three members."""
 
     put: DurableMessage | None = None
@@ -39,7 +39,7 @@ class StoreRequest(Struct, omit_defaults=True):
     """Whether earlier events for the type were stored without the receiver's knowledge."""
 
 
-STORE_EVENT = OperationSpec[StoreRequest, bool](Operation.STORE_EVENT, StoreRequest, bool, background=True)
+STORE_EVENT = OperationSpec[EventRequest, bool](Operation.STORE_EVENT, EventRequest, bool, background=True)
 ABSENT_SUBSCRIBERS = OperationSpec[str, list[str]](Operation.ABSENT_SUBSCRIBERS, str, list[str], background=True)
 STORE_TIME = OperationSpec[None, int](Operation.STORE_TIME, NoneType, int, background=True)
 
@@ -100,7 +100,7 @@ class EventRecords:
             )
         return node_id
 
-    async def ask(self, agent: AgentKey, request: StoreRequest, at: NodeId | None = None) -> bool:
+    async def ask(self, agent: AgentKey, request: EventRequest, at: NodeId | None = None) -> bool:
         """Perform the request. Raises one of ``UNAVAILABLE``."""
         node_id = at or self.any_store(agent)
         limit = limit_bytes(self._max_message_bytes, self._node.membership.get(node_id)) // 2  # it travels in JSON

@@ -21,7 +21,7 @@ from zmqagents.runtime.durable.events.records import (
     STORE_EVENT,
     STORE_TIME,
     EventRecords,
-    StoreRequest,
+    EventRequest,
 )
 from zmqagents.runtime.durable.events.relay import EventRelay
 from zmqagents.runtime.durable.events.subscribers import Subscribers, hosted_types
@@ -52,7 +52,7 @@ class EventServer:
     async def _absent(self, topic_type: str) -> list[str]:
         return self._subscribers.stored_for_peer(topic_type)
 
-    async def _perform(self, request: StoreRequest) -> bool:
+    async def _perform(self, request: EventRequest) -> bool:
         if request.is_parked is not None:
             message = await self._store.get(request.is_parked)
             return message is not None and message.is_pending and not message.runner

@@ -52,7 +52,7 @@ DUE_MESSAGES = OperationSpec[DueBatch, None](
 )
 
 
-class Relay(Protocol):
+class EventDeliverer(Protocol):
     """Delivers stored events; see ``EventRelay``."""
 
     def is_ours(self, message: DurableMessage) -> bool:
@@ -76,7 +76,7 @@ class Scheduler:
         records: MessageStore | None,
         group_of: Callable[[AgentKey], Hashable],
         store_identity: str,
-        relay: Relay | None,
+        relay: EventDeliverer | None,
         send_as_call: Dispatch,
     ) -> None:
         self._homes = homes

@@ -102,7 +102,7 @@ class Ownership(Struct):
     parent: JobReference
 
 
-class History(NamedTuple):
+class JobHistory(NamedTuple):
     """What the store holds about a job besides its record, which has its attempts."""
 
     entries: list[tuple[Entry, Payload | None]]
@@ -160,7 +160,7 @@ async def read_journal(store: RecordStore, job: DurableMessage) -> tuple[list[tu
     return list(latest.values()), mailbox_of(job, records[0])
 
 
-async def read_history(store: RecordStore, job: DurableMessage) -> History:
+async def read_history(store: RecordStore, job: DurableMessage) -> JobHistory:
     """A job's steps, waits, children and signals."""
     entries, (_, signals) = await read_journal(store, job)
 
@@ -170,7 +170,7 @@ async def read_history(store: RecordStore, job: DurableMessage) -> History:
         return decode_output(body).result if body else None
 
     entries.sort(key=lambda one: one[0].started_ms)
-    return History([(entry, value_of(entry, body)) for entry, body in entries], signals)
+    return JobHistory([(entry, value_of(entry, body)) for entry, body in entries], signals)
 
 
 def not_found(key: str) -> JobNotFoundError:
