@@ -9,6 +9,7 @@ import pytest
 from autogen_core import AgentId
 
 from tests.integration.clusters import eventually, node_of
+from tests.timeouts import NEVER_S
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
 from zmqagents import JobCancelledError, JobNotFoundError, concurrency
@@ -86,6 +87,31 @@ async def test_next_host_continues_a_backlog_in_order(host, caller, start_host):
     gates["g"].set()
     await results(jobs)
     assert started == NAMES
+
+
+async def test_next_host_finds_a_job_that_leaves_the_backlog_while_it_reads(
+    host, caller, start_host, data, monkeypatch
+):
+    jobs = await submit_all(caller, NAMES[:40])
+    await host.stop()
+    backlog = [one for one in data.records.values() if one.queue == "backlog/serial/1"]
+    first = min(backlog, key=lambda one: (one.due_ms, one.key))
+    queued_records = MemoryRecordStore.queued_records
+
+    async def read_and_move(self, queue, after, limit):
+        records = await queued_records(self, queue, after, limit)
+        if queue == "pending/serial" and len(records) < limit and data.records[first.key] == first:
+            data.records[first.key] = first._replace(queue=queue)  # as the former home's attempt would
+        return records
+
+    monkeypatch.setattr(MemoryRecordStore, "queued_records", read_and_move)
+    monkeypatch.setattr(sweeper, "SWEEP_S", NEVER_S)
+    started.clear()
+    gates["g"].set()
+    data.delay_s = 0.001
+    await start_host()
+    await results(jobs[-1:])
+    assert started == NAMES[:40]
 
 
 async def test_jobs_stored_without_a_host_are_moved_to_a_backlog(wired, data, start_host):

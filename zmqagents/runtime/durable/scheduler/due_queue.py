@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
@@ -25,7 +25,7 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.durable.message import DurableMessage, Kind, prefix_of
 from zmqagents.runtime.durable.scheduler.backlogs import Backlogs
 from zmqagents.runtime.durable.scheduler.reader import LOOKAHEAD_MS, DueBatch, QueueReader
-from zmqagents.runtime.durable.storage import MessageStore, Position, Storage
+from zmqagents.runtime.durable.storage import START, MessageStore, Position, Storage
 from zmqagents.runtime.tasks import Tasks
 
 MAX_IN_FLIGHT = 8_192
@@ -103,6 +103,9 @@ class _Agent:
     """From where its backlog has yet to be read."""
     added_ms: int | None = None
     """The earliest due time that was added to the backlog since the last read started."""
+    adopted: Sequence[DurableMessage] = ()
+    """The head of its backlog from before the type's queue was read. The former home's attempts move jobs from one to
+    the other, so later reads could miss one in both."""
     unspilled: list[DurableMessage] | None = None
     """Set while a task synchronizes its backlog: the jobs that have to be moved there."""
 
@@ -195,11 +198,12 @@ class DueQueue:
         """Whether the message is in flight, and nobody else is known to have written it."""
         return self._in_flight.get(key) is False
 
-    def adopt_backlog(self, key: AgentKey, due_ms: int) -> None:
-        """The agent has a backlog in the store, whose first job has this due time."""
+    def adopt_backlog(self, key: AgentKey, due_ms: int, head: Sequence[DurableMessage] = ()) -> None:
+        """The agent has a backlog in the store, whose first job has this due time. For ``head``, see ``_Agent``."""
         if self._owner.is_home(key):
             agent = self._agent(key)
             if agent.backlog is None and not agent.waiting:
+                agent.adopted = head
                 self._mark_unread(agent, due_ms)
 
     def close(self) -> None:
@@ -223,7 +227,8 @@ class DueQueue:
         if self._backlogs is not None:
             await self._owner.release_blocked(self.agent_type)
             async for key, due_ms in self._backlogs.heads(self.agent_type):
-                self.adopt_backlog(key, due_ms)
+                if self._owner.is_home(key):
+                    self.adopt_backlog(key, due_ms, (await self._backlogs.read(key, START)).messages)
 
     def is_full(self) -> bool:
         """See ``Sink``."""
@@ -388,10 +393,14 @@ class DueQueue:
         ready = [job for job in page.messages if job.due_ms <= self.reader.complete_ms]
         unread_ms = [agent.added_ms, *(job.due_ms for job in page.messages[len(ready) :][:1])]
         agent.backlog = min(filter(None, [page.end, *((ms, "") for ms in unread_ms if ms is not None)]), default=None)
-        for job in ready:
+        adopted = [job for job in agent.adopted if job.due_ms <= self.reader.complete_ms]
+        agent.adopted = agent.adopted[len(adopted) :]
+        if agent.adopted:
+            self._mark_unread(agent, agent.adopted[0].due_ms)
+        for job in (*adopted, *ready):
             self._enqueue(agent, job, may_spill=False)
         self._ramp_up()
-        return len(ready) == len(page.messages)
+        return len(ready) == len(page.messages) and not agent.adopted
 
     # -- starting ----------------------------------------------------------------------------------------------
 
