@@ -90,12 +90,16 @@ class LangGraphAdapter(Adapter[Graph]):
     async def run(self, turn: TurnContext) -> TurnResult:
         """Run the graph until it ends or interrupts."""
         state, answers, thread_id = turn.state or {}, turn.input.answers, turn.identity.conversation
+        if state and "checkpoints" not in state:
+            raise ValueError("this conversation was stored by another framework: delete it, or use another name")
         if answers is not None and answers.get(BREAKPOINT) is False:
             return TurnResult(state["before"], TurnResponse())
         saver = self._new_saver()
         saver.restore(thread_id, state.get("checkpoints", {}))
         graph = self.agent.copy({"checkpointer": saver})
         config: RunnableConfig = {"configurable": {"thread_id": thread_id}}
+        if answers is not None:
+            await _check_waiting(graph, config, answers)
         current_scope.set(NodeScope(turn, saver))
         try:
             values, is_interrupted = await self._stream(graph, turn, config)
@@ -174,6 +178,14 @@ class LangGraphAdapter(Adapter[Graph]):
             for name, node in graph.nodes.items():
                 if node.subgraphs and getattr(node.bound, "func", None) is not None:
                     yield f"the nodes of the subgraph that the sync node {name!r} calls"
+
+
+async def _check_waiting(graph: Graph, config: RunnableConfig, answers: Mapping[str, Any]) -> None:
+    """LangGraph ignores an answer whose node a deploy has renamed or removed, and ends the run."""
+    waiting = await graph.aget_state(config)
+    known = {interrupt.id for interrupt in waiting.interrupts} | ({BREAKPOINT} if waiting.next else set())
+    if not all(request_id.partition(" ")[0] in known for request_id in answers):
+        raise InvalidAnswerError("the graph no longer has the node that asked: dismiss the conversation's requests")
 
 
 def _writes_structured(update: Any) -> bool:

@@ -29,6 +29,7 @@ from zmqagents.conversations import (
     TurnResponse,
     TurnResult,
 )
+from zmqagents.conversations.messages import to_json
 from zmqagents.pydantic_ai.steps import StepRecorder
 
 _URLS: dict[str, Any] = {"audio": AudioUrl, "image": ImageUrl, "video": VideoUrl}
@@ -78,6 +79,8 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
             return []
         if state is self._state:
             return self._messages
+        if "messages" not in state:
+            raise ValueError("this conversation was stored by another framework: delete it, or use another name")
         return ModelMessagesTypeAdapter.validate_json(json.dumps(state["messages"]))  # only JSON mode decodes bytes
 
     def resources(self) -> list[Resource]:
@@ -102,10 +105,13 @@ def _content_of(file: File) -> UserContent:
 
 
 def _requests_of(deferred: DeferredToolRequests) -> Iterator[InputRequest]:
+    texts = {call_id: json.dumps(to_json(metadata)) for call_id, metadata in deferred.metadata.items() if metadata}
     for call in deferred.approvals:
-        yield InputRequest(f"approval {call.tool_call_id}", "approval", "", call.tool_name, call.args_as_dict())
+        text = texts.get(call.tool_call_id, "")
+        yield InputRequest(f"approval {call.tool_call_id}", "approval", text, call.tool_name, call.args_as_dict())
     for call in deferred.calls:
-        yield InputRequest(f"call {call.tool_call_id}", "question", "", call.tool_name, call.args_as_dict())
+        text = texts.get(call.tool_call_id, "")
+        yield InputRequest(f"call {call.tool_call_id}", "question", text, call.tool_name, call.args_as_dict())
 
 
 def _results_of(answers: Mapping[str, Any]) -> DeferredToolResults:

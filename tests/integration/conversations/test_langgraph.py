@@ -369,6 +369,28 @@ async def test_migrate_renames_a_key_of_a_waiting_graph(hosted, here, there, clu
     assert (await chat.send(data={"remarks": ["c"]})).output == {"remarks": ["a", "c"], "other": 1}
 
 
+async def test_answer_for_a_node_that_a_deploy_has_renamed_is_refused(hosted, here, there, cluster, store):
+    def asking(state):
+        return {"notes": [interrupt("Well?")]}
+
+    chat = await hosted(chain(old=asking))
+    (request,) = (await chat.send(data={"notes": []})).requests
+    await there.close()
+    await host(await cluster.host(state=store), chain(new=asking), name="graph")
+    await here.wait_for_agents("graph")
+    with pytest.raises(InvalidAnswerError, match="no longer has the node"):
+        await chat.send(answers={request.id: "yes"})
+    assert await chat.dismiss()
+    assert (await chat.send(data={"notes": []})).requests
+
+
+async def test_conversation_of_another_framework_is_refused(hosted, there, note):
+    chat = await hosted(chain(a=note("a")))
+    await there.agent_load_state(await chat.agent_id(), {"agent": {"messages": []}})
+    with pytest.raises(ValueError, match="stored by another framework"):
+        await chat.send(data={"notes": []})
+
+
 async def test_uncompiled_graph_is_refused(hosted):
     with pytest.raises(TypeError, match=r"pass graph\.compile"):
         await hosted(StateGraph(Notes))

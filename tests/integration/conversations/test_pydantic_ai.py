@@ -157,11 +157,12 @@ async def test_deferred_call_is_a_question_whose_answer_is_its_result(hosted, ha
 
     @agent.tool_plain
     def locate(precise: bool):
-        raise CallDeferred
+        raise CallDeferred({"why": "delivery"})
 
     chat = await hosted(agent)
     (request,) = (await chat.send("Where am I?")).requests
     assert (request.kind, request.tool, request.arguments) == ("question", "locate", {"precise": True})
+    assert request.text == '{"why": "delivery"}'
     assert (await chat.send(answers={request.id: {"city": "Oslo"}})).text == "Thanks"
     assert requests[1][-1].parts[0].content == {"city": "Oslo"}
 
@@ -183,6 +184,13 @@ async def test_history_processor_bounds_the_stored_history(hosted, there):
     for _ in range(5):
         await chat.send("Hi")
     assert len((await there.agent_save_state(await chat.agent_id()))["agent"]["messages"]) == 4
+
+
+async def test_conversation_of_another_framework_is_refused(hosted, there):
+    chat = await hosted(Agent(AutomaticModel()))
+    await there.agent_load_state(await chat.agent_id(), {"agent": {"checkpoints": {}}})
+    with pytest.raises(ValueError, match="stored by another framework"):
+        await chat.send("Hi")
 
 
 async def test_subclass_passes_deps(hosted):
