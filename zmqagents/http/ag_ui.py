@@ -148,7 +148,7 @@ class RunStream:
                     async for event in events:
                         yield event
                 document = await document_of(job, response_of)
-                yield await self._reconcile(job.id, document.response or None)
+                yield await self._reconcile(job.id, document.outcome()[0])
                 if job.id == last_id:
                     break
             if document is None:
@@ -156,7 +156,7 @@ class RunStream:
             elif document.state == "cancelled":
                 yield _event("RUN_FINISHED", **self._ids, outcome={"type": "cancelled"})
                 return
-            elif document.error:
+            elif document.error is not msgspec.UNSET:
                 yield _event("RUN_ERROR", message=document.error["detail"], code=document.error["code"])
                 return
             response = TurnResponse() if document is None else document.response

@@ -57,8 +57,9 @@ class TurnBody(Struct, forbid_unknown_fields=True):
     def as_input(self) -> TurnInput:
         """Raises ProblemError."""
         if self.answers is UNSET:
-            files = tuple(File(one.media_type, one.content, one.url, one.name) for one in self.files or ())
-            return TurnInput(self.text or "", files, None if self.data is UNSET else self.data)
+            attached = () if self.files is UNSET else self.files
+            files = tuple(File(one.media_type, one.content, one.url, one.name) for one in attached)
+            return TurnInput("" if self.text is UNSET else self.text, files, None if self.data is UNSET else self.data)
         if any(value is not UNSET for value in (self.text, self.files, self.data)):
             raise invalid_field("answers", "a turn has either a message or answers, not both")
         return TurnInput(answers=self.answers)

@@ -51,6 +51,10 @@ class JobDocument(Struct):
     response: Any = UNSET
     error: dict[str, Any] | UnsetType = UNSET
 
+    def outcome(self) -> tuple[Any, dict[str, Any] | None]:
+        """The response and the error, with None for what it lacks."""
+        return None if self.response is UNSET else self.response, None if self.error is UNSET else self.error
+
 
 def summary_of(job_id: str, status: JobStatus) -> JobDocument:
     """The document without the outcome."""

@@ -20,6 +20,7 @@ from tools.bench_program.wire import BenchError
 from .base import LOCALHOST, Address, Caller
 
 NAME = "writer"
+REQUESTS_AT_ONCE = 16
 TOKEN, TOKENS = "token ", 100
 TOKEN_S = 0.002  # faster than any model, yet too slow for batching to matter much
 
@@ -89,11 +90,10 @@ class HttpReader(Caller):
     async def open_streams(self, count: int, every_s: float) -> None:
         """Start endless turns, and return once each has delivered a part."""
         self._turns = [f"/conversations/{NAME}/{uuid.uuid4().hex}/turns/1" for _ in range(count)]
-        self._readers = []
-        for turn in self._turns:
-            (await self._client.put(turn, json={"data": every_s})).raise_for_status()
-            opened = asyncio.Event()
-            self._readers.append((asyncio.create_task(self._read(turn, opened)), opened))
+        await self._request_each("PUT", {"data": every_s})
+        events = [asyncio.Event() for _ in self._turns]
+        pairs = zip(self._turns, events, strict=True)
+        self._readers = [(asyncio.create_task(self._read(turn, opened)), opened) for turn, opened in pairs]
         await asyncio.gather(*(opened.wait() for _, opened in self._readers))
 
     async def parts_read(self) -> int:
@@ -102,9 +102,18 @@ class HttpReader(Caller):
 
     async def close_streams(self) -> None:
         """Cancel the turns, which ends their streams."""
-        for turn in self._turns:
-            (await self._client.delete(turn)).raise_for_status()
+        await self._request_each("DELETE")
         await asyncio.gather(*(reader for reader, _ in self._readers))
+
+    async def _request_each(self, method: str, body: Any = None) -> None:
+        """Several at a time: each request takes many round trips between processes that are busy streaming."""
+        turns = iter(self._turns)
+
+        async def work() -> None:
+            for turn in turns:
+                (await self._client.request(method, turn, json=body)).raise_for_status()
+
+        await asyncio.gather(*(work() for _ in range(REQUESTS_AT_ONCE)))
 
     async def _read(self, turn: str, opened: asyncio.Event) -> None:
         """Without an HTTP client, which would take more of the cores than the server does."""

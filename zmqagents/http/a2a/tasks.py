@@ -186,9 +186,9 @@ async def read_tasks(service: ConversationService, chat: Conversation, context: 
 async def read_turn(job: Job, given: TurnInput | None = None) -> UnrecordedTurn:
     """Raises JobNotFoundError."""
     document = await document_of(job, response_of)
-    error = document.error["detail"] if document.error else ""
+    response, error = document.outcome()
     given = given or await input_of(job)
-    return UnrecordedTurn(job, given, document.state, document.updated, document.response or None, error)
+    return UnrecordedTurn(job, given, document.state, document.updated, response, error["detail"] if error else "")
 
 
 def _finished_tasks(context: str, entries: Sequence[HistoryEntry]) -> list[TaskView]:
