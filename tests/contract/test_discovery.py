@@ -149,10 +149,10 @@ async def test_stop_is_idempotent_and_legal_before_start(hood: Neighbourhood) ->
 
 async def test_discovery_is_started_once(hood: Neighbourhood) -> None:
     discovery, _seen = await hood.join(hood.advertisement())
-    with pytest.raises(RuntimeError, match="make a new one"):
+    with pytest.raises(RuntimeError, match="create a new one"):
         await discovery.start(hood.advertisement(), Seen())
     await discovery.stop()
-    with pytest.raises(RuntimeError, match="make a new one"):
+    with pytest.raises(RuntimeError, match="create a new one"):
         await discovery.start(hood.advertisement(), Seen())
 
 

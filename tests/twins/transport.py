@@ -278,7 +278,7 @@ class MemoryTransport:
     def bind(self, node_id: NodeId, options: TransportOptions, events: TransportEvents) -> Bound:
         """Listen; callbacks begin. Raises ConfigError if an address can't be bound, with what to change."""
         if self.node_id:
-            raise RuntimeError("this transport was bound before; make a new one")
+            raise RuntimeError("this transport was bound before; create a new one")
         try:
             bound = Bound(
                 self.hub.listen(self, options.listen, options.port, "port"),

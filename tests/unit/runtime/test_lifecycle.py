@@ -180,7 +180,7 @@ async def test_uses_in_another_process_than_that_of_the_start_are_refused(wired:
         runtime.stop(),
     ]
     for use in uses:
-        with pytest.raises(ForkedProcessError, match="make a new one in this process"):
+        with pytest.raises(ForkedProcessError, match="create a new one in this process"):
             await within(use)
     for synchronous in (runtime.start, runtime.peers):
         with pytest.raises(ForkedProcessError):

@@ -23,6 +23,7 @@ NAMES = [f"{number:03}" for number in range(120)]
 @pytest.fixture(autouse=True)
 def _small_limits(monkeypatch):
     monkeypatch.setattr(sweeper, "SWEEP_S", 0.05)
+    monkeypatch.setattr(reader, "LEADER_GRACE_MS", 500)
     monkeypatch.setattr(storage, "PAGE", 8)
     monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT", 16)
     monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT_PER_AGENT", 4)
