@@ -222,7 +222,7 @@ class EventDelivery:
         elif outcome.committed:  # a retry would repeat its changes; the old token has a receipt
             await self._dead_letter(replace(frame, token=new_token()), reason)
         elif status in (Status.RAISED, Status.NOT_ACTIVATED):
-            await self._storage.retry(frame, reason)
+            await self._storage.retry(frame, reason, error)
         else:
             await self._dead_letter(frame, reason)
 

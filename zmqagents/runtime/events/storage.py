@@ -50,7 +50,7 @@ class EventStorage(Protocol):
     async def block(self, event: Event, error: StateVersionError | None) -> None:
         """Store an event for one recipient until a host can handle it, or as a dead letter if it is overdue."""
 
-    async def retry(self, event: Event, reason: str) -> None:
+    async def retry(self, event: Event, reason: str, error: BaseException) -> None:
         """Store a failed event for one recipient: for another attempt, or as a dead letter after the last."""
 
     def member_changed(self, change: MemberChange) -> None:

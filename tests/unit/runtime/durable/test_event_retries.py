@@ -172,3 +172,23 @@ async def test_publisher_without_a_store_uses_the_clock_of_the_store(wired, subs
     before_us = host_now_us()
     await within(publisher.publish_message(Note(1, gate="never"), NOTES, durable=True))
     assert before_us - 60e6 < stored(data)[0].created_us < host_now_us() + 60e6
+
+
+@type_subscription("notes")
+class Dependent(Numbers):
+    @message_handler
+    async def on_note(self, message: Note, ctx: MessageContext) -> None:
+        started.append(message.number)
+        await self.send_message(Note(0, copies=0), DESK)
+        self.numbers.append(message.number)
+
+
+async def test_stored_event_uses_no_attempt_while_a_type_that_it_calls_has_no_host(subscribe, start_host, data):
+    host, desk = await subscribe(Dependent, discovery_timeout_s=0.02), await start_host(Desk)
+    await within(host.wait_for_agents("desk"))
+    await within(desk.stop())
+    await within(host.publish_message(Note(1), NOTES, durable=True))
+    await eventually(lambda: len(started) > 5)
+    await start_host(Desk)
+    await eventually(lambda: booked(data) == [1])
+    assert host.dead_letters_count == 0

@@ -34,6 +34,7 @@ from zmqagents.runtime.durable.events.records import ABSENT_SUBSCRIBERS, UNAVAIL
 from zmqagents.runtime.durable.events.subscribers import Subscribers
 from zmqagents.runtime.durable.events.upkeep import EventUpkeep
 from zmqagents.runtime.durable.message import MAX_ERROR_CHARS, PREFIX, DurableMessage
+from zmqagents.runtime.durable.outages import LOST_PEER, is_outage, unavailable_in
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.storage import Accepted
 from zmqagents.runtime.events.tokens import EventHistory, new_token, revived
@@ -45,6 +46,7 @@ logger = logging.getLogger("zmqagents")
 
 MAX_PARKED_AGENTS = 100_000  # about 30 MiB; for the oldest beyond that, a new event may overtake parked ones
 MAX_UNWRITTEN = 16_384  # dead letters that wait for the store; further ones are only reported
+MAX_OUTAGE_PAUSE_MS = 15_000
 REMOTE_TRIES = 120  # a minute, for a process with the store to come back
 MAX_LOST_STORES = 8
 RETRY_PAUSES_MS = (500, 1_000, 2_000, 4_000)  # of a failed event; then it is a dead letter
@@ -242,20 +244,23 @@ class DurableEvents:
         now_ms, retention_ms = self._records.now_us() // 1_000, self._announcements.retention_ms
         await self._store_copy(event, self._announcements.block(message, error, now_ms, message.due_ms + retention_ms))
 
-    async def retry(self, event: Event, reason: str) -> None:
-        """See ``EventStorage``. A failure during an outage of the store may be due to that, and doesn't count."""
+    async def retry(self, event: Event, reason: str, error: BaseException) -> None:
+        """See ``EventStorage``. A failure that is due to an outage doesn't count, until the retention has passed."""
         await self._records.sync_clock()
         earlier, now_us = EventHistory.of(event.token), self._records.next_us()
-        failures = earlier.failures
-        with suppress(*UNAVAILABLE):
+        failures, age_ms = earlier.failures, (now_us - (earlier.first_us or now_us)) // 1_000
+        with suppress(*UNAVAILABLE):  # any failure during an outage of the store may be due to that
             await self._records.ask(event.recipients[0], EventRequest(is_parked=PREFIX))
-            failures += 1
+            # A lost peer counts, since the event's own call may have killed it.
+            is_excused = unavailable_in(error) != LOST_PEER and await is_outage(error, self._announcements)
+            failures += not is_excused or age_ms > self._announcements.retention_ms
         history = EventHistory(earlier.first_us or now_us, failures)
         message = replace(self._next_copy(event, history), attempts=failures, error=abridged(reason, MAX_ERROR_CHARS))
         if failures > len(RETRY_PAUSES_MS):
             await self._store_copy(event, message.dead_lettered(reason, now_us // 1_000))
         else:
-            due_ms = now_us // 1_000 + RETRY_PAUSES_MS[max(failures - 1, 0)]
+            pause_ms = RETRY_PAUSES_MS[max(failures - 1, 0)]
+            due_ms = now_us // 1_000 + max(pause_ms, min(age_ms // 4, MAX_OUTAGE_PAUSE_MS))
             await self._store_copy(event, replace(message, created_us=history.first_us, due_ms=due_ms))
 
     def _next_copy(self, event: Event, history: EventHistory) -> DurableMessage:

@@ -29,9 +29,9 @@ from zmqagents.runtime.durable.jobs.server import CANCEL_JOB, JOB_STATUS, POLL_S
 from zmqagents.runtime.durable.jobs.status import JobPart, JobStatus, JobStep, status_of, time_of
 from zmqagents.runtime.durable.jobs.steps import check_name
 from zmqagents.runtime.durable.message import DurableMessage, JobState, Kind, Payload, key_of
+from zmqagents.runtime.durable.outages import as_final
 from zmqagents.runtime.durable.parts import JOB_PARTS, NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
 from zmqagents.runtime.durable.scheduler.attempt import current_attempt, current_steps
-from zmqagents.runtime.durable.scheduler.outages import as_final
 from zmqagents.runtime.durable.steps.records import Signal
 from zmqagents.runtime.identities import agent_id, agent_key
 from zmqagents.runtime.limits.turns import job_marker

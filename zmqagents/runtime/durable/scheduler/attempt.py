@@ -29,8 +29,8 @@ from zmqagents.runtime.dispatch.quarantine import Quarantine
 from zmqagents.runtime.durable.announcements import Announcements
 from zmqagents.runtime.durable.codec import Codec
 from zmqagents.runtime.durable.message import Body, DurableMessage, Kind, decode_body, encode
+from zmqagents.runtime.durable.outages import LOST_PEER, is_outage, unavailable_in
 from zmqagents.runtime.durable.parts import PartBuffer, PartBuffers
-from zmqagents.runtime.durable.scheduler.outages import LOST_PEER, unavailable_in
 from zmqagents.runtime.durable.steps.journal import STORE_RETRY_S, Journal
 from zmqagents.runtime.durable.steps.runner import StepRunner
 from zmqagents.runtime.durable.storage import MessageStore, Storage, Swap, replacement
@@ -40,7 +40,7 @@ from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.limits.turns import job_marker
 from zmqagents.runtime.member_record import has_withdrawn
 from zmqagents.runtime.operations import UNREACHABLE
-from zmqagents.runtime.serialization.exceptions import A_PEER, THE_STORE, ancestry_of
+from zmqagents.runtime.serialization.exceptions import THE_STORE, ancestry_of
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.telemetry.spans import SUSPENDED
 from zmqagents.runtime.telemetry.tracing import Telemetry
@@ -359,7 +359,7 @@ class Attempt:
         is_record = self._storage.name == MessageStore.name
         if isinstance(error, StateVersionError) and status is not Status.RAISED and is_record:
             return self._block(message, error)
-        if await self._is_outage(error):
+        if await is_outage(error, self._services.announcements):
             raised_outages = message.raised_outages + (status is Status.RAISED)
             return self._postponed(replace(message, raised_outages=raised_outages), error)
         if status is Status.STORE_FAILED and message.kind is Kind.JOB:
@@ -373,16 +373,6 @@ class Attempt:
                 self._log_retry(after)
             return after
         return self._failed(message, body, error)
-
-    async def _is_outage(self, error: BaseException) -> bool:
-        """An agent type that no process has hosted lately is a mistake, not an outage."""
-        dependency = unavailable_in(error)
-        if dependency is None or dependency in (THE_STORE, A_PEER, LOST_PEER):
-            return dependency is not None
-        try:
-            return await self._services.announcements.is_known_type(dependency)
-        except StoreError:
-            return True
 
     def _postponed(self, message: DurableMessage, error: BaseException) -> DurableMessage:
         lost_peer = unavailable_in(error) == LOST_PEER

@@ -1,9 +1,10 @@
-"""Tells an attempt's own faults from outages, which cost it nothing."""
+"""Distinguishes a handler's own faults from outages, which use up no attempt."""
 
 from __future__ import annotations
 
 from zmqagents.errors import PeerLost, StateError, StoreError
-from zmqagents.runtime.serialization.exceptions import THE_STORE, UNAVAILABLE
+from zmqagents.runtime.durable.announcements import Announcements
+from zmqagents.runtime.serialization.exceptions import A_PEER, THE_STORE, UNAVAILABLE
 
 LOST_PEER = "@lost"
 """A peer that was lost during a nested call, which may have been the cause."""
@@ -29,6 +30,17 @@ def unavailable_in(error: BaseException) -> str | None:
         if None not in found:
             return LOST_PEER if LOST_PEER in found else found[0]
     return None
+
+
+async def is_outage(error: BaseException, announcements: Announcements) -> bool:
+    """An agent type that no process has hosted lately is a mistake, not an outage."""
+    dependency = unavailable_in(error)
+    if dependency is None or dependency in (THE_STORE, A_PEER, LOST_PEER):
+        return dependency is not None
+    try:
+        return await announcements.is_known_type(dependency)
+    except StoreError:
+        return True
 
 
 def as_final(error: BaseException) -> BaseException:
