@@ -37,7 +37,7 @@ with importing_extra("agentchat", "agent-framework"):
     )
 from autogen_core import CancellationToken
 
-from zmqagents.agent_framework.streams import RunArguments, StreamedAgent, as_stream
+from zmqagents.agent_framework.streams import Asked, StreamedAgent, as_stream
 from zmqagents.agentchat.compat import ChatToken
 from zmqagents.agentchat.seat import History, Seat
 
@@ -57,9 +57,7 @@ class WorkflowParticipant(StreamedAgent):
         self._turn = asyncio.Lock()
         self._seat = Seat(agent, is_shared=True)
 
-    async def _updates(
-        self, asked: RunArguments, responses: list[AgentResponse[Any]]
-    ) -> AsyncIterator[AgentResponseUpdate]:
+    async def _updates(self, asked: Asked, responses: list[AgentResponse[Any]]) -> AsyncIterator[AgentResponseUpdate]:
         """Yield the model's chunks, or else the whole response. AgentChat ignores the other arguments."""
         if "options" in asked.arguments:
             raise TypeError(f"{self.name!r} is an agent of AgentChat, which takes no options")

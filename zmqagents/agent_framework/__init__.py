@@ -22,7 +22,7 @@ with importing_extra("agent-framework"):
 # The names that __all__ omits could be imported from here in release 0.1.0.
 from zmqagents.agent_framework.agents import MAX_SESSIONS, FrameworkAgent, host  # noqa: F401
 from zmqagents.agent_framework.remote import SLOTS, RemoteAgent  # noqa: F401
-from zmqagents.agent_framework.streams import Inputs, RunArguments, Stream, StreamedAgent, as_stream  # noqa: F401
+from zmqagents.agent_framework.streams import Asked, Inputs, Stream, StreamedAgent, as_stream  # noqa: F401
 from zmqagents.agent_framework.wire import (  # noqa: F401
     FrameworkAnswer,
     FrameworkSession,

@@ -26,7 +26,7 @@ from zmqagents.agent_framework.sessions import (
     snapshot,
     write_state,
 )
-from zmqagents.agent_framework.streams import Inputs, RunArguments, StreamedAgent
+from zmqagents.agent_framework.streams import Asked, Inputs, StreamedAgent
 from zmqagents.agent_framework.wire import (
     EXCEPTIONS,
     RESPONSE_SERIALIZERS,
@@ -131,9 +131,7 @@ class RemoteAgent(StreamedAgent):
         """
         turn_id = (self._turn_id or uuid.uuid4().hex) if turn_id is None else turn_id
         job = self.job(turn_id, response_format=(options or {}).get("response_format"))
-        asked = RunArguments(
-            normalize_messages(messages), None, {"options": dict(options)} if options else {}, streamed=True
-        )
+        asked = Asked(normalize_messages(messages), None, {"options": dict(options)} if options else {}, streamed=True)
         task = FrameworkTask(job.id, is_job=True, turn=self._turn(asked))
         await self._runtime.submit(
             task,
@@ -173,7 +171,7 @@ class RemoteAgent(StreamedAgent):
             raise ValueError(f"this needs a named conversation: RemoteAgent(runtime, {self.name!r}, conversation=...)")
         return AgentId(conversation_type(self._remote_name), self.conversation)
 
-    def _turn(self, asked: RunArguments) -> FrameworkTurn:
+    def _turn(self, asked: Asked) -> FrameworkTurn:
         arguments, options = asked.arguments, asked.arguments.get("options", {})
         if options.get("tools"):
             raise TypeError(f"tools run where {self.name!r} is: give them to the agent in the process that hosts it")
@@ -183,11 +181,11 @@ class RemoteAgent(StreamedAgent):
             arguments = arguments | {"options": options | {"response_format": schema}}
         return FrameworkTurn(self._remote_name, list(map(to_dict, asked.messages)), None, arguments, asked.streamed)
 
-    def _updates(self, asked: RunArguments, responses: list[AgentResponse[Any]]) -> AsyncIterator[AgentResponseUpdate]:
+    def _updates(self, asked: Asked, responses: list[AgentResponse[Any]]) -> AsyncIterator[AgentResponseUpdate]:
         return self._answers(asked, self._turn(asked), responses)
 
     async def _answers(
-        self, asked: RunArguments, turn: FrameworkTurn, responses: list[AgentResponse[Any]]
+        self, asked: Asked, turn: FrameworkTurn, responses: list[AgentResponse[Any]]
     ) -> AsyncIterator[AgentResponseUpdate]:
         message: FrameworkTurn | FrameworkTask = turn
         session, agent = asked.session, self._slot_of(asked.session)

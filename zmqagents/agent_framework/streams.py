@@ -30,7 +30,7 @@ async def as_stream(given: Any) -> Stream:
     return ResponseStream(given, finalizer=AgentResponse.from_updates)
 
 
-class RunArguments(NamedTuple):
+class Asked(NamedTuple):
     """The arguments of ``run``."""
 
     messages: list[Message]
@@ -86,12 +86,12 @@ class StreamedAgent(BaseAgent):
         arguments = {name: dict(value) for name, value in given.items() if value}
         responses: list[AgentResponse[Any]] = []
         answer: Stream = ResponseStream(
-            self._updates(RunArguments(normalize_messages(messages), session, arguments, stream), responses),
+            self._updates(Asked(normalize_messages(messages), session, arguments, stream), responses),
             # A reader that stopped early gets the partial response.
             finalizer=lambda read: responses[0] if responses else AgentResponse.from_updates(read),
         )
         return answer if stream else answer.get_final_response()
 
-    def _updates(self, asked: RunArguments, responses: list[AgentResponse[Any]]) -> AsyncIterator[AgentResponseUpdate]:
+    def _updates(self, asked: Asked, responses: list[AgentResponse[Any]]) -> AsyncIterator[AgentResponseUpdate]:
         """Yield the updates, and append the final response to ``responses``."""
         raise NotImplementedError

@@ -35,7 +35,15 @@ from zmqagents.http.bodies import encode_json, invalid_field, read_struct
 from zmqagents.http.jobs import document_of, event_stream, follow
 from zmqagents.http.problems import problem_of
 from zmqagents.http.routing import route
-from zmqagents.http.turns import ConversationService, TextDigest, input_of, open_requests, part_of, response_of
+from zmqagents.http.turns import (
+    ConversationService,
+    TextDigest,
+    input_of,
+    open_requests,
+    part_of,
+    prompt_of,
+    response_of,
+)
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart
 
 Message = dict[str, Any]
@@ -286,7 +294,7 @@ def _input(message: ThreadMessage) -> TurnInput:
 
 
 def _interrupt(request: InputRequest) -> dict[str, Any]:
-    interrupt: dict[str, Any] = {"id": request.id, "reason": request.kind, "message": request.text}
+    interrupt: dict[str, Any] = {"id": request.id, "reason": request.kind, "message": prompt_of(request)}
     if request.kind == "approval":
         interrupt["responseSchema"] = {"type": "boolean"}
     if request.tool is not None or request.arguments is not None:
@@ -295,8 +303,13 @@ def _interrupt(request: InputRequest) -> dict[str, Any]:
 
 
 def _answer(entry: ResumeEntry, requests: tuple[InputRequest, ...]) -> Any:
-    """Many clients answer an approval with ``{"approved": true}``."""
+    """Many clients answer an approval with ``{"approved": true}``. One that adds edits approves something else."""
     is_approval = any(one.id == entry.interrupt_id and one.kind == "approval" for one in requests)
     if entry.status == "cancelled":
         return False if is_approval else None
-    return entry.payload.get("approved") if is_approval and isinstance(entry.payload, dict) else entry.payload
+    if not is_approval or not isinstance(entry.payload, dict):
+        return entry.payload
+    approved = entry.payload.get("approved")
+    if approved is True and (others := sorted(entry.payload.keys() - {"approved"})):
+        raise invalid_field(f"resume.payload.{others[0]}", "an approval can't be edited: send true or false")
+    return approved

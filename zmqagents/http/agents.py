@@ -124,6 +124,8 @@ class AgentRoutes:
     async def _list(self, request: Request) -> Response:
         agent, query = self._agent(request), request.query_params
         states, limit = query.getlist("state"), query.get("limit", str(DEFAULT_PAGE))
+        if "status" in query:  # as the command line spells it
+            raise invalid_field("status", "the parameter is called state")
         if not set(states) <= set(get_args(State)):
             raise invalid_field("state", f"write one of {', '.join(get_args(State))}")
         if not (re.fullmatch("[0-9]{1,4}", limit) and 1 <= int(limit) <= MAX_PAGE):

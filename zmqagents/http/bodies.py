@@ -41,6 +41,8 @@ def is_too_deep(body: bytes) -> bool:
 
 async def read_json(request: Request) -> Any:
     """The body as plain data. Raises ProblemError."""
+    if not await request.body():
+        raise ProblemError("invalid-json", "the body is empty: send JSON, such as {} for a message without fields")
     try:
         return msgspec.json.decode(await request.body())
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

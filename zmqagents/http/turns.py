@@ -24,7 +24,7 @@ from zmqagents.conversations import (
 )
 from zmqagents.conversations.messages import ConversationPart, ConversationResponse, TurnPart, load
 from zmqagents.http.access import USER, check_id, user_key
-from zmqagents.http.bodies import invalid_field, plain_payload
+from zmqagents.http.bodies import encode_json, invalid_field, plain_payload
 from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.settings import AppSettings
@@ -147,3 +147,11 @@ def part_of(message: UnknownPayload) -> TurnPart | None:
 
 def _decode(message: UnknownPayload, cls: type[T]) -> T:
     return msgspec.convert(json.loads(plain_payload(message.data_content_type, message.payload)[1]), cls)
+
+
+def prompt_of(request: InputRequest) -> str:
+    """What a chat page shows for an open request. Some frameworks give an approval no text."""
+    if request.text:
+        return request.text
+    arguments = "" if request.arguments is None else f" with {encode_json(request.arguments).decode()}"
+    return f"May {request.tool or 'the agent'} run{arguments}?"

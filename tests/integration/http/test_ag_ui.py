@@ -45,6 +45,17 @@ async def test_request_is_an_interrupt_that_survives_a_reload(run):
     assert (dismissed["outcome"], dismissed["interrupts"]) == ("success", [])
 
 
+async def test_approval_with_edited_arguments_is_refused(client):
+    body = {"threadId": "c", "runId": "r", "messages": [{"id": "m1", "role": "user", "content": "refund"}]}
+    await all_events(client, "/ag-ui/support", "POST", json=body)
+    [request] = (await client.get("/conversations/support/c")).json()["requests"]
+    payload = {"approved": True, "editedArgs": {"order": 8}}
+    resume = [{"interruptId": request["id"], "status": "resolved", "payload": payload}]
+    refused = await client.post("/ag-ui/support", json={**body, "resume": resume})
+    assert (refused.status_code, refused.json()["field"]) == (422, "resume.payload.editedArgs")
+    assert (await client.get("/conversations/support/c")).json()["requests"] == [request]
+
+
 async def test_files_reach_the_agent_and_invalid_runs_are_refused(client):
     def body(content, message_id="m1"):
         return {"threadId": "c", "runId": "r", "messages": [{"id": message_id, "role": "user", "content": content}]}

@@ -81,7 +81,7 @@ async def test_jobs_are_listed_by_state_and_page_and_cancelled(client):
     last = (await client.get(f"{SHOP}/jobs", params={"limit": 2, "after": first["next"]})).json()
     assert ([job["id"] for job in first["jobs"] + last["jobs"]], last["next"]) == (["c", "b", "a"], None)
     assert [job["id"] for job in (await client.get(f"{SHOP}/jobs?state=cancelled")).json()["jobs"]] == ["b"]
-    for query in ("state=done", "limit=0", "limit=x", "after=x"):
+    for query in ("state=done", "status=queued", "limit=0", "limit=x", "after=x"):
         assert (await client.get(f"{SHOP}/jobs?{query}")).json()["field"] == query.partition("=")[0]
 
 

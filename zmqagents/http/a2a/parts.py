@@ -11,6 +11,7 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 
 from zmqagents.conversations import File, HistoryEntry, InputRequest, TurnInput, TurnResponse
 from zmqagents.conversations.messages import dump
+from zmqagents.http.turns import prompt_of
 
 _APPROVALS = dict.fromkeys(("yes", "y", "true", "approve", "approved"), True) | dict.fromkeys(
     ("no", "n", "false", "deny", "denied", "reject", "rejected"), False
@@ -63,7 +64,7 @@ def response_parts(response: TurnResponse) -> list[Part]:
 
 def request_parts(requests: Sequence[InputRequest]) -> list[Part]:
     """For people and for programs."""
-    text = "\n".join(one.text or f"May {one.tool or 'the agent'} run?" for one in requests)
+    text = "\n".join(map(prompt_of, requests))
     return [Part(text=text), _data({"requests": [{"kind": one.kind, **dump(one)} for one in requests]})]
 
 

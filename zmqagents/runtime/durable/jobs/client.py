@@ -160,7 +160,8 @@ class JobClient:
             job = (await self.follow(request)).job
             return job, record.node_id if job.state == "queued" else job.runner
         report = await self.follow(replace(request, wait=True, seen=0 if seen is None else seen.version))
-        return report.job, report.host if report.job.state == "queued" else report.job.runner
+        is_queued = report.job.status == "queued"  # a waiting job's parts are still with its last runner
+        return report.job, report.host if is_queued else report.job.runner
 
     async def at_home(self, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
         """Perform an operation at an agent's home, within the deadline that a call would have."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from datetime import timedelta
 
 import pytest
@@ -21,6 +21,7 @@ from zmqagents import (
     Retry,
     SerializationError,
     durable_sleep,
+    send_part,
     step,
     wait_for_signal,
 )
@@ -235,3 +236,16 @@ async def test_wait_is_refused_outside_a_job_or_with_an_absurd_time(wait):
     for time_s in -1, float("nan"), float("inf"), "1":
         with pytest.raises((TypeError, ValueError), match="number of seconds"):
             await wait("go", time_s)
+
+
+async def test_late_reader_gets_the_parts_of_a_waiting_job(caller):
+    async def chatty(_):
+        await send_part("please approve")
+        await wait_for_signal("go")
+
+    job = await caller.submit(script(chatty), ACTOR)
+    await reach(job, "waiting")
+    async with aclosing(job.parts(with_status=True)) as items:
+        assert ((await anext(items)).message, (await anext(items)).state) == ("please approve", "waiting")
+        await job.signal("go")
+        assert [(part.message, part.restarted) async for part in items] == [("please approve", True)]
