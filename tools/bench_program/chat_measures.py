@@ -96,7 +96,8 @@ async def memory_per_stream(bench: Bench, contender: Contender) -> Sample:
         await stage.caller.ask("close_streams")
         for side in sides:
             await side.ask("trace_memory")
-        await stage.caller.ask("open_streams", count=count, every_s=1)
+        is_http = stage.contender.options.get("http")  # with allocations traced, more parts would fill a core
+        await stage.caller.ask("open_streams", count=count, every_s=count / 50 if is_http else 1)
         size_bytes = sum([await side.ask("traced_bytes") for side in sides])
         await stage.caller.ask("close_streams")
     finally:
