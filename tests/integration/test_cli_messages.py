@@ -223,13 +223,16 @@ async def test_durable_publish_is_stored_for_a_subscriber_that_is_down(cluster, 
     await eventually(lambda: instance_of(successor, "counter/default").total == 5)
 
 
-async def test_durable_event_whose_handler_raises_is_a_dead_letter_after_one_attempt(cluster, tmp_path):
+async def test_durable_event_whose_handler_raises_is_a_dead_letter_after_its_retries(cluster, tmp_path, monkeypatch):
+    monkeypatch.setattr("zmqagents.runtime.durable.events.publisher.RETRY_PAUSES_MS", (10, 10))
     state = f"sqlite://{tmp_path}/events.db"
     host = await cluster.host(Trouble, state=state)
     await host.add_subscription(TypeSubscription("texts", "trouble"))
     await run("publish", "texts", '{"content": "value"}', "--message-type", "Text", "--durable", *at(host))
+    await eventually(lambda: host.dead_letters_count)
+    await host.stop()
     [letter] = (await run("dead-letters", "list", "--state", state, "--json")).document["dead_letters"]
-    assert (letter["attempts"], letter["crashes"]) == (1, 0)
+    assert (letter["attempts"], letter["crashes"]) == (3, 0)
 
 
 async def test_publish_waits_for_a_subscriber_that_comes(cluster: Cluster) -> None:

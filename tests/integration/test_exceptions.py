@@ -201,7 +201,7 @@ async def test_remote_traceback_holds_the_cause(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("what", "cls", "text"),
     [
-        ("unspeakable", RemoteCallError, "its text could not be made: ValueError"),
+        ("unspeakable", RemoteCallError, "its text could not be formatted: ValueError"),
         ("surrogate", ValueError, "surrogate"),
         ("unsendable", ValueError, "<object object at"),
         ("stop_iteration", RuntimeError, "coroutine raised StopIteration"),

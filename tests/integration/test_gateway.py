@@ -316,14 +316,14 @@ async def test_events_of_a_worker_that_has_gone_reach_a_subscriber_that_paused(
     cluster: Cluster, gateway: GatewayOfTest, launch: Launch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leaving = asyncio.Event()
-    quiet = Driver.quiet
+    wait_acknowledged = Driver.wait_acknowledged
 
-    async def told(self: Driver, timeout_s: float) -> bool:
+    async def notifying(self: Driver, timeout_s: float) -> bool:
         leaving.set()
-        return await quiet(self, timeout_s)
+        return await wait_acknowledged(self, timeout_s)
 
     monkeypatch.setattr(gateway_worker, "DRAIN_S", 0.0)
-    monkeypatch.setattr(Driver, "wait_acknowledged", told)
+    monkeypatch.setattr(Driver, "wait_acknowledged", notifying)
     patient = gateway.member = {"zmtp_heartbeat_s": DEADLINE_S}  # else who stands still for long is dead
     process = await cluster.host(Echo, **patient)
     others = {"cluster": cluster.name, "discovery": "none", "seeds": cluster.endpoints()}
