@@ -14,7 +14,7 @@ import tempfile
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -73,7 +73,8 @@ class Server(ABC):
         if self._process is not None:
             processes = self.processes()
             for process in processes:
-                process.kill()
+                with suppress(psutil.NoSuchProcess):  # a child may end by itself
+                    process.kill()
             psutil.wait_procs(processes)
             self._process.wait()
             self._process = None

@@ -108,12 +108,13 @@ class Proxy:
 
     def __init__(self, server):
         self._target = server.folder / ("socket" if isinstance(server, RedisServer) else ".s.PGSQL.5432")
-        self._losing = None
+        self._losing = self._marker = None
         self._tasks = []
         self.stays_down = False
 
-    def lose_next(self, direction):
-        self._losing = direction
+    def lose_next(self, direction, *, after=None):
+        """``after`` is a part of the first request that counts, where background requests may come before it."""
+        self._losing, self._marker = direction, after
 
     @asynccontextmanager
     async def serving(self, url):
@@ -132,7 +133,9 @@ class Proxy:
     async def _copy(self, direction, reader, writer):
         with suppress(ConnectionError):
             while data := await reader.read(1 << 20):
-                if self._losing == direction:
+                if direction == "request" and self._marker is not None and self._marker in data:
+                    self._marker = None
+                if self._losing == direction and self._marker is None:
                     self._losing = None
                     if self.stays_down:
                         self._listener.close()

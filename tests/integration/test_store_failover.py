@@ -64,7 +64,7 @@ async def test_commit_is_unknown_only_if_the_server_may_have_got_it(server, url,
     async with proxy.serving(url) as proxied, hosting(proxied) as add:
         await asyncio.gather(add(5, "a"), add(5, "b"))
         proxy.stays_down = True
-        proxy.lose_next("response")
+        proxy.lose_next("response", after=b"counter/a")
         for key, expected in {"a": (True, None), "b": (True, False), "c": (False, False)}.items():
             with pytest.raises(StateError) as raised:
                 await add(5, key)

@@ -1,9 +1,13 @@
 """All that AgentChat ships is isolated, persisted and rolled back, also when the code has changed."""
 
 import asyncio
+import importlib
 import inspect
 import json
+import sys
 import time
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from autogen_agentchat import agents, conditions, teams
@@ -308,8 +312,26 @@ async def test_agent_whose_thread_is_in_a_service_is_refused_or_named(cluster, c
     await client.close()
 
 
-async def test_file_surfer_has_a_history_and_a_page_per_conversation(cluster, store, tmp_path):
-    file_surfer = pytest.importorskip("autogen_ext.agents.file_surfer", reason="needs autogen-ext[file-surfer]")
+@pytest.fixture
+def file_surfer(monkeypatch):
+    """AutoGen's module, with a stand-in for its file converter, which would need a machine learning runtime."""
+
+    def page(text):
+        return SimpleNamespace(title=None, text_content=text)
+
+    converter = SimpleNamespace(
+        MarkItDown=lambda: SimpleNamespace(
+            convert_local=lambda path: page(Path(path).read_text()),
+            convert_stream=lambda stream, **_: page(stream.read().decode()),
+        ),
+        FileConversionException=OSError,
+        UnsupportedFormatException=OSError,
+    )
+    monkeypatch.setitem(sys.modules, "markitdown", converter)
+    return importlib.import_module("autogen_ext.agents.file_surfer")
+
+
+async def test_file_surfer_has_a_history_and_a_page_per_conversation(cluster, store, tmp_path, file_surfer):
     (note := tmp_path / "note.txt").write_text("Ann's note")
     log = []
 

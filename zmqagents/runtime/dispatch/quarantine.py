@@ -81,7 +81,7 @@ class _Rounds:
     def _leave(self, member: asyncio.Future[Clearance]) -> None:
         if member in self._running:
             self._running.remove(member)
-            if not self._running:
+            if not self._running and not member.get_loop().is_closed():  # else its task is being garbage-collected
                 self._next_round()
 
     def _next_round(self) -> None:

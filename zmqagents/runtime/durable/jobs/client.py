@@ -145,6 +145,10 @@ class JobClient:
         warned = False
         while True:
             try:
+                if (stand_in := self._stand_in(request.agent)) is not None:  # a finished job needs no home
+                    report = await self.operations.ask(stand_in, JOB_STATUS, replace(request, wait=False))
+                    if not report.job.is_pending:
+                        return await self.operations.ask(stand_in, JOB_STATUS, request)
                 return await self._ask(request.agent, JOB_STATUS, request)
             except (StoreError, *UNREACHABLE) as error:
                 if not warned:
