@@ -47,7 +47,8 @@ def split(value: bytes, previous: Sequence[Chunk]) -> list[Chunk]:
         if found < 0 or 0 < found - position < _MIN_BYTES:
             misses += 1
             continue
-        chunks += _cut(value[position:found])
+        if found > position:
+            chunks += _cut(value[position:found])
         chunks.append(chunk)
         position, misses = found + len(chunk.data), 0
     if chunks and 0 < len(value) - position < _MIN_BYTES:

@@ -166,13 +166,13 @@ class Engine(Store, RecordStore):
 
     async def _chunk_writes(self, key: str, chunks: list[Chunk]) -> list[Write]:
         prefix = chunk_prefix(key)
-        wanted = {prefix + digest.hex(): data for digest, data in chunks}
-        stored = {prefix + digest.hex() for digest, _ in self._chunks.get(key, ())}
-        unused = stored
+        wanted, stored = dict(chunks), dict(self._chunks.get(key, ()))
+        unused = {prefix + digest.hex() for digest in stored.keys() - wanted.keys()}
+        new = {prefix + digest.hex(): wanted[digest] for digest in sorted(wanted.keys() - stored.keys())}
         if wanted and not stored:  # a failover, or an import by an older release, may have left some behind
-            unused = {record.key for record in await self._list_records(prefix, "", _ALL)}
-        added = [StoredRecord(name, 1, _QUEUE, 0, b"", data) for name, data in wanted.items() if name not in stored]
-        deletions = [Write(name, None, None) for name in unused - wanted.keys()]
+            unused = {record.key for record in await self._list_records(prefix, "", _ALL)} - new.keys()
+        added = [StoredRecord(name, 1, _QUEUE, 0, b"", data) for name, data in new.items()]
+        deletions = [Write(name, None, None) for name in unused]
         return deletions + [Write(record.key, None, record) for record in added]
 
     async def _assemble(self, row: Row) -> tuple[Row, list[Chunk]]:
