@@ -16,6 +16,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import suppress
+from contextvars import Context
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import NamedTuple, Protocol
@@ -54,6 +55,9 @@ class Owner(Protocol):
 
     def group_of(self, agent: AgentKey) -> Hashable:
         """The agents of a group share one turn."""
+
+    def is_leader(self, agent_type: str) -> bool:
+        """Whether this process reads the type's queue for the other hosts."""
 
     def may_use_backlogs(self, agent_type: str) -> bool:
         """Whether all hosts of the type read them."""
@@ -230,6 +234,10 @@ class DueQueue:
                 if self._owner.is_home(key):
                     self.adopt_backlog(key, due_ms, (await self._backlogs.read(key, START)).messages)
 
+    def is_leader(self) -> bool:
+        """See ``Sink``."""
+        return self._backlogs is not None and self._owner.is_leader(self.agent_type)
+
     def is_full(self) -> bool:
         """See ``Sink``."""
         return len(self._waiting) >= MAX_WAITING or self._unspilled >= MAX_UNSPILLED
@@ -269,7 +277,9 @@ class DueQueue:
         if next_ms > now_ms and not reader.closed and (self._timer is None or next_ms < self._timer_ms):
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer = asyncio.get_running_loop().call_later((next_ms - now_ms) / 1_000, self._on_timer)
+            # The caller's context would hold its attempt in memory for as long as the timer is in the loop.
+            delay_s = (next_ms - now_ms) / 1_000
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer, context=Context())
             self._timer_ms = next_ms
 
     def _on_timer(self) -> None:

@@ -28,6 +28,7 @@ logger = logging.getLogger("zmqagents")
 
 LOOKAHEAD_MS = 12_000  # two sweeps, and time for the leader's batch to arrive
 LEADER_GRACE_MS = 10_000  # after the leader's next full pass is due; then a host makes its own
+RESCAN_AHEAD_MS = 2_000  # what every host reads after a change of hosts; half of that later, the leader reads on
 RETRY_S = 1.0
 
 
@@ -47,6 +48,9 @@ class Sink(Protocol):
 
     async def prepare(self) -> None:
         """A scan after a change of hosts is about to start. Raises StoreError."""
+
+    def is_leader(self) -> bool:
+        """Whether this host reads the queue for the others."""
 
     def is_full(self) -> bool:
         """Whether the scan has to pause until ``QueueReader.resume`` is called."""
@@ -75,7 +79,7 @@ class QueueReader:
         """Whether a scan needs more than one read, and so may take long."""
         self.closed = False
         self._cursor = START
-        self._is_scanning = self._is_leading = self._was_rewound = False
+        self._is_scanning = self._is_leading = self._is_rescanning = self._was_rewound = False
         self._needs_preparation = True
         self._resumed = asyncio.Event()
         self._pass_length = 0
@@ -83,7 +87,7 @@ class QueueReader:
 
     def rescan(self) -> None:
         """The homes may have changed: forget how far the queue was read."""
-        self._needs_preparation = True
+        self._needs_preparation = self._is_rescanning = True
         self.rewind(0)
         self.scan()
 
@@ -138,7 +142,15 @@ class QueueReader:
                     await asyncio.sleep(RETRY_S)
         finally:
             self._is_scanning = self.is_lagging = False
+        if self._is_rescanning:
+            self._is_rescanning = False
+            asyncio.get_running_loop().call_later(RESCAN_AHEAD_MS / 2_000, self._lead)
         self._sink.release()
+
+    def _lead(self) -> None:
+        if not self._is_scanning and not self._sink.is_full() and self._sink.is_leader():
+            self._cursor = START
+            self.scan(is_leading=True)
 
     async def _read_page(self) -> bool:
         """Returns whether another page has to be read now."""
@@ -153,7 +165,8 @@ class QueueReader:
             self._lag()
             self._resumed.clear()
             await self._resumed.wait()
-        start, horizon_ms, self._was_rewound = self._cursor, self._now_ms() + LOOKAHEAD_MS, False
+        horizon_ms = self._now_ms() + (RESCAN_AHEAD_MS if self._is_rescanning else LOOKAHEAD_MS)
+        start, self._was_rewound = self._cursor, False
         page = await self._storage.pending(self._agent_type, start)
         if self._needs_preparation or (self._was_rewound and self._cursor < start):
             return True

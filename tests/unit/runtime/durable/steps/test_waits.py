@@ -56,9 +56,12 @@ async def test_waiting_jobs_hold_no_memory(host, monkeypatch):
     monkeypatch.setattr(runner, "POLL_S", 0.03)  # a cancelled timer stays in the loop until its time
     for job in [await host.submit(script(approval), AgentId("actor", f"idle {n}")) for n in range(50)]:
         await reach(job, "waiting")
-    gc.collect()
-    attempts = [one for one in gc.get_objects() if type(one) is Attempt and "idle" in one.key]
-    assert len(attempts) < 5  # the store's latest task still has the context of its creator
+
+    def attempts():
+        gc.collect()
+        return sum(type(one) is Attempt and "idle" in one.key for one in gc.get_objects())
+
+    await eventually(lambda: attempts() < 5)  # the store's latest task still has the context of its creator
 
 
 async def test_early_signals_are_consumed_in_order_and_repeats_are_ignored(host):
