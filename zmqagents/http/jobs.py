@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from datetime import datetime
@@ -14,12 +13,13 @@ from sse_starlette import EventSourceResponse
 from starlette.requests import Request
 from starlette.responses import Response
 
+from zmqagents._logging import get_logger
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.http.bodies import encode_json, invalid_field
 from zmqagents.http.problems import ProblemError, job_problem
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
 
-logger = logging.getLogger("zmqagents.http")
+logger = get_logger("zmqagents.http")
 
 PING_S = 3  # below the read timeouts of common clients, the shortest of which is 5 s
 SEND_TIMEOUT_S = 60.0  # a reader who takes nothing for so long is disconnected, and may resume

@@ -5,7 +5,6 @@ The texts of exceptions name hosts, clusters and paths, so they go to the log. A
 
 from __future__ import annotations
 
-import logging
 from http import HTTPStatus
 from typing import Any
 
@@ -13,9 +12,10 @@ from autogen_core.exceptions import CantHandleException, MessageDroppedException
 from starlette.responses import JSONResponse, Response
 
 from zmqagents import errors
+from zmqagents._logging import get_logger
 from zmqagents._text import printable
 
-logger = logging.getLogger("zmqagents.http")
+logger = get_logger("zmqagents.http")
 
 MEDIA_TYPE = "application/problem+json"
 RETRY_AFTER_S = 1
