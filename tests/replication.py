@@ -12,7 +12,7 @@ import psycopg
 import redis
 
 from tests.databases import PostgresqlServer, RedisServer, Server
-from tests.integration.test_seeds import free_port
+from tests.integration.cluster.test_seeds import free_port
 from tests.requirements import require_tool
 from zmqagents.state.postgresql_schema import TABLES
 

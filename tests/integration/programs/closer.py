@@ -10,7 +10,7 @@ import zmq
 
 from tests.contract.transports import FAST, Node, eventually
 from tests.integration.programs.reporting import SETTINGS, report
-from tests.integration.test_relay_socket import Recorder
+from tests.integration.transport.test_relay_socket import Recorder
 from zmqagents.transport.zeromq import ZeroMqTransport
 from zmqagents.transport.zeromq.relay_socket import RelaySocket
 

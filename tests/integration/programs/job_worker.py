@@ -2,7 +2,7 @@
 
 import asyncio
 
-from tests.integration.ledgers import Ledger
+from tests.integration.jobs.ledgers import Ledger
 from tests.integration.programs.reporting import SETTINGS, Commands, report
 from tests.unit.runtime.durable.workers import Serial
 from zmqagents import ZmqAgentRuntime

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.integration.clusters import endpoint_of
-from tests.integration.patterns import PROCESSES, register
+from tests.integration.frameworks.patterns import PROCESSES, register
 from tests.integration.programs.reporting import SETTINGS, Commands, report
 from zmqagents import ZmqAgentRuntime
 
