@@ -14,6 +14,8 @@ from zmqagents.conversations.client import Conversation, SubmittedTurn
 from zmqagents.conversations.context import OpenStep, TurnContext, ask, current_context
 from zmqagents.conversations.hosting import host
 from zmqagents.conversations.messages import (
+    CustomEvent,
+    Decision,
     File,
     HistoryEntry,
     InputRequest,
@@ -22,6 +24,7 @@ from zmqagents.conversations.messages import (
     ToolResult,
     TurnInput,
     TurnResponse,
+    Usage,
 )
 from zmqagents.conversations.turn import Turn, current_turn
 from zmqagents.errors import InputRequiredError, InvalidAnswerError
@@ -29,6 +32,8 @@ from zmqagents.errors import InputRequiredError, InvalidAnswerError
 __all__ = [
     "Adapter",
     "Conversation",
+    "CustomEvent",
+    "Decision",
     "File",
     "HistoryEntry",
     "InputRequest",
@@ -45,6 +50,7 @@ __all__ = [
     "TurnInput",
     "TurnResponse",
     "TurnResult",
+    "Usage",
     "ask",
     "current_context",
     "current_turn",

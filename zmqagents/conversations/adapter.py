@@ -18,7 +18,10 @@ class TurnResult:
     """What ``Adapter.run`` returns."""
 
     state: Any
-    """All that the agent remembers, as JSON data or standard Python values. Nobody may change it afterwards."""
+    """All that the agent remembers, as JSON data or standard Python values. Nobody may change it afterwards.
+
+    A file belongs in it once, as it came, and as a value of its own: ``bytes``, or their padded Base64 (standard or
+    URL-safe, also as a ``data:`` URL). The stored history then refers to that value instead of holding a copy."""
     response: TurnResponse
     """Its ``output`` may be a model or a dataclass. The host replaces the ids of its ``requests`` for callers."""
 
@@ -43,6 +46,10 @@ class Adapter(ABC, Generic[AgentT]):
 
     is_exclusive: ClassVar[bool] = False
     """Whether an agent object holds history itself, so that conversations that share one must take turns."""
+    can_keep: ClassVar[bool] = False
+    """Whether the adapter implements ``stopped``. If not, the host refuses ``keep=True``."""
+    can_edit_arguments: ClassVar[bool] = False
+    """Whether ``run`` applies the ``arguments`` in ``turn.input.decisions``. If not, the host refuses them."""
 
     def __init__(self, agent: AgentT) -> None:
         self.agent = agent
@@ -62,6 +69,24 @@ class Adapter(ABC, Generic[AgentT]):
 
         To abort the turn, the host cancels the task. If this raises, the conversation stays as it was.
         """
+
+    async def stopped(self, turn: TurnContext) -> Any:
+        """Return the state after a turn that the user has stopped with ``keep=True``.
+
+        The state holds the turn's message, and every model call and tool call that had finished, with its result. Each
+        tool call without a result is closed or removed, so that the next turn can start from the state with a message.
+        This method calls no model and no tool, takes no step, emits nothing, and doesn't change ``turn.state``.
+
+        The host calls it in one of two situations:
+
+        - ``run(turn)`` was cancelled, on this adapter and with this same ``turn``, and its tasks have ended. So ``run``
+          keeps its progress in the adapter as it goes. That run may have been a replay, in which the recorded steps
+          returned their results and all others never returned. It may have been cancelled before its first statement.
+          If ``turn.input`` has answers, ``turn.state`` still holds the requests that they answer.
+        - The open requests that ``run`` had returned are dismissed. ``run`` is not called, ``turn.state`` is the state
+          that holds those requests, and ``turn.input`` is ``TurnInput(answers={})``. None of the tools that wait runs.
+        """
+        raise NotImplementedError(f"{type(self).__name__} can't keep a stopped turn")
 
     @property
     def name(self) -> str | None:

@@ -2,6 +2,9 @@
 
 On the wire these classes travel as plain data inside the ``Conversation...`` envelopes. A message type is registered by
 its bare name, and an application may well have a ``File`` or a ``ToolCall`` of its own.
+
+``usage``, ``output_type`` and ``source`` take no part in comparisons, so that ``response == TurnResponse("Hello")``
+holds whatever the model has cost.
 """
 
 from __future__ import annotations
@@ -34,6 +37,19 @@ class File:
 
 
 @dataclass(frozen=True)
+class Usage:
+    """The tokens of model calls, as their provider reports them. ``+`` adds two."""
+
+    input_tokens: int = 0
+    output_tokens: int = 0
+
+    def __add__(self, other: Usage) -> Usage:
+        if not isinstance(other, Usage):
+            return NotImplemented
+        return Usage(self.input_tokens + other.input_tokens, self.output_tokens + other.output_tokens)
+
+
+@dataclass(frozen=True)
 class InputRequest:
     """What an agent needs from a person before it can continue."""
 
@@ -49,6 +65,16 @@ class InputRequest:
 
 
 @dataclass(frozen=True)
+class Decision:
+    """What accompanies the True or False that answers an approval."""
+
+    reason: str = ""
+    """Why the person has decided so. The model sees the reason of a rejection."""
+    arguments: Any = None
+    """A JSON object that replaces the arguments of an approved tool call; None leaves them as they are."""
+
+
+@dataclass(frozen=True)
 class TurnInput:
     """What starts a turn: a message, or the answers to all open requests."""
 
@@ -57,7 +83,9 @@ class TurnInput:
     data: Any = None
     """JSON data."""
     answers: Mapping[str, Any] | None = None
-    """By request id; None for a message."""
+    """By request id; None for a message. The answer to an approval is True or False."""
+    decisions: Mapping[str, Decision] = field(default_factory=dict, hash=False)
+    """By request id, for the approvals that came with a reason or with edited arguments."""
 
 
 @dataclass(frozen=True)
@@ -70,6 +98,10 @@ class TurnResponse:
     files: tuple[File, ...] = ()
     requests: tuple[InputRequest, ...] = ()
     """If there are any, the conversation waits for their answers."""
+    usage: Usage = field(default=Usage(), compare=False)
+    """The tokens of the turn's model calls, in all its attempts."""
+    output_type: str = field(default="", compare=False)
+    """The name of the output's class, which tells the members of a union apart; empty for plain JSON data."""
 
 
 @dataclass(frozen=True)
@@ -87,6 +119,9 @@ class HistoryEntry:
     requests: tuple[InputRequest, ...] = ()
     cancelled: bool = False
     """Whether the turn was rolled back later, because its requests were dismissed."""
+    usage: Usage = field(default=Usage(), compare=False)
+    """The response's ``usage``; zero for an input."""
+    output_type: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True)
@@ -94,6 +129,8 @@ class TextDelta:
     """The next characters of the agent's text."""
 
     text: str
+    source: str = field(default="", compare=False)
+    """The node, subagent or team member that produced it."""
 
 
 @dataclass(frozen=True)
@@ -103,6 +140,8 @@ class ToolCall:
     id: str
     name: str
     arguments: Any = None
+    source: str = field(default="", compare=False)
+    """The node, subagent or team member that produced it."""
 
 
 @dataclass(frozen=True)
@@ -113,9 +152,21 @@ class ToolResult:
     name: str
     result: Any = None
     is_error: bool = False
+    source: str = field(default="", compare=False)
+    """The node, subagent or team member that produced it."""
 
 
-TurnPart: TypeAlias = TextDelta | ToolCall | ToolResult
+@dataclass(frozen=True)
+class CustomEvent:
+    """The agent's own code has streamed a value, such as its progress."""
+
+    data: Any
+    """JSON data."""
+    source: str = field(default="", compare=False)
+    """The node, subagent or team member that produced it."""
+
+
+TurnPart: TypeAlias = TextDelta | ToolCall | ToolResult | CustomEvent
 
 _PARTS: dict[str, type[TurnPart]] = {"text": TextDelta, "tool_call": ToolCall, "tool_result": ToolResult}
 _KINDS = {cls: kind for kind, cls in _PARTS.items()}
@@ -131,7 +182,9 @@ def dump(message: TurnInput | TurnResponse | InputRequest) -> dict[str, Any]:
     data = {}
     for member in fields(message):
         value = getattr(message, member.name)
-        if value is member.default or (member.default in ("", ()) and not value):
+        may_be_empty = member.default in ("", ()) or member.name == "decisions"
+        is_unused = member.name == "usage" and value == Usage()
+        if value is member.default or (may_be_empty and not value) or is_unused:
             continue
         if member.name == "requests":
             data[member.name] = list(map(dump, value))
@@ -159,19 +212,33 @@ class ConversationTurn:
 
 @dataclass
 class ConversationPart:
-    """A ``TurnPart`` on the wire."""
+    """A ``TurnPart`` on the wire.
+
+    A client of 0.3.0 fails on an unknown ``kind``, and on an unknown member of ``part``, but skips unknown fields of
+    this class. So what was added since travels in those, and that client reads a ``CustomEvent`` as an empty text.
+    """
 
     kind: str
     part: dict[str, Any]
+    source: str = ""
+    custom: dict[str, Any] | None = None
+    """The ``data`` of a ``CustomEvent``, under that key."""
 
     @classmethod
     def of(cls, part: TurnPart) -> ConversationPart:
         """Wrap a part."""
-        return cls(_KINDS[type(part)], {"text": part.text} if type(part) is TextDelta else to_json(vars(part)))
+        if isinstance(part, TextDelta):
+            return cls("text", {"text": part.text}, part.source)
+        members = to_json({name: value for name, value in vars(part).items() if name != "source"})
+        if isinstance(part, CustomEvent):
+            return cls("text", {"text": ""}, part.source, custom=members)
+        return cls(_KINDS[type(part)], members, part.source)
 
     def read(self) -> TurnPart:
         """Unwrap it."""
-        return _PARTS[self.kind](**self.part)
+        if self.custom is not None:
+            return CustomEvent(self.custom.get("data"), self.source)
+        return _PARTS[self.kind](**self.part, source=self.source)
 
 
 @dataclass

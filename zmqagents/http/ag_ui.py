@@ -27,7 +27,7 @@ from zmqagents.conversations import (
     TurnInput,
     TurnResponse,
 )
-from zmqagents.conversations.messages import TurnPart
+from zmqagents.conversations.messages import CustomEvent, TurnPart
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import JobConflictError
 from zmqagents.http.access import check_id
@@ -196,6 +196,9 @@ class RunStream:
         return ended + self._snapshot([*_messages(earlier), *_user_message(turn_id, given)])
 
     def _part_events(self, turn_id: str, number: int, part: TurnPart) -> Iterator[bytes]:
+        if isinstance(part, CustomEvent):
+            yield _event("CUSTOM", name=part.source or "custom", value=part.data)
+            return
         if isinstance(part, TextDelta):
             if part.text and self._open_message is None:
                 self._open_message = f"{turn_id}:{number}" if self._has_text else _response_id(turn_id)

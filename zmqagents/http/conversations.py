@@ -13,6 +13,7 @@ from starlette.routing import Route
 
 from zmqagents.conversations import (
     Conversation,
+    CustomEvent,
     File,
     HistoryEntry,
     InputRequest,
@@ -30,7 +31,7 @@ from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import app_path, route
 from zmqagents.http.turns import ConversationService, history_since, input_of, open_requests, part_of, response_of
 
-PART_EVENTS = {TextDelta: "text", ToolCall: "tool_call", ToolResult: "tool_result"}
+PART_EVENTS = {TextDelta: "text", ToolCall: "tool_call", ToolResult: "tool_result", CustomEvent: "custom"}
 
 
 class Attachment(Struct, forbid_unknown_fields=True):
@@ -144,7 +145,10 @@ class ConversationRoutes:
 
 def _part_event(message: UnknownPayload) -> tuple[str, Any] | None:
     part = part_of(message)
-    return None if part is None else (PART_EVENTS[type(part)], part)
+    if part is None:
+        return None
+    members = {name: value for name, value in vars(part).items() if name != "source" or value}
+    return PART_EVENTS[type(part)], members
 
 
 async def _turn_document(chat: Conversation, turn_id: str) -> JobDocument:
