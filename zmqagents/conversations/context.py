@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
@@ -21,7 +21,7 @@ from typing import Any, Literal, TypeVar
 from autogen_core import CancellationToken
 
 from zmqagents._tasks import create_task
-from zmqagents.conversations.messages import InputRequest, TextDelta, TurnInput, TurnPart, to_json
+from zmqagents.conversations.messages import CustomEvent, InputRequest, TextDelta, TurnInput, TurnPart, Usage, to_json
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
 from zmqagents.errors import MessageTooLargeError, SerializationError
 
@@ -44,6 +44,15 @@ class TurnNotes:
     sent: list[str] = field(default_factory=list)
     """Names the tool calls and results that were streamed."""
 
+    @classmethod
+    def of(cls, stored: Mapping[str, Any], answers: Mapping[str, Any]) -> TurnNotes:
+        """The inverse of ``stored``, with the answers that the next turn brings."""
+        return cls(dict(stored["steps"]), {**stored["answers"], **answers}, list(stored["sent"]))
+
+    def stored(self) -> dict[str, Any]:
+        """What to persist of a paused turn."""
+        return dict(vars(self))
+
 
 @dataclass
 class _StepScope:
@@ -54,6 +63,8 @@ class _StepScope:
     is_recording: bool
     """False after a step in it has left no record: that runs again, and what follows would not match its result."""
     counts: Counter[str] = field(default_factory=Counter)
+    is_declined: bool = False
+    why_declined: str | None = None
 
     def child(self, name: str) -> str:
         self.counts[name] += 1
@@ -69,6 +80,13 @@ class OpenStep:
 
     is_replayed: bool
     result: Any
+    is_declined: bool = False
+    why_declined: str | None = None
+
+    def decline(self, why: str | None = None) -> None:
+        """As ``TurnContext.decline``."""
+        self.is_declined = True
+        self.why_declined = why
 
 
 class PausedError(Exception):
@@ -92,7 +110,18 @@ class TurnContext:
         send: Callable[[TurnPart], Awaitable[None]] | None = None,
         store_step: StoreStep | None = None,
         notes: TurnNotes | None = None,
+        is_streaming: bool = True,
+        options: Mapping[str, Any] | None = None,
+        reported: set[str] | None = None,
     ) -> None:
+        self.is_streaming = is_streaming
+        """If False, nobody reads the parts as they come: don't make the model stream."""
+        self.options = options or {}
+        """What the host's ``options`` function has returned for this turn."""
+        self.usage = Usage()
+        """Of the paid model calls of this turn, in all its attempts."""
+        self.has_finished_tools = False
+        self._reported = set() if reported is None else reported
         self.identity = identity
         """The same as ``current_turn()``."""
         self.input = input
@@ -121,7 +150,7 @@ class TurnContext:
 
     async def emit(self, part: TurnPart) -> None:
         """Stream a part to the caller. Within a step, it is stored with the step, and sent again on replay."""
-        if isinstance(part, TextDelta):
+        if isinstance(part, TextDelta | CustomEvent):
             is_repeat = self.is_catching_up
         elif is_repeat := self._sent_earlier[name := f"{type(part).__name__} {part.name} {part.id}"] > 0:
             self._sent_earlier[name] -= 1
@@ -137,6 +166,9 @@ class TurnContext:
         *,
         dump: Callable[[T], Any] = lambda result: result,
         load: Callable[[Any], T] = lambda record: record,
+        usage: Callable[[T], Usage] | None = None,
+        key: object = None,  # noqa: ARG002
+        is_tool: bool = True,
     ) -> T:
         """Run a model call or a tool call, unless an earlier attempt at this turn has finished it.
 
@@ -153,22 +185,29 @@ class TurnContext:
         Returns:
             The function's result, or the recorded one.
         """
-        current = _scope.get()
-        scope = current if current is not None and current.turn is self else self._root
+        scope = self._current_scope()
+        is_tool = is_tool and usage is None
         name = scope.child(name)
         path = f"{scope.path}{name}/"
         if path in self.notes.steps:
+            self.has_finished_tools |= is_tool
             return load(self.notes.steps[path])
         self.is_catching_up = False
         results: list[T] = []
         is_recording = scope.is_recording
+        inner = _StepScope(self, path, is_recording)
 
         async def perform() -> Any:
-            previous = _scope.set(_StepScope(self, path, is_recording))
+            previous = _scope.set(inner)
             try:
                 results.append(await function())
             finally:
                 _scope.reset(previous)
+            if usage is not None:
+                self.add_usage(usage(results[0]))
+            self.has_finished_tools |= is_tool
+            if inner.is_declined:
+                raise _UnstorableError
             try:
                 return dump(results[0]) if is_recording else None
             except Exception as error:
@@ -178,19 +217,42 @@ class TurnContext:
         try:
             record = await (self._store_step(name, perform) if self._store_step and is_recording else perform())
         except BaseException as error:
-            scope.is_recording = False
+            if not inner.is_declined:
+                scope.is_recording = False
             if not results or not isinstance(error, _UnstorableError | SerializationError | MessageTooLargeError):
                 raise
-            if self.is_durable:
-                logger.warning(
-                    "step %r of %r can't be stored, so a retry repeats it: %s", name, self.identity.agent, error
-                )
+            why = inner.why_declined if inner.is_declined else f"it can't be stored: {error}"
+            if why is not None:
+                await self.unrecorded(f"step {name!r}", why)
             return results[0]
         finally:
             self._running.remove(path)
+        self.has_finished_tools |= is_tool
         if is_recording:
             self._note(path, record)
         return results[0] if results else load(record)
+
+    def _current_scope(self) -> _StepScope:
+        current = _scope.get()
+        return current if current is not None and current.turn is self else self._root
+
+    def add_usage(self, usage: Usage) -> None:
+        """Count a paid model call that is not a step of its own."""
+        self.usage += usage
+
+    def decline(self, why: str | None = None) -> None:
+        """Leave the running step unrecorded, so that it runs again. The steps inside it stay recorded."""
+        scope = self._current_scope()
+        scope.is_declined = True
+        scope.why_declined = why
+
+    async def unrecorded(self, what: str, why: str) -> None:
+        """Report a call that can't be replayed faithfully, and so runs again in a retry."""
+        if what not in self._reported:
+            self._reported.add(what)
+            logger.warning("a retried turn of %r repeats %s: %s", self.identity.agent, what, why)
+        if self._store_step is not None:
+            await self._store_step(self._current_scope().child(f"not recorded: {what}"), lambda: asyncio.sleep(0, why))
 
     @asynccontextmanager
     async def open_step(
@@ -199,6 +261,8 @@ class TurnContext:
         *,
         dump: Callable[[Any], Any] = lambda result: result,
         load: Callable[[Any], Any] = lambda record: record,
+        usage: Callable[[Any], Usage] | None = None,
+        key: object = None,
     ) -> AsyncIterator[OpenStep]:
         """As ``step``, for a generator that streams a model's response: unless it is replayed, the block calls.
 
@@ -210,13 +274,16 @@ class TurnContext:
 
         async def wait_for_block() -> Any:
             is_replayed.set_result(False)
-            return await result
+            value = await result
+            if step.is_declined:
+                self.decline(step.why_declined)
+            return value
 
         def end(_: object) -> None:
             if not is_replayed.done():
                 is_replayed.set_result(True)
 
-        task = create_task(self.step(name, wait_for_block, dump=dump, load=load))
+        task = create_task(self.step(name, wait_for_block, dump=dump, load=load, usage=usage, key=key, is_tool=False))
         task.add_done_callback(end)
         try:
             step = OpenStep(True, task.result()) if await is_replayed else OpenStep(False, None)

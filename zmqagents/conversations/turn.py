@@ -7,7 +7,7 @@ import hashlib
 import json
 import logging
 import re
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -37,6 +37,8 @@ class Turn:
     """The caller's ``turn_id``, or else the id of the message."""
     origin: str = field(default="", repr=False)
     """In a turn that answers requests, it stands for them. Answering again after a failure takes another id."""
+    context: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
+    """The JSON data that the caller passed as ``context``. The model doesn't see it."""
 
     @property
     def idempotency_key(self) -> str:
