@@ -1,16 +1,10 @@
 """Imports one agent framework, and forks a host of its conformance agents on each command: importing takes seconds."""
 
-import asyncio
-import contextlib
-import json
 import os
-import signal
-import sys
-import threading
-import traceback
 from importlib import import_module
 from pathlib import Path
 
+from tests.integration.programs.forking import fork_on_command
 from tests.integration.programs.reporting import SETTINGS, report
 from zmqagents import ZmqAgentRuntime
 from zmqagents.conversations import host
@@ -35,28 +29,4 @@ async def serve(settings, logs, has_mcp):
     await runtime.wait_until_stopped()
 
 
-def end_with_parent(pipe):
-    os.read(pipe, 1)
-    os._exit(70)
-
-
-def main():
-    reading, writing = os.pipe()
-    for line in sys.stdin:
-        command = json.loads(line)
-        if command.pop("do") == "kill":
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(command["pid"], signal.SIGKILL)
-            report("kill", value=os.waitpid(command["pid"], 0)[0])
-        elif os.fork() == 0:
-            os.close(writing)
-            threading.Thread(target=end_with_parent, args=[reading], daemon=True).start()
-            try:
-                asyncio.run(serve(**command))
-            except Exception:  # noqa: BLE001
-                traceback.print_exc()
-            finally:
-                os._exit(0)
-
-
-main()
+fork_on_command(serve)
