@@ -40,17 +40,16 @@ if TYPE_CHECKING:
     )
     from zmqagents.runtime.activations.persistence import persistent
     from zmqagents.runtime.activations.placement import idempotent, placement
-    from zmqagents.runtime.calls.schemas import MessageSchemas, streams
+    from zmqagents.runtime.calls.agent_operations import MessageSchemas, streams
     from zmqagents.runtime.calls.streaming import Stream, send_part
+    from zmqagents.runtime.cluster.membership import PeerInfo
     from zmqagents.runtime.context import call_timeout
-    from zmqagents.runtime.durable.jobs.handle import Job
-    from zmqagents.runtime.durable.jobs.options import Retry
-    from zmqagents.runtime.durable.jobs.status import JobPart, JobStatus, JobStep, JobWait
+    from zmqagents.runtime.durable.jobs.client import Retry
+    from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus, JobStep, JobWait
     from zmqagents.runtime.durable.jobs.steps import durable_sleep, step, wait_for_signal
-    from zmqagents.runtime.durable.reminders.service import Reminder
+    from zmqagents.runtime.durable.reminders import Reminder
     from zmqagents.runtime.events.dead_letters import DeadLetter
     from zmqagents.runtime.limits.concurrency import concurrency, interleave
-    from zmqagents.runtime.peer_info import PeerInfo
     from zmqagents.runtime.runtime import ZmqAgentRuntime, create_distributed_runtime
     from zmqagents.runtime.serialization import CborSerializer, JsonSerializer, MsgpackSerializer
     from zmqagents.runtime.telemetry.stats import Figures, Stats
@@ -62,18 +61,17 @@ _MODULES = (
     "runtime.context",
     "runtime.serialization",
     "runtime.calls.streaming",
-    "runtime.calls.schemas",
+    "runtime.calls.agent_operations",
     "runtime.events.dead_letters",
     "runtime.activations.persistence",
     "runtime.activations.placement",
     "runtime.limits.concurrency",
-    "runtime.durable.jobs.options",
-    "runtime.durable.jobs.status",
-    "runtime.durable.jobs.steps",
+    "runtime.durable.jobs.client",
     "runtime.durable.jobs.handle",
-    "runtime.durable.reminders.service",
+    "runtime.durable.jobs.steps",
+    "runtime.durable.reminders",
     "runtime.telemetry.stats",
-    "runtime.peer_info",
+    "runtime.cluster.membership",
     "runtime.runtime",
     "blocking.client",
 )

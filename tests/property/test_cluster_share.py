@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from zmqagents.runtime.limits.cluster_share import LEASE_S, ClusterShare
+from zmqagents.runtime.limits.pool import LEASE_S, ClusterShare
 
 
 class Host:

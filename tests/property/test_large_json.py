@@ -20,10 +20,10 @@ from hypothesis import strategies as st
 from msgspec import json as msgspec_json
 
 from tests.effort import examples
-from zmqagents.runtime.serialization import large_json
+from zmqagents.runtime.serialization import fast
 
-LONG = "x" * (2 * large_json.LARGE)
-PADDING = b" " * large_json.LARGE  # legal before a document, and not unlike text
+LONG = "x" * (2 * fast.LARGE)
+PADDING = b" " * fast.LARGE  # legal before a document, and not unlike text
 ENCODE = msgspec_json.Encoder().encode
 
 
@@ -101,8 +101,8 @@ class Both:
     def __init__(self, cls: type[Any]) -> None:
         self.asked = 0
         self.decode = msgspec_json.Decoder(cls).decode
-        self.write = large_json.writer(cls, ENCODE)
-        self.read = large_json.reader(cls, self._spied)
+        self.write = fast.writer(cls, ENCODE)
+        self.read = fast.reader(cls, self._spied)
 
     def _spied(self, payload: Any) -> Any:
         self.asked += 1
@@ -436,4 +436,4 @@ def test_class_that_refuses_a_value_is_read_identically(number: int | str) -> No
 def test_class_that_would_be_read_differently_falls_back_to_msgspec(annotation: Any) -> None:
     cls = make_dataclass("Other", [("text", str), ("other", annotation)])
     decode: Any = msgspec_json.Decoder(cls).decode
-    assert large_json.reader(cls, decode) is decode
+    assert fast.reader(cls, decode) is decode

@@ -19,8 +19,8 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, event, r
 
 from tests.simulation.jobs import JOBS, Run, now_s
 from tools.chaos_program.pipeline import release_1, stages
-from zmqagents.runtime.durable.message import MAX_CRASHES, PREFIX, Kind, decode_body
-from zmqagents.runtime.durable.storage import message_of
+from zmqagents.runtime.durable.store.message import MAX_CRASHES, PREFIX, Kind, decode_body
+from zmqagents.runtime.durable.store.storage import message_of
 
 FINISH_S = 45
 

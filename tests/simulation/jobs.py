@@ -30,7 +30,7 @@ from tests.twins.records import MemoryRecordStore, RecordData
 from tests.twins.transport import MemoryHub
 from zmqagents import JobError, Retry, ZmqAgentsError, concurrency
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable.message import MAX_CRASHES, PREFIX, Kind, decode_header, key_of
+from zmqagents.runtime.durable.store.message import MAX_CRASHES, PREFIX, Kind, decode_header, key_of
 
 FAULTS = ("kill", "stop", "cut", "store_down", "lost_response")
 PARTIAL_FAULTS = ("cut", "store_down", "store_full", "lose_store", "lose_store_for_good", "cut_for_good")
@@ -283,7 +283,7 @@ def simulate(seed, faults=FAULTS, make_run=Run):
     loop.time = lambda: selector.now_s
     wall_clock = SimpleNamespace(time_ns=lambda: int((1e6 + selector.now_s) * 1e9))
     with (
-        mock.patch("zmqagents.runtime.cluster.ZeroMqTransport", run.hub.transport),
+        mock.patch("zmqagents.runtime.cluster.membership.ZeroMqTransport", run.hub.transport),
         mock.patch("zmqagents.state.clock.time", wall_clock),
         mock.patch("random._urandom", entropy),
         mock.patch("os.urandom", entropy),

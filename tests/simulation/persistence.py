@@ -29,18 +29,15 @@ from zmqagents.protocol.link.events import Receipt
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import LEAVING
-from zmqagents.runtime.activations.catalog import Catalog
-from zmqagents.runtime.activations.factories import Factories
+from zmqagents.runtime.activations.catalog import Catalog, Factories
 from zmqagents.runtime.activations.migration import Handoff
-from zmqagents.runtime.activations.placement import idempotent
-from zmqagents.runtime.activations.releases import ReleaseMonitor
+from zmqagents.runtime.activations.placement import ReleaseMonitor, idempotent
 from zmqagents.runtime.context import RunningHandler
-from zmqagents.runtime.dispatch.causality import Causality
-from zmqagents.runtime.dispatch.deduplication import Deduplicator
 from zmqagents.runtime.dispatch.delivery import Delivery
-from zmqagents.runtime.dispatch.dispatcher import Dispatcher
+from zmqagents.runtime.dispatch.dispatcher import Deduplicator, Dispatcher
 from zmqagents.runtime.dispatch.inbox import Inbox, Receipts
 from zmqagents.runtime.dispatch.interventions import Interventions
+from zmqagents.runtime.dispatch.ordering import Causality
 from zmqagents.runtime.identities import is_generated_id
 from zmqagents.runtime.limits.turns import Turns
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry

@@ -4,9 +4,9 @@ import pytest
 
 from tests.effort import soak
 from tests.simulation.jobs import BacklogRun, simulate
-from zmqagents.runtime.durable import storage
+from zmqagents.runtime.durable.execution.attempt import Attempt
 from zmqagents.runtime.durable.scheduler import due_queue
-from zmqagents.runtime.durable.scheduler.attempt import Attempt
+from zmqagents.runtime.durable.store import storage
 
 
 @pytest.mark.parametrize("seed", [0, 1, *soak(*range(2, 40))])

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.effort import soak
 from tests.simulation.jobs import Run, simulate
 from zmqagents import ZmqAgentsError, concurrency
-from zmqagents.runtime.limits.rate import SLACK_S, Rate
+from zmqagents.runtime.limits.cluster_limits import SLACK_S, Rate
 
 PER_MINUTE = 20
 DURATION_S = 150

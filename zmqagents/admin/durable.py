@@ -9,7 +9,10 @@ from typing import Any, NamedTuple
 import msgspec
 
 from zmqagents.protocol.wire.ids import agent_type_of
-from zmqagents.runtime.durable.message import (
+from zmqagents.runtime.durable.reminder_rows import ReminderRow
+from zmqagents.runtime.durable.scheduler import reader
+from zmqagents.runtime.durable.store.journal_records import journals_of
+from zmqagents.runtime.durable.store.message import (
     DEAD_QUEUE,
     PREFIX,
     DurableMessage,
@@ -19,10 +22,7 @@ from zmqagents.runtime.durable.message import (
     queue_of,
     split_key,
 )
-from zmqagents.runtime.durable.reminders.rows import ReminderRow
-from zmqagents.runtime.durable.scheduler import backlogs
-from zmqagents.runtime.durable.steps.records import journals_of
-from zmqagents.runtime.durable.storage import NOTICE_QUEUE, MessageStore, message_of, new_version
+from zmqagents.runtime.durable.store.storage import NOTICE_QUEUE, MessageStore, message_of, new_version
 from zmqagents.runtime.inspection.stored import unfinished
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
 
@@ -151,13 +151,13 @@ async def export_records(store: RecordStore, prefix: str) -> AsyncIterator[Any]:
     """Records as JSON values, byte for byte. Pending reminders are left out: they have an export format already."""
     for keys in (journals_of(prefix)[:-1], _key_prefix(prefix)) if prefix else ("",):
         async for one in _records(store, keys, _is_exported):
-            is_in_backlog = one.queue.startswith(backlogs.PREFIX)  # hosts rebuild backlogs, and 0.2.0 reads none
-            queue = queue_of(agent_type_of(one.queue.removeprefix(backlogs.PREFIX))) if is_in_backlog else one.queue
+            is_in_backlog = one.queue.startswith(reader.PREFIX)  # hosts rebuild backlogs, and 0.2.0 reads none
+            queue = queue_of(agent_type_of(one.queue.removeprefix(reader.PREFIX))) if is_in_backlog else one.queue
             yield msgspec.to_builtins(_Exported(one.key, queue, one.due_ms, one.header, one.body or b""))
 
 
 def _is_exported(record: StoredRecord) -> bool:
-    return record.queue != NOTICE_QUEUE and not record.key.startswith(backlogs.PREFIX) and not _is_reminder(record)
+    return record.queue != NOTICE_QUEUE and not record.key.startswith(reader.PREFIX) and not _is_reminder(record)
 
 
 def parse_record(exported: Any) -> StoredRecord:

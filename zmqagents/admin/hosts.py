@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 
 from zmqagents._text import abridged
+from zmqagents.runtime.cluster.membership import HostedAgents, PeerInfo
 from zmqagents.runtime.identities import without_uuids
-from zmqagents.runtime.peer_info import HostedAgents, PeerInfo
 
 MAX_NAMES_CHARS = 120
 

@@ -13,6 +13,7 @@ from msgspec import Struct
 from zmqagents._text import closest_first
 from zmqagents.admin.monitor import POLL_ERRORS
 from zmqagents.errors import ConfigError, StoreError
+from zmqagents.runtime.cluster.membership import PeerInfo
 from zmqagents.runtime.inspection import stored
 from zmqagents.runtime.inspection.inspector import INSPECT
 from zmqagents.runtime.inspection.reports import (
@@ -23,7 +24,6 @@ from zmqagents.runtime.inspection.reports import (
     LiveReport,
     StoredReport,
 )
-from zmqagents.runtime.peer_info import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.state.group_commit import GroupCommit
 

@@ -40,7 +40,7 @@ from zmqagents.agent_framework.wire import (
 from zmqagents.conversations.handles import TurnJob, check_runtime
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.turn import agent_type, check_turn_id, conversation_type
-from zmqagents.runtime.durable.jobs.options import Retry
+from zmqagents.runtime.durable.jobs.client import Retry
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 SLOTS = 64

@@ -26,7 +26,7 @@ from zmqagents.conversations.handles import TurnJob, check_runtime
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.turn import check_turn_id
 from zmqagents.errors import StateError
-from zmqagents.runtime.durable.jobs.options import Retry
+from zmqagents.runtime.durable.jobs.client import Retry
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 

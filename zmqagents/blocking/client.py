@@ -19,7 +19,7 @@ from zmqagents.blocking.runtime_thread import CLOSED, RuntimeThread
 from zmqagents.config import Settings, make_config, new_instance_id
 from zmqagents.conversations.client import Conversation
 from zmqagents.errors import RuntimeNotStartedError
-from zmqagents.runtime.durable.jobs.options import Retry
+from zmqagents.runtime.durable.jobs.client import Retry
 from zmqagents.runtime.events.dead_letters import DeadLetter
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 

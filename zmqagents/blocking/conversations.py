@@ -9,8 +9,8 @@ from zmqagents.blocking.handles import iterate
 from zmqagents.blocking.runtime_thread import RuntimeThread
 from zmqagents.conversations.client import Conversation, SubmittedTurn
 from zmqagents.conversations.messages import File, HistoryEntry, InputRequest, TurnResponse
+from zmqagents.runtime.durable.jobs.client import Retry
 from zmqagents.runtime.durable.jobs.handle import JobPart, JobStatus
-from zmqagents.runtime.durable.jobs.options import Retry
 
 T = TypeVar("T")
 

@@ -11,8 +11,7 @@ from typing_extensions import Self
 
 from zmqagents.blocking.runtime_thread import RuntimeThread
 from zmqagents.runtime.calls.streaming import Stream
-from zmqagents.runtime.durable.jobs.handle import Job
-from zmqagents.runtime.durable.jobs.status import JobPart, JobStatus, JobStep
+from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus, JobStep
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 T = TypeVar("T")

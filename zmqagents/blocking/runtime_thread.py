@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from zmqagents._tasks import Exit, catch_exit, result_or_exit
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
-from zmqagents.runtime.process.host import require_native_threads, this_process
+from zmqagents.runtime.cluster.process import require_native_threads, this_process
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 T = TypeVar("T")

@@ -14,7 +14,7 @@ from zmqagents.cli.messages import incompatible_hosts_hint, read_id, read_messag
 from zmqagents.cli.output import print_json, print_note
 from zmqagents.cli.session import HintedError
 from zmqagents.cli.target import Target
-from zmqagents.runtime.peer_info import PeerInfo
+from zmqagents.runtime.cluster.membership import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 

@@ -22,12 +22,11 @@ from zmqagents.cli.messages import read_id
 from zmqagents.cli.output import format_duration, format_time, print_json, print_note, print_table, progress
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
-from zmqagents.runtime.durable.message import DurableMessage, Kind, key_of
-from zmqagents.runtime.durable.steps.records import Signal, store_signal
-from zmqagents.runtime.durable.storage import MessageStore
+from zmqagents.runtime.durable.store.journal_records import Signal, store_signal
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind, key_of
+from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.inspection.reports import TimelineEntry
-from zmqagents.runtime.inspection.stored import details_of, readable, summary_of
-from zmqagents.runtime.inspection.timeline import iso_time
+from zmqagents.runtime.inspection.stored import details_of, iso_time, readable, summary_of
 from zmqagents.state.group_commit import GroupCommit
 
 MAX_DETAIL_CHARS = 60

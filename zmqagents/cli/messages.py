@@ -16,9 +16,9 @@ from zmqagents._text import check_text
 from zmqagents.admin.raw import JSON, json_message
 from zmqagents.config import DEFAULT_MESSAGE_BYTES
 from zmqagents.errors import SerializationError
+from zmqagents.runtime.cluster.membership import PeerInfo
 from zmqagents.runtime.durable.jobs.steps import check_name
-from zmqagents.runtime.durable.steps.records import Signal
-from zmqagents.runtime.peer_info import PeerInfo
+from zmqagents.runtime.durable.store.journal_records import Signal
 from zmqagents.runtime.serialization.content_types import TAGGED_JSON, read_as
 from zmqagents.runtime.serialization.values import NULL_NAME, VALUE_NAMES
 

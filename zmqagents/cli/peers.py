@@ -10,7 +10,7 @@ from msgspec import to_builtins
 from zmqagents.admin.hosts import ReleaseLag, describe_lags, release_lags, status_of
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.target import Target
-from zmqagents.runtime.peer_info import HostedAgents, PeerInfo
+from zmqagents.runtime.cluster.membership import HostedAgents, PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 QUIET_S = 0.3  # by then, discovered processes are connected on any usual network

@@ -15,7 +15,7 @@ from zmqagents.cli.messages import read_id
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
-from zmqagents.runtime.durable.reminders import rows as reminders
+from zmqagents.runtime.durable import reminder_rows as reminders
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.store import Store
 

@@ -41,9 +41,9 @@ from zmqagents.errors import (
     ZmqAgentsError,
 )
 from zmqagents.runtime import validation
+from zmqagents.runtime.durable.jobs.client import Retry
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
-from zmqagents.runtime.durable.jobs.options import Retry
-from zmqagents.runtime.operations import UNREACHABLE
+from zmqagents.runtime.operations.requests import UNREACHABLE
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 MAX_QUERIES = 5

@@ -19,7 +19,7 @@ from msgspec import Struct
 from zmqagents._tasks import create_task
 from zmqagents.admin.hosts import ReleaseLag, release_lags, served_types, status_of
 from zmqagents.admin.monitor import POLL_ERRORS
-from zmqagents.runtime.peer_info import PeerInfo
+from zmqagents.runtime.cluster.membership import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.telemetry.stats import Stats
 

@@ -5,7 +5,7 @@ cluster, start its own, and create agents that already exist here. Python lets o
 enough to answer.
 
 The thread has only a weak reference to the program's event loop. So a loop that was never closed can be
-garbage-collected, which ends its runtime (``runtime/process/loop_end.py``).
+garbage-collected, which ends its runtime (``runtime/cluster/process.py``).
 """
 
 from __future__ import annotations

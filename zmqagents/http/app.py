@@ -26,7 +26,7 @@ from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings, Authenticate
 from zmqagents.http.turns import ConversationService
-from zmqagents.runtime.durable.jobs.options import Retry
+from zmqagents.runtime.durable.jobs.client import Retry
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 

@@ -24,7 +24,7 @@ from zmqagents.http.jobs import EVENT_ID_PATTERN, JobDocument, State
 from zmqagents.http.problems import MEDIA_TYPE, STATUSES
 from zmqagents.http.routing import app_path, route
 from zmqagents.http.settings import AppSettings
-from zmqagents.runtime.calls.schemas import Schema
+from zmqagents.runtime.calls.agent_operations import Schema
 
 _COMPONENTS = "#/components/schemas/"
 _TEXT = {"type": "string"}

@@ -13,7 +13,7 @@ from starlette.requests import Request
 from zmqagents._secrets import quoted
 from zmqagents.config import check_number
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.durable.jobs.options import Retry
+from zmqagents.runtime.durable.jobs.client import Retry
 
 Authenticate: TypeAlias = Callable[[Request], str | Awaitable[str | None] | None]
 

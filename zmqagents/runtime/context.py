@@ -29,8 +29,7 @@ from zmqagents.protocol.causality.ancestry import Ancestry
 from zmqagents.protocol.causality.idle import Activity
 from zmqagents.protocol.wire.frames import Cause, Stamp
 from zmqagents.protocol.wire.ids import AgentKey, ChainId
-from zmqagents.runtime.telemetry.counters import Counts, Tally
-from zmqagents.runtime.telemetry.runs import RunRecorder
+from zmqagents.runtime.telemetry.counters import Counts, RunRecorder, Tally
 
 DEADLINE_SKEW_S = 0.1  # a remote caller's deadline is earlier than ours by the request's time in transit
 
@@ -89,7 +88,7 @@ class RunningHandler(Struct, eq=False):
     """Set, until it ends, if its agent type has concurrency limits."""
     cause: Cause | None = None
     stamp: Stamp | None = None
-    """Those of its message; see ``dispatch/causality.py``."""
+    """Those of its message; see ``dispatch/ordering.py``."""
     ancestry: Ancestry | None = None
     """Set when it first sends a message."""
     activity: Activity | None = None
@@ -98,7 +97,7 @@ class RunningHandler(Struct, eq=False):
     context: MessageContext | None = None
     """What it handles, while it runs."""
     token: str | None = None
-    """Identifies its event or job across attempts; see ``events/tokens.py``."""
+    """Identifies its event or job across attempts; see ``events/storage.py``."""
     published: tuple[str, Counter[str]] | None = None
     """What the tokens of its events derive from, and how many equal ones it has published."""
     published_tokens: list[str] | None = None

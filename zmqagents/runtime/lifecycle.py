@@ -15,19 +15,16 @@ from zmqagents.config import RuntimeConfig
 from zmqagents.discovery.addresses import resolved
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.runtime.cluster.process import LoopEnd, enter, require_native_threads, stop_conflicting, this_process
 from zmqagents.runtime.context import caller_of, until
 from zmqagents.runtime.events.dead_letters import DeadLetters
+from zmqagents.runtime.inspection.statistics import StatsCollector
 from zmqagents.runtime.legacy.chunks import hosts_read_chunks
-from zmqagents.runtime.process.host import require_native_threads, this_process
-from zmqagents.runtime.process.loop_end import LoopEnd
-from zmqagents.runtime.process.neighbours import enter, stop_conflicting
-from zmqagents.runtime.registry import Registry
-from zmqagents.runtime.startup_queue import StartupQueue
-from zmqagents.runtime.stats_collector import StatsCollector
+from zmqagents.runtime.operations.flow_control import StartupQueue
 from zmqagents.runtime.telemetry.prometheus import PrometheusPage
 from zmqagents.runtime.telemetry.tracing import outside_of_spans
 from zmqagents.runtime.validation import check_signals
-from zmqagents.runtime.wiring import Services
+from zmqagents.runtime.wiring import Registry, Services
 
 logger = logging.getLogger("zmqagents")
 

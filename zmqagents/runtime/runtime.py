@@ -39,28 +39,25 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime import validation
 from zmqagents.runtime.activations.placement import hosted_type
 from zmqagents.runtime.autogen_compat import extend_serializer_lookup, report_teams
-from zmqagents.runtime.calls.routes import WARN_AFTER_S
-from zmqagents.runtime.calls.schemas import MessageSchemas
+from zmqagents.runtime.calls.agent_operations import MessageSchemas
+from zmqagents.runtime.calls.client import WARN_AFTER_S
 from zmqagents.runtime.calls.streaming import Stream
+from zmqagents.runtime.cluster.membership import PeerInfo
 from zmqagents.runtime.context import check_timeout, running_handler
-from zmqagents.runtime.durable.jobs.client import JobClient
+from zmqagents.runtime.durable.jobs.client import JobClient, JobOptions, Retry
 from zmqagents.runtime.durable.jobs.handle import Job, list_jobs
-from zmqagents.runtime.durable.jobs.options import JobOptions, Retry
-from zmqagents.runtime.durable.reminders.service import Reminder
+from zmqagents.runtime.durable.reminders import Reminder
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.events.dead_letters import DeadLetter
 from zmqagents.runtime.identities import agent_id, agent_key
+from zmqagents.runtime.inspection.statistics import STATS
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.limits.concurrency import TypeLimits
-from zmqagents.runtime.peer_info import PeerInfo
-from zmqagents.runtime.registry import Registry
 from zmqagents.runtime.sender import Sender
 from zmqagents.runtime.serialization.exceptions import AgentNotFound
-from zmqagents.runtime.serialization.registry import PayloadRegistry
-from zmqagents.runtime.serialization.selection import fallback_serializers
-from zmqagents.runtime.stats_collector import STATS
-from zmqagents.runtime.teams import Teams
+from zmqagents.runtime.serialization.registry import PayloadRegistry, fallback_serializers
 from zmqagents.runtime.telemetry.stats import Asked, Stats
+from zmqagents.runtime.wiring import Registry, Teams
 from zmqagents.state import default_url
 
 logger = logging.getLogger("zmqagents")

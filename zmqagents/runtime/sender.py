@@ -26,8 +26,7 @@ from zmqagents.runtime.dispatch.interventions import DROPPED
 from zmqagents.runtime.identities import MessageIds, agent_key, check_topic
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.limits.turns import await_call
-from zmqagents.runtime.registry import Registry
-from zmqagents.runtime.wiring import Services
+from zmqagents.runtime.wiring import Registry, Services
 
 logger = get_logger("autogen_core")
 

@@ -1,71 +1,158 @@
-"""Constructs the parts of a runtime that live from one start to the next stop, and connects them."""
+"""Constructs the parts of a runtime and connects them: those that outlive a stop, and those of one start."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+
+from autogen_core import AgentRuntime, InterventionHandler
+from opentelemetry.trace import TracerProvider
 
 from zmqagents.config import RuntimeConfig
 from zmqagents.errors import LocalProtocolError
+from zmqagents.protocol.node import Node
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import LEAVING
+from zmqagents.runtime.activations.catalog import Catalog, Factories
 from zmqagents.runtime.activations.migration import Handoff
-from zmqagents.runtime.activations.placement import ConflictLog
-from zmqagents.runtime.activations.releases import ReleaseMonitor
-from zmqagents.runtime.application import RuntimeApplication
+from zmqagents.runtime.activations.placement import ConflictLog, ReleaseMonitor
 from zmqagents.runtime.calls.agent_operations import AgentOperations
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.calls.server import RpcServer
 from zmqagents.runtime.calls.streaming import PartTransmitter
-from zmqagents.runtime.cluster import Cluster
-from zmqagents.runtime.dispatch.causality import Causality
-from zmqagents.runtime.dispatch.deduplication import Deduplicator
-from zmqagents.runtime.dispatch.dispatcher import Dispatcher
+from zmqagents.runtime.cluster.application import RuntimeApplication
+from zmqagents.runtime.cluster.membership import Cluster
+from zmqagents.runtime.cluster.presence import MemberRecord, has_withdrawn
+from zmqagents.runtime.dispatch.dispatcher import Deduplicator, Dispatcher
 from zmqagents.runtime.dispatch.inbox import Inbox, Receipts
-from zmqagents.runtime.dispatch.quarantine import Quarantine
-from zmqagents.runtime.durable.announcements import Announcements
-from zmqagents.runtime.durable.codec import Codec
-from zmqagents.runtime.durable.events.outbox import Outbox
+from zmqagents.runtime.dispatch.interventions import Interventions
+from zmqagents.runtime.dispatch.ordering import Causality, Quarantine
+from zmqagents.runtime.durable.events.outbox import EventRecords, EventRelay, Outbox
 from zmqagents.runtime.durable.events.publisher import DurableEvents
-from zmqagents.runtime.durable.events.records import EventRecords
-from zmqagents.runtime.durable.events.relay import EventRelay
-from zmqagents.runtime.durable.events.subscribers import Subscribers
 from zmqagents.runtime.durable.events.upkeep import EventServer, EventUpkeep
+from zmqagents.runtime.durable.execution.attempt import AttemptServices
+from zmqagents.runtime.durable.execution.executor import Executor
+from zmqagents.runtime.durable.execution.parts import PartBuffers
+from zmqagents.runtime.durable.execution.withdrawal import Withdrawal
 from zmqagents.runtime.durable.expiry import Expiry
-from zmqagents.runtime.durable.homes import Homes
+from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers
+from zmqagents.runtime.durable.hosts.heartbeats import Liveness
+from zmqagents.runtime.durable.hosts.homes import Homes
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.server import JobServer
-from zmqagents.runtime.durable.liveness import Liveness
-from zmqagents.runtime.durable.parts import PartBuffers
-from zmqagents.runtime.durable.reminders.rows import ReminderRows
-from zmqagents.runtime.durable.reminders.service import ReminderService
-from zmqagents.runtime.durable.scheduler.attempt import AttemptServices
-from zmqagents.runtime.durable.scheduler.executor import Executor
+from zmqagents.runtime.durable.reminder_rows import ReminderRows
+from zmqagents.runtime.durable.reminders import ReminderService
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.service import DurableService
-from zmqagents.runtime.durable.storage import MessageStore, clock_of
-from zmqagents.runtime.durable.withdrawal import Withdrawal
-from zmqagents.runtime.events.dead_letters import DeadLetters
-from zmqagents.runtime.events.delivery import EventDelivery
+from zmqagents.runtime.durable.store.storage import Codec, MessageStore, clock_of
+from zmqagents.runtime.events.dead_letters import DeadLetter, DeadLetters
+from zmqagents.runtime.events.delivery import EventDelivery, Suspects
 from zmqagents.runtime.events.publisher import Publisher
 from zmqagents.runtime.events.recipients import RecipientFinder
-from zmqagents.runtime.events.subscription_handoff import SubscriptionHandoff
-from zmqagents.runtime.events.suspects import Suspects
+from zmqagents.runtime.events.subscriptions import SubscriptionHandoff, Subscriptions
 from zmqagents.runtime.inspection.inspector import INSPECT, Inspector
+from zmqagents.runtime.inspection.statistics import STATS, StatsCollector
 from zmqagents.runtime.legacy.reminders import ReminderMigration, send_as_call
-from zmqagents.runtime.limits.deadlocks import DeadlockDetector
-from zmqagents.runtime.limits.rate import RateLimiter
-from zmqagents.runtime.limits.slot_leases import SlotLeases
-from zmqagents.runtime.limits.turns import Turns
-from zmqagents.runtime.long_polls import LongPolls
-from zmqagents.runtime.member_record import MemberRecord, has_withdrawn
-from zmqagents.runtime.operations import Operations
-from zmqagents.runtime.registry import Registry
-from zmqagents.runtime.startup_queue import StartupQueue
-from zmqagents.runtime.stats_collector import STATS, StatsCollector
+from zmqagents.runtime.limits.cluster_limits import RateLimiter, SlotLeases
+from zmqagents.runtime.limits.concurrency import TypeLimits
+from zmqagents.runtime.limits.turns import DeadlockDetector, Turns
+from zmqagents.runtime.operations.flow_control import StartupQueue
+from zmqagents.runtime.operations.requests import LongPolls, Operations
+from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
+from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.tasks import Tasks
+from zmqagents.runtime.telemetry.counters import Counts
+from zmqagents.runtime.telemetry.event_log import EventLog
+from zmqagents.runtime.telemetry.tracing import Telemetry
+from zmqagents.state import open_store
 
 logger = logging.getLogger("zmqagents")
+
+
+# -- teams ---------------------------------------------------------------------------------------------------------
+# Unregisters the agent types of AgentChat teams that were garbage-collected.
+#
+# Each team registers types and subscriptions of its own, and AutoGen has no way to remove them. A server that creates a
+# team per visitor would hold every conversation, and publish an ever larger record. They are removed when the next team
+# starts, not in the finalizer, which may run in any thread.
+
+
+class Teams:
+    """The teams that use one runtime."""
+
+    def __init__(self, catalog: Catalog, subscriptions: Subscriptions) -> None:
+        self._catalog = catalog
+        self._subscriptions = subscriptions
+        self._dropped: deque[Sequence[AgentKey]] = deque()
+
+    def add(self, team: object, agents: Sequence[AgentKey], node: Node | None) -> None:
+        """A team has registered the types of these agents. ``node`` is None unless the runtime is started."""
+        weakref.finalize(team, self._dropped.append, agents)
+        unused: list[AgentKey] = []
+        for _ in range(len(self._dropped)):
+            keys = self._dropped.popleft()
+            if node is not None and any(
+                one is not None and one.running for one in map(node.agents.activations.get, keys)
+            ):
+                self._dropped.append(keys)
+            else:
+                unused += keys
+        if unused:
+            self._remove(unused, node)
+
+    def _remove(self, agents: Sequence[AgentKey], node: Node | None) -> None:
+        types, subscriptions = set(map(agent_type_of, agents)), self._subscriptions
+        for identity, entry in subscriptions.entries().items():
+            if entry.agent_type in types:
+                subscriptions.remove(identity)
+        for key in agents:
+            if node is not None:
+                node.agents.retire(key)
+            self._catalog.remove(key)
+            self._catalog.factories.remove(agent_type_of(key))
+
+
+# -- registry ------------------------------------------------------------------------------------------------------
+# What has been registered with a runtime. It outlives a stop. ``wiring.py`` passes its parts to their users.
+
+
+class Registry:
+    """The agents, subscriptions, serializers, exceptions and hooks of one runtime."""
+
+    def __init__(
+        self,
+        runtime: AgentRuntime,
+        *,
+        intervention_handlers: Sequence[InterventionHandler] | None,
+        tracer_provider: TracerProvider | None,
+        exceptions: Iterable[type[BaseException]],
+        on_dead_letter: Callable[[DeadLetter], None] | None,
+        unhandled: Callable[[BaseException], None],
+        config: RuntimeConfig,
+        payloads: PayloadRegistry,
+    ) -> None:
+        self.payloads = payloads
+        self.log = EventLog(self.payloads)
+        self.telemetry = Telemetry(tracer_provider, config.traces)
+        self.interventions = Interventions(
+            intervention_handlers, self.telemetry, self.log, intervene_incoming=config.intervene_incoming
+        )
+        self.store = None if config.state is None else open_store(config.state)
+        self.catalog = Catalog(Factories(runtime, self.log), self.store, config.max_message_bytes)
+        self.subscriptions = Subscriptions()
+        self.exceptions = ExceptionRegistry(exceptions)
+        self.on_dead_letter = on_dead_letter
+        self.unhandled = unhandled
+        self.limits: dict[str, TypeLimits] = {}
+        """Of the agent types that have concurrency limits."""
+        self.counts = Counts()
+
+
+# -- wiring --------------------------------------------------------------------------------------------------------
+# Constructs the parts of a runtime that live from one start to the next stop, and connects them.
 
 
 class Services:

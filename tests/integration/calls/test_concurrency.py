@@ -113,7 +113,7 @@ class Scene:
 
 @pytest.fixture(params=["local", "remote"])
 async def scene(cluster, request, monkeypatch):
-    monkeypatch.setattr("zmqagents.runtime.limits.deadlocks.ROUND_S", 0.02)
+    monkeypatch.setattr("zmqagents.runtime.limits.turns.ROUND_S", 0.02)
     scene = Scene(cluster)
     if request.param == "remote":
         scene.caller = await cluster.host()
@@ -222,7 +222,7 @@ async def test_call_back_through_other_processes_is_admitted(scene):
 
 async def test_call_back_through_a_process_without_lineages_is_admitted(scene, monkeypatch):
     await scene.host("a", per_agent=1, per_process=1)
-    monkeypatch.setattr("zmqagents.runtime.cluster.LINEAGE", "another feature")
+    monkeypatch.setattr("zmqagents.runtime.cluster.membership.LINEAGE", "another feature")
     await scene.host("b")
     assert succeeded(await scene.finish(scene.call("a/1", "x", "b/1", "a/1")))
 

@@ -56,7 +56,7 @@ async def test_other_key_is_named(cluster: Cluster) -> None:
 async def test_long_wait_for_a_host_is_logged_once(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("zmqagents.runtime.calls.routes.WARN_AFTER_S", 0.05)
+    monkeypatch.setattr("zmqagents.runtime.calls.client.WARN_AFTER_S", 0.05)
     monkeypatch.setattr("zmqagents.runtime.runtime.WARN_AFTER_S", 0.05)
     caller = await cluster.host(discovery_timeout_s=DEADLINE_S)
     calls = [asyncio.ensure_future(caller.send_message(Text("hi"), agent("echo", str(key)))) for key in range(3)]

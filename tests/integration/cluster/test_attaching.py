@@ -22,7 +22,7 @@ from tests.timeouts import NEVER_S
 from zmqagents import PeerInfo, ZmqAgentRuntime
 from zmqagents.keys import make_key
 from zmqagents.protocol.wire.records import Record
-from zmqagents.runtime.cluster import Cluster as RuntimeCluster
+from zmqagents.runtime.cluster.membership import Cluster as RuntimeCluster
 from zmqagents.transport.base import Bound
 
 pytestmark = pytest.mark.integration

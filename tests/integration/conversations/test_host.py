@@ -23,7 +23,7 @@ from zmqagents.conversations import (
     ask,
     host,
 )
-from zmqagents.runtime.inspection.stacks import await_stack
+from zmqagents.runtime.inspection.inspector import await_stack
 
 pytestmark = pytest.mark.integration
 

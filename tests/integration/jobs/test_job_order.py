@@ -13,7 +13,7 @@ from tests.integration.jobs.ledgers import numbers_of, start_worker
 from tests.timeouts import NEVER_S
 from tests.unit.runtime.durable.workers import SERIAL, Serial, Work, done_by, gates, started
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable.storage import MessageStore
+from zmqagents.runtime.durable.store.storage import MessageStore
 
 pytestmark = pytest.mark.integration
 

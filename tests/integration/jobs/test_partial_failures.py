@@ -42,7 +42,7 @@ async def test_jobs_move_in_order_and_at_no_cost_when_worker_loses_store(cluster
 
 
 async def test_job_beyond_split_is_taken_over_only_when_its_worker_is_killed(cluster, launch, tmp_path, monkeypatch):
-    monkeypatch.setattr("zmqagents.runtime.durable.liveness.REPORT_AFTER_S", 0)
+    monkeypatch.setattr("zmqagents.runtime.durable.hosts.heartbeats.REPORT_AFTER_S", 0)
     url, caller = f"sqlite://{tmp_path}/state.db", await cluster.host()
     worker = await launch("job_worker", cluster=cluster.name, seeds=cluster.endpoints(), state=url)
     await worker.report("started")

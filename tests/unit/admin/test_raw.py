@@ -19,7 +19,7 @@ from tests.integration.clusters import eventually, instance_of, node_of, within
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents.admin.raw import describe_response, json_message, parse_agent, parse_topic
 from zmqagents.errors import SerializationError
-from zmqagents.runtime.peer_info import HostedAgents
+from zmqagents.runtime.cluster.membership import HostedAgents
 from zmqagents.runtime.serialization.content_types import CBOR, JSON, TAGGED_JSON
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from zmqagents.protocol.connections.greeting import VERSIONS
-from zmqagents.runtime.peer_info import PeerInfo
+from zmqagents.runtime.cluster.membership import PeerInfo
 
 USUAL: dict[str, Any] = {
     "instance_id": "worker-1",

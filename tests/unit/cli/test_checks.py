@@ -23,7 +23,7 @@ from zmqagents.config import RuntimeConfig
 from zmqagents.discovery.interfaces import Choice, LocalAddress, NetworkInterface
 from zmqagents.keys import make_key
 from zmqagents.protocol.connections.greeting import VERSIONS
-from zmqagents.runtime.peer_info import HostedAgents, PeerInfo
+from zmqagents.runtime.cluster.membership import HostedAgents, PeerInfo
 from zmqagents.runtime.telemetry.stats import Stats
 
 CONFIG = RuntimeConfig()

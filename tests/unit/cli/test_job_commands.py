@@ -14,9 +14,9 @@ from tests.integration.clusters import eventually, new_cluster
 from tests.unit.runtime.durable.workers import WORKER, Work, Worker
 from zmqagents import JobFailedError
 from zmqagents.cli.main import app
-from zmqagents.runtime.durable import storage
-from zmqagents.runtime.durable.message import DurableMessage, Kind, key_of
-from zmqagents.runtime.durable.scheduler.backlogs import Backlogs
+from zmqagents.runtime.durable.scheduler.reader import Backlogs
+from zmqagents.runtime.durable.store import storage
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind, key_of
 from zmqagents.runtime.telemetry.stats import Asked
 from zmqagents.state import open_store
 

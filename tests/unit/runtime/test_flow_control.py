@@ -14,7 +14,7 @@ from tests.unit.protocol.builders import node_id
 from zmqagents.driver import Driver
 from zmqagents.errors import BackpressureError, RuntimeNotStartedError, SerializationError
 from zmqagents.protocol.wire.ids import NodeId
-from zmqagents.runtime.flow_control import QueueKind, SendQueues
+from zmqagents.runtime.operations.flow_control import QueueKind, SendQueues
 
 ONE, TWO = node_id(1), node_id(2)
 UNREADABLE = "unreadable"

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from zmqagents.runtime.process.loop_end import LoopEnd
+from zmqagents.runtime.cluster.process import LoopEnd
 
 
 def uvloop() -> asyncio.AbstractEventLoop:

@@ -9,7 +9,7 @@ import pytest
 from autogen_core import MessageContext, RoutedAgent, event, message_handler, rpc
 from google.protobuf.struct_pb2 import Struct
 
-from zmqagents.runtime.calls.schemas import handler_schemas
+from zmqagents.runtime.calls.agent_operations import handler_schemas
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 

@@ -10,8 +10,8 @@ import pytest
 
 from tests.integration.clusters import eventually, within
 from zmqagents import RemoteCallError
-from zmqagents.runtime import startup_queue as waiting_room
-from zmqagents.runtime.startup_queue import StartupQueue
+from zmqagents.runtime.operations import flow_control as waiting_room
+from zmqagents.runtime.operations.flow_control import StartupQueue
 from zmqagents.runtime.tasks import HAS_TASK_CANCELLING
 
 _place: ContextVar[str] = ContextVar("place", default="nowhere")

@@ -65,7 +65,7 @@ def delay(source: ZmqAgentRuntime, destination: ZmqAgentRuntime, delay_s: float)
 async def wired_cluster() -> AsyncIterator[WiredCluster]:
     """A cluster on a memory network."""
     cluster = WiredCluster()
-    with mock.patch("zmqagents.runtime.cluster.ZeroMqTransport", cluster.hub.transport):
+    with mock.patch("zmqagents.runtime.cluster.membership.ZeroMqTransport", cluster.hub.transport):
         try:
             yield cluster
         finally:

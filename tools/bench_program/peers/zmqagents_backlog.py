@@ -10,9 +10,9 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tools.bench_program.serving import Command
 from zmqagents import ZmqAgentRuntime
-from zmqagents.runtime.durable.message import PREFIX, Body, DurableMessage, Kind, encode
-from zmqagents.runtime.durable.scheduler.backlogs import Backlogs
-from zmqagents.runtime.durable.storage import MessageStore
+from zmqagents.runtime.durable.scheduler.reader import Backlogs
+from zmqagents.runtime.durable.store.message import PREFIX, Body, DurableMessage, Kind, encode
+from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.state import open_store
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord

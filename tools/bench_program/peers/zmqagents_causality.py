@@ -19,7 +19,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubs
 from tools.bench_program.serving import Command
 from tools.bench_program.wire import Json
 from zmqagents.protocol.causality.idle import Activity
-from zmqagents.runtime.dispatch.causality import Causality
+from zmqagents.runtime.dispatch.ordering import Causality
 
 from .agents import Answer, Ask
 from .base import Adapter, Address

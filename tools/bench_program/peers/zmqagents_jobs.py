@@ -10,8 +10,8 @@ from autogen_core import AgentId
 from tools.bench_program.serving import Command
 from tools.bench_program.wire import Json
 from zmqagents.admin.durable import import_records
-from zmqagents.runtime.durable.reminders.rows import ReminderRow
-from zmqagents.runtime.durable.storage import record_of, versioned
+from zmqagents.runtime.durable.reminder_rows import ReminderRow
+from zmqagents.runtime.durable.store.storage import record_of, versioned
 from zmqagents.state import open_store
 
 from .agents import ECHO, Answer, Ask, Echo

@@ -20,8 +20,8 @@ from tools.chaos_program.pipeline.worker import Setup, Worker
 from tools.chaos_program.site import ChaosError
 from tools.netlab_program.lab import Lab
 from zmqagents import ZmqAgentRuntime
-from zmqagents.runtime.durable.message import PREFIX, DurableMessage
-from zmqagents.runtime.durable.storage import MessageStore
+from zmqagents.runtime.durable.store.message import PREFIX, DurableMessage
+from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.state import open_store
 
 logger = logging.getLogger("chaos")

@@ -14,7 +14,7 @@ from zmqagents.cli.checks.findings import Finding, fail, ok, warn
 from zmqagents.cli.target import Target
 from zmqagents.config import RuntimeConfig
 from zmqagents.protocol.connections.greeting import VERSIONS
-from zmqagents.runtime.peer_info import HostedAgents, PeerInfo
+from zmqagents.runtime.cluster.membership import HostedAgents, PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.telemetry.stats import Stats
 

@@ -11,7 +11,7 @@ from zmqagents.cli.checks.findings import Finding, fail, ok, warn
 from zmqagents.config import RuntimeConfig
 from zmqagents.discovery.static import resolve
 from zmqagents.endpoints import Endpoint, parse_endpoint
-from zmqagents.runtime.peer_info import PeerInfo
+from zmqagents.runtime.cluster.membership import PeerInfo
 
 SEEDS, FORWARDERS = "seeds", "forwarders"
 

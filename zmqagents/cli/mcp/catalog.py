@@ -15,7 +15,7 @@ from zmqagents.cli.mcp.results import error_result, result_of
 from zmqagents.cli.mcp.tools import Tool, tool_name
 from zmqagents.cli.output import print_note
 from zmqagents.cli.peers import settled_peers
-from zmqagents.runtime.peer_info import PeerInfo
+from zmqagents.runtime.cluster.membership import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 DESCRIBE_TIMEOUT_S = 10.0  # a host that takes longer is busy or stuck; the other agents are listed without it

@@ -21,7 +21,7 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.activations.catalog import Catalog, close_agent
 from zmqagents.runtime.activations.persistence import has_state, snapshot_interval_s, state_of
-from zmqagents.runtime.activations.releases import ReleaseMonitor
+from zmqagents.runtime.activations.placement import ReleaseMonitor
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")

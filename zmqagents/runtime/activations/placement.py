@@ -13,25 +13,95 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, TypeVar
 
-from autogen_core import Agent, BaseAgent
+from autogen_core import Agent, BaseAgent, RoutedAgent
 
+from zmqagents._text import printable
 from zmqagents.config import Placement, RuntimeConfig
-from zmqagents.errors import ConfigError
+from zmqagents.driver import Driver
+from zmqagents.errors import ConfigError, StateVersionError
 from zmqagents.protocol.members.directory import PolicyConflict
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.node import Node
-from zmqagents.protocol.wire.ids import NodeId
-from zmqagents.protocol.wire.records import IN_MEMORY, HostedType
-from zmqagents.runtime.activations.persistence import snapshot_interval_s
-from zmqagents.runtime.activations.releases import release_of
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import ANY_MESSAGE, IN_MEMORY, HostedType, Release
+from zmqagents.runtime.activations.persistence import has_state, snapshot_interval_s, state_version_of
 from zmqagents.runtime.serialization.names import describe, is_class
 
 logger = logging.getLogger("zmqagents")
+AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
+HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
+
+
+# -- releases ------------------------------------------------------------------------------------------------------
+# What this process announces about its agents' code, and the messages that another release has to handle.
+#
+# ``protocol/agents/migration.py`` routes by the announcements (SPEC.md section 8.10).
+
+MAX_WARNINGS = 1_024  # pairs of agent type and message class; nothing is logged beyond it
+
+_DISPATCH = ("on_message", "on_message_impl", "on_unhandled_message")
+
+
+def release_of(cls: type[Agent], name_of: Callable[[type[Any]], str]) -> Release | None:
+    """What to announce for an agent class. None for one without handlers or a state, such as a gRPC worker's proxy."""
+    if not issubclass(cls, RoutedAgent) and not has_state(cls):
+        return None
+    handled = _handled_classes(cls)
+    messages = frozenset([ANY_MESSAGE] if handled is None else map(name_of, handled))
+    return Release(messages, state_version_of(cls), has_state(cls))
+
+
+@lru_cache(maxsize=1_024)
+def _handled_classes(cls: type[Any]) -> tuple[type[Any], ...] | None:
+    """None if the agent gets messages of any class. AutoGen matches handlers by the exact class."""
+    if not issubclass(cls, RoutedAgent) or any(getattr(cls, one) is not getattr(RoutedAgent, one) for one in _DISPATCH):
+        return None
+    members = (getattr(cls, name, None) for name in dir(cls))
+    handlers: list[Any] = [member for member in members if getattr(member, "is_message_handler", False) is True]
+    return tuple(target for handler in handlers for target in handler.target_types if is_class(target))
+
+
+class ReleaseMonitor:
+    """Acts on what turns out only after the node has admitted a message."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._node = driver.node
+        self.mixed = driver.node.directory.mixed
+        """The agent types whose hosts run different releases."""
+        self._warned: set[tuple[str, str]] = set()
+
+    def redirects(self, key: AgentKey, error: BaseException | None) -> bool:
+        """If the agent's state is too new for this host but not for another, start its migration and return True.
+
+        The message whose activation has failed with ``error`` must then be handed back.
+        """
+        if not isinstance(error, StateVersionError) or error.agent != key or error.stored_version <= error.host_version:
+            return False
+        if not self._node.agents.require_state_version(key, error.stored_version):
+            return False
+        self._driver.schedule_flush()
+        return True
+
+    def warn_if_unhandled(self, key: AgentKey, type_name: str) -> None:
+        """Log once per type and class that a message stays here, although only other hosts handle it."""
+        agent_type, directory = agent_type_of(key), self._node.directory
+        if directory.handles(agent_type, type_name, self._node.node_id) or not directory.handles(agent_type, type_name):
+            return
+        if (agent_type, type_name) not in self._warned and len(self._warned) < MAX_WARNINGS:
+            self._warned.add((agent_type, type_name))
+            logger.warning(
+                "%s has no handler for %.100r, and can't migrate although another host handles that class. An agent"
+                " migrates only between its handlers, with save_state(), and to a newer release",
+                printable(key),
+                type_name,
+            )
+
+
+# -- placement -----------------------------------------------------------------------------------------------------
 
 MAX_LOGGED = 1_024  # conflicts that are logged before the log falls silent
 
-AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
-HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
 
 _PLACEMENT = "__zmqagents_placement__"
 _IDEMPOTENT = "__zmqagents_idempotent__"

@@ -2,25 +2,219 @@
 
 from __future__ import annotations
 
+import inspect
 import json
-from functools import partial
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache, partial
+from types import NoneType, SimpleNamespace
+from typing import Any, TypeAlias, TypeVar
 
+from autogen_core import Agent
+from pydantic import TypeAdapter
+from pydantic.errors import PydanticInvalidForJsonSchema, PydanticSchemaGenerationError, PydanticUndefinedAnnotation
+
+from zmqagents._tasks import raise_if_interrupted
 from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
 from zmqagents.errors import CallTimeoutError, SerializationError, StateVersionError, StoreError
+from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Operation, Reply
-from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.activations.catalog import Catalog
-from zmqagents.runtime.activations.releases import ReleaseMonitor
+from zmqagents.runtime.activations.placement import ReleaseMonitor
 from zmqagents.runtime.calls.client import RpcClient
-from zmqagents.runtime.calls.schemas import SchemaDirectory, handler_schemas
 from zmqagents.runtime.context import current_chain
-from zmqagents.runtime.flow_control import check_size
 from zmqagents.runtime.limits.pool import RedirectedError
-from zmqagents.runtime.operations import UNREACHABLE, OperationCall, OperationHandler, Operations, OperationSpec
+from zmqagents.runtime.operations.flow_control import check_size
+from zmqagents.runtime.operations.requests import (
+    UNREACHABLE,
+    OperationCall,
+    OperationHandler,
+    Operations,
+    OperationSpec,
+)
+from zmqagents.runtime.serialization.exceptions import AgentNotFound
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.state import decode_state, encode_state
+
+HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
+
+
+# -- schemas -------------------------------------------------------------------------------------------------------
+# The JSON Schemas of an agent type's messages, responses and parts, for callers that don't have its classes.
+
+Schema: TypeAlias = dict[str, Any]
+
+DESCRIBE_TIMEOUT_S = 3.0  # then the next host of the same release is asked
+MAX_ASKED_HOSTS = 3  # of one release
+
+_FRAMEWORKS = {"autogen_core", "autogen_agentchat", "autogen_ext"}
+"""The messages between their agents are internal."""
+
+_CALL: Any = SimpleNamespace(is_rpc=True)
+_PARTS = "__zmqagents_parts__"
+
+
+@dataclass(frozen=True)
+class MessageSchemas:
+    """The JSON Schemas of one message that an agent handles in a call."""
+
+    message: Schema
+    """Its ``description`` is the handler's docstring."""
+    responses: dict[str, Schema] | None = None
+    """By type name; None if the response may be anything."""
+    parts: dict[str, Schema] | None = None
+    """By type name; None unless the handler declares them with ``@streams``."""
+
+
+TypeSchemas: TypeAlias = dict[str, MessageSchemas]
+
+DESCRIBE = OperationSpec[str, TypeSchemas | None](Operation.DESCRIBE, str, TypeSchemas | None, background=True)
+
+
+def streams(*classes: type) -> Callable[[HandlerT], HandlerT]:
+    """Handler decorator: declare what it passes to ``send_part``, for the OpenAPI document. It is not enforced.
+
+    Args:
+        classes: The classes of its parts.
+
+    Raises:
+        TypeError: An argument is not a class.
+    """
+    if not classes or not all(isinstance(cls, type) for cls in classes):
+        raise TypeError("@streams takes the classes of a handler's parts: write @streams(Progress) above @rpc")
+
+    def decorate(handler: HandlerT) -> HandlerT:
+        setattr(handler, _PARTS, classes)
+        return handler
+
+    return decorate
+
+
+class SchemaDirectory:
+    """Both ends of DESCRIBE. ``ask_agent`` sends MESSAGES, which release 0.2.0 knows, and which activates the agent."""
+
+    def __init__(
+        self,
+        node: Node,
+        operations: Operations,
+        catalog: Catalog,
+        payloads: PayloadRegistry,
+        ask_agent: Callable[[AgentKey], Awaitable[Any]],
+    ) -> None:
+        self._node = node
+        self._operations = operations
+        self._catalog = catalog
+        self._payloads = payloads
+        self._ask_agent = ask_agent
+        self._known: dict[str, dict[NodeId, TypeSchemas]] = {}
+        """By type, and by the newest host of each release. A host's classes never change."""
+        operations.serve(DESCRIBE, self._describe)
+
+    async def schemas_of(self, agent_type: str) -> TypeSchemas:
+        """See ``ZmqAgentRuntime.message_schemas``."""
+        releases: dict[object, list[Record]] = {}
+        for host in sorted(self._hosts_of(agent_type), key=lambda record: record.started_ms, reverse=True):
+            hosted = host.types.get(agent_type)
+            releases.setdefault(hosted and hosted.release, []).append(host)
+        if not releases:
+            raise AgentNotFound(f"no process hosts agent type {agent_type!r}")
+        known, current = self._known.get(agent_type, {}), {}
+        for hosts in reversed(releases.values()):
+            newest = hosts[0].node_id
+            current[newest] = known[newest] if newest in known else await self._ask(agent_type, hosts)
+        self._known[agent_type] = current
+        return {name: one for schemas in current.values() for name, one in schemas.items()}
+
+    def _hosts_of(self, agent_type: str) -> list[Record]:
+        node = self._node
+        hosts = [
+            node.record if host == node.node_id else node.membership.get(host)
+            for host in node.directory.hosts(agent_type)
+        ]
+        return [host for host in hosts if host is not None] or [
+            record for record in (node.record, *node.membership.live()) if _pinned(record, agent_type)
+        ]
+
+    async def _ask(self, agent_type: str, hosts: list[Record]) -> TypeSchemas:
+        found = await self._ask_hosts(agent_type, hosts)
+        if found is not None:
+            return found
+        messages = await self._ask_agent(min(_pinned(hosts[0], agent_type), default=f"{agent_type}/default")) or {}
+        found = await self._ask_hosts(agent_type, hosts)  # one of them may now have an instance, and so know its class
+        return {name: MessageSchemas(schema) for name, schema in messages.items()} if found is None else found
+
+    async def _ask_hosts(self, agent_type: str, hosts: list[Record]) -> TypeSchemas | None:
+        for host in hosts[:MAX_ASKED_HOSTS]:
+            with suppress(CallTimeoutError, *UNREACHABLE):
+                found = await self._operations.ask(host.node_id, DESCRIBE, agent_type, timeout_s=DESCRIBE_TIMEOUT_S)
+                if found is not None:
+                    return found
+        return None
+
+    async def _describe(self, agent_type: str) -> TypeSchemas | None:
+        active = (type(agent) for key, agent in self._catalog.instances.items() if agent_type_of(key) == agent_type)
+        cls = self._catalog.factories.classes.get(agent_type) or next(active, None)
+        return None if cls is None else handler_schemas(cls, self._payloads)
+
+
+def _pinned(record: Record, agent_type: str) -> list[AgentKey]:
+    return [key for key in record.pinned if agent_type_of(key) == agent_type]
+
+
+def handler_schemas(cls: type[Agent], payloads: PayloadRegistry) -> TypeSchemas:
+    """The messages that the class handles in a call, by type name; not those without a schema, such as Protobuf's."""
+    schemas = {}
+    for name in dir(cls):
+        handler = getattr(cls, name, None)
+        if getattr(handler, "is_message_handler", False) is not True or not _is_called(handler):
+            continue
+        responses = _output_schemas(getattr(handler, "produces_types", ()), payloads)
+        parts = _output_schemas(getattr(handler, _PARTS, ()), payloads)
+        for message_class in getattr(handler, "target_types", ()):
+            schema = None if message_class.__module__.startswith("zmqagents.") else _schema(message_class)
+            if schema is not None:
+                described = inspect.getdoc(handler) or schema.get("description")
+                message = schema | ({"description": described} if described else {})
+                schemas[payloads.name_of(message_class)] = MessageSchemas(message, responses, parts)
+    return schemas
+
+
+def _output_schemas(classes: Iterable[Any], payloads: PayloadRegistry) -> dict[str, Schema] | None:
+    schemas = {}
+    for cls in classes:
+        schema = _schema(cls, is_output=True) if isinstance(cls, type) and cls is not bytes else None
+        if schema is None:
+            return None
+        schemas[payloads.name_of(cls)] = {"type": "null"} if cls is NoneType else schema
+    return schemas or None
+
+
+def _is_called(handler: Any) -> bool:
+    """Whether calls reach the handler, and not events alone."""
+    if handler.__module__.partition(".")[0] in _FRAMEWORKS:
+        return False
+    try:
+        return bool(handler.router(None, _CALL))
+    except BaseException as error:  # noqa: BLE001 - a user's `match` that needs a real message: so it may be a call
+        raise_if_interrupted(error)
+        return True
+
+
+@cache
+def _schema(cls: Any, *, is_output: bool = False) -> Schema | None:
+    """Models are read by alias or by name, but written by name unless they say otherwise."""
+    by_alias = not is_output or getattr(cls, "model_config", {}).get("serialize_by_alias", False)
+    try:
+        return TypeAdapter(cls).json_schema(by_alias=by_alias, mode="serialization" if is_output else "validation")
+    except (PydanticInvalidForJsonSchema, PydanticSchemaGenerationError, PydanticUndefinedAnnotation):
+        return None
+
+
+# -- agent operations ----------------------------------------------------------------------------------------------
 
 _SERVED = (
     Operation.METADATA,

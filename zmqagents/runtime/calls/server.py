@@ -20,11 +20,11 @@ from zmqagents.runtime.calls.streaming import PartTransmitter, RemotePartSender
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
-from zmqagents.runtime.flow_control import check_size, limit_bytes
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.limits.turns import take_lineage
-from zmqagents.runtime.operations import Operations, RawHandler
+from zmqagents.runtime.operations.flow_control import check_size, limit_bytes
+from zmqagents.runtime.operations.requests import Operations, RawHandler
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry, wire_text
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.tasks import STOPPED, Tasks

@@ -21,7 +21,7 @@ from zmqagents.driver import Driver
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import CallId, NodeId
 from zmqagents.runtime.context import running_handler
-from zmqagents.runtime.flow_control import QueueKind, Sender, SendQueues, check_size
+from zmqagents.runtime.operations.flow_control import QueueKind, Sender, SendQueues, check_size
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 MAX_BUFFERED_PARTS = 32  # parts that a handler may be ahead of a reader in its own process

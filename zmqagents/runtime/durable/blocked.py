@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Collection
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import NodeId, agent_type_of
 from zmqagents.protocol.wire.records import HostedType
-from zmqagents.runtime.durable.message import DurableMessage, blocked_queue_of
-from zmqagents.runtime.durable.storage import PAGE, MessageStore
+from zmqagents.runtime.durable.store.message import DurableMessage, blocked_queue_of
+from zmqagents.runtime.durable.store.storage import PAGE, MessageStore
 from zmqagents.state.records import MAX_NUMBER
 
 RESCAN_S = 5.0  # after a change of hosts, until all have heard of it and have written what they blocked before

@@ -1,7 +1,7 @@
 """Deletes agents that were unused for their ``expire_s``.
 
 Each host drops its own unused instances. An agent's home deletes its row, in one transaction with its usage record
-(``activations/usage.py``), so a use anywhere in the cluster prevents the deletion.
+(``activations/persistence.py``), so a use anywhere in the cluster prevents the deletion.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.activations.catalog import Catalog
-from zmqagents.runtime.activations.usage import PREFIX, usage_record
-from zmqagents.runtime.durable.message import prefix_of
+from zmqagents.runtime.activations.persistence import PREFIX, usage_record
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.storage import START, MessageStore, clock_of
+from zmqagents.runtime.durable.store.message import prefix_of
+from zmqagents.runtime.durable.store.storage import START, MessageStore, clock_of
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write

@@ -13,16 +13,16 @@ from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.dispatch.inbox import receipt_prefix
 from zmqagents.runtime.durable.events.publisher import DurableEvents
 from zmqagents.runtime.durable.events.upkeep import EventUpkeep
-from zmqagents.runtime.durable.homes import Homes
+from zmqagents.runtime.durable.execution.attempt import current_attempt
+from zmqagents.runtime.durable.execution.executor import Executor
+from zmqagents.runtime.durable.hosts.homes import Homes
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.server import JobServer
-from zmqagents.runtime.durable.reminders.service import ReminderFormats, ReminderService
-from zmqagents.runtime.durable.scheduler.attempt import current_attempt
-from zmqagents.runtime.durable.scheduler.executor import Executor
+from zmqagents.runtime.durable.reminders import ReminderFormats, ReminderService
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.scheduler.sweeper import Sweeper
-from zmqagents.runtime.durable.storage import MessageStore
-from zmqagents.runtime.operations import UNREACHABLE, Operations, OperationSpec
+from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.operations.requests import UNREACHABLE, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 
 RETRY_S = 1.0

@@ -4,41 +4,109 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from contextvars import copy_context
 from functools import partial
+from types import NoneType
 from typing import Any, TypeAlias
 
 from autogen_core import CancellationToken, MessageContext, TopicId
-from autogen_core.exceptions import MessageDroppedException
+from autogen_core.exceptions import MessageDroppedException, UndeliverableException
 from msgspec import Struct
 from msgspec.structs import replace
 
 from zmqagents._logging import get_logger
 from zmqagents._text import abridged, check_text, printable
 from zmqagents.driver import Driver
-from zmqagents.errors import SerializationError, StateVersionError
+from zmqagents.errors import SerializationError, StateVersionError, ZmqAgentsError
 from zmqagents.protocol.link.events import Receipt
+from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.frames import Event, Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.protocol.wire.records import LEAVING
 from zmqagents.runtime.context import RunningHandler
-from zmqagents.runtime.dispatch.causality import Stamped
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.inbox import is_stored
+from zmqagents.runtime.dispatch.ordering import Lanes, Quarantine, Stamped
 from zmqagents.runtime.events.dead_letters import DeadLetters
-from zmqagents.runtime.events.storage import EventStorage
-from zmqagents.runtime.events.suspects import Suspects
-from zmqagents.runtime.events.tokens import new_token
+from zmqagents.runtime.events.storage import EventStorage, new_token
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.limits.pool import RedirectedError
+from zmqagents.runtime.operations.requests import Operations, OperationSpec
 from zmqagents.runtime.serialization.exceptions import cancelled_itself
 from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.telemetry.event_log import EventLog
 
 logger = get_logger("autogen_core")
+
+
+# -- suspects ------------------------------------------------------------------------------------------------------
+# Events that were unfinished in a lost process (SPEC.md section 8.5). One of them may be what ended it.
+#
+# The sender counts the crashes, since it survives them. From the second attempt on, the receiver reports before it
+# starts the handler, so that events that were only queued are not blamed. The third attempt runs in quarantine.
+
+REPORT_S = 5.0  # a sender that is busy for longer doesn't count this attempt
+
+EVENT_STARTING = OperationSpec[tuple[str, int], None](Operation.EVENT_STARTING, tuple[str, int], NoneType)
+
+
+class Suspects:
+    """Both ends of EVENT_STARTING. Calls wait in the lanes of ``reports`` too, but never for a quarantine."""
+
+    def __init__(
+        self, node: Node, operations: Operations, storage: EventStorage, quarantine: Quarantine, reports: Lanes
+    ) -> None:
+        self._node = node
+        self._operations = operations
+        self._storage = storage
+        self._quarantine = quarantine
+        self._quarantined = Lanes()
+        self._reports = reports
+        self.waiting = 0
+        """While it is above 0, every event has to pass ``admit``, so that none overtakes a suspect."""
+        operations.serve(EVENT_STARTING, self._count)
+
+    async def admit(
+        self, key: AgentKey, peer: NodeId, receipt: Receipt | None, event: Event | None
+    ) -> Callable[[], None]:
+        """Wait until the event's handler may start. Returns what to call at its end."""
+        crashes = 0 if event is None else event.crashes or 0
+        self.waiting += 1
+        try:
+            with ExitStack() as running:
+                with self._quarantined.enter(key) as is_first:
+                    pauses = is_first.is_set()
+                    await is_first.wait()
+                    if crashes > 1:
+                        running.callback((await self._quarantine.enter(crashes, pauses=pauses)).leave)
+                with self._reports.enter(key) as is_first:
+                    if event is not None and crashes:
+                        await self._report(peer, receipt, event)
+                    await is_first.wait()
+                return running.pop_all().close
+        finally:
+            self.waiting -= 1
+
+    async def _report(self, peer: NodeId, receipt: Receipt | None, event: Event) -> None:
+        if receipt is None or peer == self._node.node_id:
+            await self._storage.count_attempt(event)
+            return
+        with suppress(ZmqAgentsError, UndeliverableException):
+            argument = self._node.node_id.hex(), receipt.number
+            await self._operations.ask(peer, EVENT_STARTING, argument, timeout_s=REPORT_S)
+
+    async def _count(self, argument: tuple[str, int]) -> None:
+        receiver, number = argument
+        event = self._node.event_starting(bytes.fromhex(receiver), number)
+        if event is not None:
+            await self._storage.count_attempt(event)
+
+
+# -- delivery ------------------------------------------------------------------------------------------------------
 
 MAX_CACHED_TOPICS = 10_000
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from autogen_core import AgentId, CancellationToken, MessageContext, TopicId
 from msgspec.structs import replace
@@ -17,23 +18,110 @@ from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
 from zmqagents.errors import MessageTooLargeError, SerializationError
 from zmqagents.protocol.agents.locations import NOWHERE
+from zmqagents.protocol.link.events import SMALL_BYTES
+from zmqagents.protocol.link.windows import weight_of_event
+from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.context import RunningHandler, running_handler
-from zmqagents.runtime.dispatch.causality import Causality, Stamped
-from zmqagents.runtime.events import tokens
+from zmqagents.runtime.dispatch.ordering import Causality, Stamped
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.delivery import EventDelivery, Opened, frame_of
-from zmqagents.runtime.events.flow_control import EventQueues
 from zmqagents.runtime.events.recipients import Readers, RecipientFinder, Recipients
-from zmqagents.runtime.events.storage import Accepted, EventStorage
-from zmqagents.runtime.flow_control import QueueKind, SendQueues
+from zmqagents.runtime.events.storage import (
+    DURABLE,
+    OUTBOX,
+    Accepted,
+    EventStorage,
+    derived_token,
+    message_id_of,
+    named_token,
+)
 from zmqagents.runtime.identities import agent_key, check_topic
+from zmqagents.runtime.operations.flow_control import QueueKind, Sender, SendQueues
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
 logger = logging.getLogger("zmqagents")
+
+
+# -- flow control --------------------------------------------------------------------------------------------------
+# Events that wait for their receiver's window (SPEC.md section 5).
+#
+# All wait in one queue for each receiver. A large event that reaches its head and still doesn't fit is set aside in a
+# second queue, so that small events for other agents can pass. Later events for its own agents follow it there.
+
+
+class _Waiting(NamedTuple):
+    event: Event
+    unsent: list[Event]
+    """Shared by the events of one message; it shrinks by one as each is sent."""
+    blocked: list[AgentKey]
+    """Its recipients, while it is set aside."""
+
+
+class EventQueues:
+    """The waiting events of this process; ``deliver`` sends one."""
+
+    def __init__(self, node: Node, queues: SendQueues, deliver: Callable[[Event], None]) -> None:
+        self._order = node.order
+        self._queues = queues
+        self._deliver = deliver
+        self._all = QueueKind(partial(node.can_publish, small=True), self._send_or_set_aside)
+        self._aside = QueueKind(node.can_publish, self._send, first=True)
+        self._blocked: Counter[AgentKey] = Counter()
+
+    def must_wait(self, node_id: NodeId, event: Event) -> bool:
+        """Whether the event has to go through ``send_in_turn``."""
+        return self._queues.must_wait(node_id, self._all) or self._goes_aside(node_id, event)
+
+    async def send_in_turn(self, events: list[tuple[NodeId, Event]]) -> None:
+        """Returns when the last event has been sent. If one fails, those that still wait are not sent either."""
+        last: Sender = asyncio.get_running_loop().create_future()
+        unsent = [event for _, event in events]
+        for node_id, event in events:
+            if self._queues.must_wait(node_id, self._all):
+                self._queues.wait(node_id, self._all, _Waiting(event, unsent, []), last)
+            else:
+                self._send_or_set_aside(node_id, _Waiting(event, unsent, []), last)
+        self._order.unsent[last] = [event for _, event in events]  # messages that they caused must keep waiting
+        try:
+            await last
+        finally:
+            del self._order.unsent[last]
+
+    def _goes_aside(self, node_id: NodeId, event: Event) -> bool:
+        return self._queues.must_wait(node_id, self._aside) and (
+            weight_of_event(event) > SMALL_BYTES or any(key in self._blocked for key in event.recipients)
+        )
+
+    def _send_or_set_aside(self, node_id: NodeId, waiting: _Waiting, last: Sender) -> None:
+        if not self._goes_aside(node_id, waiting.event):
+            self._send(node_id, waiting, last)
+            return
+        waiting.blocked.extend(waiting.event.recipients)
+        self._blocked.update(waiting.blocked)
+        last.add_done_callback(lambda _: self._unblock(waiting))
+        self._queues.wait(node_id, self._aside, waiting, last)
+
+    def _send(self, _node_id: NodeId, waiting: _Waiting, last: Sender) -> None:
+        self._unblock(waiting)
+        self._deliver(waiting.event)
+        waiting.unsent.pop()
+        if not waiting.unsent:
+            last.set_result(None)
+
+    def _unblock(self, waiting: _Waiting) -> None:
+        while waiting.blocked:
+            key = waiting.blocked.pop()
+            self._blocked[key] -= 1
+            if not self._blocked[key]:
+                del self._blocked[key]
+
+
+# -- publisher -----------------------------------------------------------------------------------------------------
 
 BURST = 256  # events that leave together; then other tasks get their turn
 MAX_RUNNING = 16_384  # handlers of this process's own events; beyond it, its publishers wait
@@ -172,18 +260,18 @@ class Publisher:
                 logger.warning("an event is delivered, but would not survive a crash: %s", error)
             return context.message_id, None, None
         if handler is None or (durable and named):
-            token = tokens.named_token(event)
+            token = named_token(event)
         else:
-            token = tokens.derived_token(handler, event, self._catalog.class_of(handler.key), self._payloads)
-            event = event if named else replace(event, message_id=tokens.message_id_of(token))
+            token = derived_token(handler, event, self._catalog.class_of(handler.key), self._payloads)
+            event = event if named else replace(event, message_id=message_id_of(token))
         if handler is not None and handler.published_tokens is not None:
             handler.published_tokens.append(token)
-        event = replace(event, token=token + tokens.DURABLE if durable else token)
+        event = replace(event, token=token + DURABLE if durable else token)
         accepted = None
         if durable or handler is None:
             accepted = await self._storage.accept(event, None)
         elif self._has_outbox and self._catalog.may_persist(handler.key):
-            event = replace(event, token=token + tokens.OUTBOX)
+            event = replace(event, token=token + OUTBOX)
             accepted = await self._storage.accept(event, handler.key)
         return event.message_id, event.token, accepted
 

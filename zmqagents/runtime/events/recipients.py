@@ -21,9 +21,9 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import IN_MEMORY
 from zmqagents.runtime.activations.placement import conflict_text
 from zmqagents.runtime.events.subscriptions import Subscriptions
-from zmqagents.runtime.flow_control import limit_bytes
 from zmqagents.runtime.identities import agent_key, is_agent_key
-from zmqagents.runtime.operations import Operations, OperationSpec
+from zmqagents.runtime.operations.flow_control import limit_bytes
+from zmqagents.runtime.operations.requests import Operations, OperationSpec
 from zmqagents.runtime.serialization.content_types import read_as
 from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
 

@@ -3,13 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import re
+import secrets
+from collections import Counter
 from collections.abc import Callable, Collection
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import cache
 from typing import Any, NamedTuple, Protocol
 
-from zmqagents.errors import StateVersionError
+from zmqagents.errors import SerializationError, StateVersionError
 from zmqagents.protocol.members.membership import MemberChange
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.activations.placement import idempotent_messages
+from zmqagents.runtime.context import RunningHandler
+from zmqagents.runtime.dispatch.inbox import DURABLE, base_of, digest_of, identity_of
+from zmqagents.runtime.identities import is_generated_id
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+
+# -- storage -------------------------------------------------------------------------------------------------------
 
 
 class Accepted(NamedTuple):
@@ -55,3 +68,102 @@ class EventStorage(Protocol):
 
     def member_changed(self, change: MemberChange) -> None:
         """A member that is gone leaves subscriptions behind, and perhaps stored events."""
+
+
+# -- tokens --------------------------------------------------------------------------------------------------------
+# Tokens: what makes an event the same event when a retried handler publishes it again (SPEC.md section 8.5).
+#
+# The message id can't serve, since applications choose it, and may give one to many events.
+
+__all__ = [
+    "DURABLE",
+    "OUTBOX",
+    "EventHistory",
+    "current_step",
+    "derived_token",
+    "message_id_of",
+    "named_token",
+    "new_token",
+    "revived",
+]
+
+OUTBOX = "#o"
+"""Ends the token of an event that is stored with its publisher's state."""
+
+_HISTORY = re.compile(r"[^#]*#([0-9a-f]{1,13})\.(b|[0-9])\.")
+
+current_step: ContextVar[str] = ContextVar("zmqagents_step_path", default="")
+"""Equal events are counted within their step, since a replay skips those of the steps that it doesn't run."""
+
+_idempotent_messages = cache(idempotent_messages)
+
+
+class EventHistory(NamedTuple):
+    """What has happened to a stored event at its subscribers. It travels in the token, which every release relays."""
+
+    first_us: int = 0
+    """When a subscriber first stored it again; 0 if none has."""
+    failures: int = 0
+    was_blocked: bool = False
+
+    @classmethod
+    def of(cls, token: str | None) -> EventHistory:
+        """The history in a token."""
+        found = _HISTORY.match(token or "")
+        if found is None:
+            return cls()
+        return cls(int(found[1], 16), was_blocked=True) if found[2] == "b" else cls(int(found[1], 16), int(found[2]))
+
+    def token(self, earlier: str) -> str:
+        """For the next delivery: it has the same receipt, but is no duplicate of the earlier one."""
+        count = "b" if self.was_blocked else self.failures
+        return f"{base_of(earlier)}#{self.first_us:x}.{count}.{secrets.token_hex(4)}"
+
+
+def new_token() -> str:
+    """A token that no other event has."""
+    return secrets.token_hex(16)
+
+
+def named_token(event: Event) -> str:
+    """For an event that its message id identifies."""
+    return digest_of(event.message_id, _content(event))
+
+
+def derived_token(handler: RunningHandler, event: Event, cls: type[Any] | None, payloads: PayloadRegistry) -> str:
+    """The same at each attempt of the handler, for the first such event, for the second, and so on."""
+    if handler.published is None:
+        handler.published = _seed(handler, cls or object, payloads), Counter()
+    (seed, counts), content = handler.published, _content(event)
+    if handler.published_tokens is not None:
+        content += current_step.get()
+    counts[content] += 1
+    return digest_of(seed, handler.key, content, counts[content])
+
+
+def revived(token: str) -> str:
+    """For a dead letter that is retried: it has the same receipt, but is no duplicate of the failed delivery."""
+    return f"{base_of(token)}#{secrets.token_hex(4)}"
+
+
+def message_id_of(token: str) -> str:
+    """A UUID as ``MessageIds`` makes them."""
+    return f"{token[:8]}-{token[8:12]}-8{token[13:16]}-8{token[17:20]}-{token[20:32]}"
+
+
+def _seed(handler: RunningHandler, cls: Any, payloads: PayloadRegistry) -> str:
+    """Identifies the message being handled. Random for a call that nobody repeats, whose id may have been passed on."""
+    context, message = handler.context, handler.message
+    if context is None:
+        return new_token()
+    if handler.token is not None or handler.stamp is not None:
+        return identity_of(handler.token, handler.stamp, context, is_first=False).name
+    if not (context.is_rpc and is_generated_id(context.message_id)) or type(message) in _idempotent_messages(cls):
+        with suppress(SerializationError):
+            type_name, payload = payloads.fingerprint(message)
+            return digest_of(context.message_id, str(context.topic_id), type_name, payload=payload)
+    return new_token()
+
+
+def _content(event: Event) -> str:
+    return digest_of(event.topic_type, event.topic_source, event.sender, event.type_name, payload=bytes(event.payload))

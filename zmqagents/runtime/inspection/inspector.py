@@ -2,19 +2,106 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
+import inspect
+import linecache
+from collections.abc import Iterable, Iterator
 from time import monotonic
+from types import FrameType
+from typing import Any
 
-from zmqagents._text import printable
+from zmqagents._text import abridged, printable
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.inspection import stored
-from zmqagents.runtime.inspection.reports import HandlerReport, Inspection, InspectRequest, LiveReport, QueuedReport
-from zmqagents.runtime.inspection.stacks import await_stack
+from zmqagents.runtime.inspection.reports import (
+    HandlerReport,
+    Inspection,
+    InspectRequest,
+    LiveReport,
+    QueuedReport,
+    StackFrame,
+)
 from zmqagents.runtime.limits.turns import Turns
-from zmqagents.runtime.operations import OperationSpec
-from zmqagents.runtime.telemetry.runs import RunRecorder
+from zmqagents.runtime.operations.requests import OperationSpec
+from zmqagents.runtime.telemetry.counters import RunRecorder
+from zmqagents.runtime.telemetry.watchdog import is_library_file, is_runtime_file
 from zmqagents.state.group_commit import GroupCommit
+
+# -- stacks --------------------------------------------------------------------------------------------------------
+# Finds the line at which a task awaits.
+#
+# ``Task.get_stack`` returns only the outermost coroutine, so this follows ``cr_await`` inwards, and into a task that is
+# awaited directly or through ``wait_for``, ``wait``, ``gather`` or ``shield``. Of several such tasks it follows one.
+
+MAX_FRAMES = 30
+MAX_CODE_CHARS = 200
+
+_AWAITS = {"cr_frame": "cr_await", "ag_frame": "ag_await", "gi_frame": "gi_yieldfrom"}
+
+
+def await_stack(task: asyncio.Task[Any]) -> list[StackFrame]:
+    """The task's coroutines from its handler inwards. If no handler is among them, where the runtime itself waits."""
+    frames = [frame for frame in _frames(task) if not _is_asyncio(frame)]
+    first = next((index for index, one in enumerate(frames) if not is_runtime_file(one.f_code.co_filename)), -1)
+    return [_describe(frame) for frame in frames[first:][-MAX_FRAMES:]]
+
+
+def _frames(awaitable: Any) -> Iterator[FrameType]:
+    frame, followed = None, set()
+    while awaitable is not None:
+        if isinstance(awaitable, asyncio.Task):
+            if awaitable in followed:  # tasks may await each other in a circle
+                return
+            followed.add(awaitable)
+            awaitable = awaitable.get_coro()
+        elif isinstance(awaitable, asyncio.Future):
+            waited = frame.f_locals.values() if frame is not None and _is_asyncio(frame) else ()
+            awaitable, frame = (
+                _pending_task([getattr(awaitable, "_children", None), _shielded(awaitable), *waited]),
+                None,
+            )
+        elif name := next((name for name in _AWAITS if getattr(awaitable, name, None) is not None), None):
+            frame = getattr(awaitable, name)
+            yield frame
+            awaitable = getattr(awaitable, _AWAITS[name])
+        else:  # the iterators behind `await future` and `async for` have no attribute for what they wrap
+            awaitable = next(filter(_is_awaitable, gc.get_referents(awaitable)), None)
+
+
+def _is_awaitable(value: object) -> bool:
+    return isinstance(value, asyncio.Future) or inspect.isasyncgen(value) or inspect.iscoroutine(value)
+
+
+def _pending_task(values: Iterable[object]) -> asyncio.Task[Any] | None:
+    for value in values:
+        for one in value if isinstance(value, (set, list)) else (value,):
+            if isinstance(one, asyncio.Task) and not one.done():
+                return one
+    return None
+
+
+def _shielded(future: asyncio.Future[Any]) -> list[object]:
+    """The variables of asyncio's own callbacks, which alone link a ``shield`` to its task."""
+    callbacks = [callback for callback, _ in getattr(future, "_callbacks", None) or ()]
+    functions = [one for one in callbacks if inspect.isfunction(one) and one.__module__ == "asyncio.tasks"]
+    return [value for function in functions for cell in function.__closure__ or () for value in gc.get_referents(cell)]
+
+
+def _is_asyncio(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith("asyncio.")
+
+
+def _describe(frame: FrameType) -> StackFrame:
+    file = frame.f_code.co_filename
+    code = abridged(linecache.getline(file, frame.f_lineno).strip(), MAX_CODE_CHARS)
+    function = getattr(frame.f_code, "co_qualname", frame.f_code.co_name)  # Python 3.11 and later
+    return StackFrame(function, printable(file), frame.f_lineno, printable(code), is_library_file(file))
+
+
+# -- inspector -----------------------------------------------------------------------------------------------------
 
 INSPECT = OperationSpec[InspectRequest, Inspection](Operation.INSPECT, InspectRequest, Inspection, background=True)
 

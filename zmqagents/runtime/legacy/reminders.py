@@ -12,15 +12,14 @@ from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.calls.client import Call, RpcClient
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
-from zmqagents.runtime.durable.codec import Codec
-from zmqagents.runtime.durable.homes import Homes
-from zmqagents.runtime.durable.message import DurableMessage, Kind, decode_body, queue_of
-from zmqagents.runtime.durable.reminders.rows import PREFIX, ReminderRows
-from zmqagents.runtime.durable.reminders.service import REMIND, RemindRequest
+from zmqagents.runtime.durable.hosts.homes import Homes
+from zmqagents.runtime.durable.reminder_rows import PREFIX, ReminderRows
+from zmqagents.runtime.durable.reminders import REMIND, RemindRequest
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.storage import MessageStore
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind, decode_body, queue_of
+from zmqagents.runtime.durable.store.storage import Codec, MessageStore
 from zmqagents.runtime.identities import agent_id
-from zmqagents.runtime.operations import Operations
+from zmqagents.runtime.operations.requests import Operations
 
 RESPONSE_S = 30.0  # for a home to store a reminder that is handed back
 

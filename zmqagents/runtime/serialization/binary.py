@@ -18,9 +18,9 @@ from pydantic import RootModel
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.json_codecs import StructuredSerializer
+from zmqagents.runtime.serialization.pydantic_models import restore_unset, unset_tree
 from zmqagents.runtime.serialization.tagged.compiler import instance_of
 from zmqagents.runtime.serialization.tagged.instances import restoring
-from zmqagents.runtime.serialization.unset import restore_unset, unset_tree
 
 T = TypeVar("T")
 

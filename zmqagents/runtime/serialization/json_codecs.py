@@ -20,17 +20,22 @@ from msgspec import json
 from pydantic import BaseModel
 
 from zmqagents.protocol.wire.frames import Part
-from zmqagents.runtime.serialization import content_types, large_json, names
+from zmqagents.runtime.serialization import content_types, fast, names
+from zmqagents.runtime.serialization.annotations import children, mentions
 from zmqagents.runtime.serialization.fast import msgspec_reads
 from zmqagents.runtime.serialization.long_text import LongText
-from zmqagents.runtime.serialization.secret_values import MASK, REPLACED_SURROGATE, declares_secret, dump_revealed
+from zmqagents.runtime.serialization.pydantic_models import (
+    MASK,
+    REPLACED_SURROGATE,
+    declares_secret,
+    dump_revealed,
+    unset_tree,
+)
 from zmqagents.runtime.serialization.serializer import Serializer
 from zmqagents.runtime.serialization.shape import UnfitError, split
-from zmqagents.runtime.serialization.tagged import document
+from zmqagents.runtime.serialization.tagged import compiler
 from zmqagents.runtime.serialization.tagged.compiler import instance_of
 from zmqagents.runtime.serialization.tagged.instances import plain_value
-from zmqagents.runtime.serialization.unset import unset_tree
-from zmqagents.runtime.serialization.walk import children, mentions
 
 T = TypeVar("T")
 
@@ -74,8 +79,8 @@ class JsonSerializer(StructuredSerializer[T]):
             self.read = _model_reader(cls)
         elif msgspec_reads(cls):
             self.write = lambda message: _encode(_with_all_fields(message))
-            self.write_fitting = large_json.writer(cls, _encode)
-            self.read = large_json.reader(cls, json.Decoder(cls).decode)
+            self.write_fitting = fast.writer(cls, _encode)
+            self.read = fast.reader(cls, json.Decoder(cls).decode)
         else:
             self.write = self.write_fitting = lambda message: _encode(instance.dump(message, binary=False)[0])
             self.read = lambda payload: instance.load(json.decode(payload), {})
@@ -91,13 +96,13 @@ class TaggedJsonSerializer(StructuredSerializer[T]):
         self._instance = instance_of(cls)
         self._plain = JsonSerializer(cls) if issubclass(cls, BaseModel) else None
         self.write = self._write
-        self.read = partial(document.read, load=self._load, read_plain=self._plain.read if self._plain else None)
+        self.read = partial(compiler.read, load=self._load, read_plain=self._plain.read if self._plain else None)
 
     def _write(self, message: Any) -> bytes:
         if self._plain is not None and self._instance.exact(message):
             with contextlib.suppress(ValueError):  # a lone surrogate, or an error that the shapes explain better
-                return document.wrap_plain(message, bytes(self._plain.write(message)))
-        return document.write(message, *self._instance.dump(message, binary=False))
+                return compiler.wrap_plain(message, bytes(self._plain.write(message)))
+        return compiler.write(message, *self._instance.dump(message, binary=False))
 
     def _load(self, data: Any, table: Any) -> Any:
         key, tables = split(table)

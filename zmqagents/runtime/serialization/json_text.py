@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from zmqagents.protocol.wire.frames import Part
-from zmqagents.runtime.serialization.walk import find
+from zmqagents.runtime.serialization.annotations import find
 
 _encode = msgspec.json.Encoder().encode
 _ESCAPED_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")

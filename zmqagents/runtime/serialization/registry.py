@@ -26,7 +26,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from types import NoneType
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, get_origin
 
 from autogen_core import Agent, MessageSerializer, UnknownPayload
 from google.protobuf.message import Message
@@ -39,29 +39,108 @@ from zmqagents.errors import SerializationError
 from zmqagents.protocol.link.fragments import Fragmentable, PayloadBuffer, in_memory
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.frames import MessagePayload, Part
-from zmqagents.runtime.autogen_compat import extra_handled_types
+from zmqagents.runtime.autogen_compat import (
+    DataclassJsonMessageSerializer,
+    ProtobufMessageSerializer,
+    PydanticJsonMessageSerializer,
+    extra_handled_types,
+)
 from zmqagents.runtime.serialization import content_types, json_text
-from zmqagents.runtime.serialization.json_codecs import StructuredSerializer
-from zmqagents.runtime.serialization.large_json import LARGE, TextReader
+from zmqagents.runtime.serialization.fast import LARGE, TextReader
+from zmqagents.runtime.serialization.json_codecs import JsonSerializer, StructuredSerializer, TaggedJsonSerializer
 from zmqagents.runtime.serialization.long_text import LongText, TextAssembler
-from zmqagents.runtime.serialization.lookup import autogen_class, loaded_class, namesakes
 from zmqagents.runtime.serialization.names import (
+    autogen_class,
     class_key,
     describe,
     is_class,
     is_current,
     is_message_class,
+    is_structured,
     latest,
+    loaded_class,
+    namesakes,
     type_name,
 )
-from zmqagents.runtime.serialization.numpy_scalars import python_scalar
-from zmqagents.runtime.serialization.secret_values import holds_secret
-from zmqagents.runtime.serialization.selection import ClassCodec, as_bytes, builtin_codecs, is_builtin
-from zmqagents.runtime.serialization.serializer import unreadable, unwritable
-from zmqagents.runtime.serialization.shape import bounded
-from zmqagents.runtime.serialization.tagged.document import simplified
-from zmqagents.runtime.serialization.values import NULL_NAME, VALUE_NAMES, VALUE_SERIALIZERS
+from zmqagents.runtime.serialization.pydantic_models import holds_secret
+from zmqagents.runtime.serialization.serializer import Serializer, unreadable, unwritable
+from zmqagents.runtime.serialization.shape import bounded, python_scalar
+from zmqagents.runtime.serialization.tagged.compiler import simplified
+from zmqagents.runtime.serialization.values import NULL_NAME, VALUE_NAMES, VALUE_SERIALIZERS, ValueSerializer
 from zmqagents.runtime.validation import check_serializers
+
+# -- selection -----------------------------------------------------------------------------------------------------
+# The built-in serializers of a class, in order of preference.
+
+
+class ClassCodec(NamedTuple):
+    """How one class is written and read in one content type."""
+
+    content_type: str
+    write: Callable[[Any], bytes | LongText]
+    read: Callable[[Part], Any]
+    fits: Callable[[Any], bool] | None = None
+    """Whether a message is represented without loss; None if that is always so."""
+
+    @classmethod
+    def of(cls, serializer: Any) -> ClassCodec:
+        """The parts of a ``MessageSerializer`` that the registry needs."""
+        if isinstance(serializer, Serializer):
+            return cls(serializer.data_content_type, serializer.write, serializer.read, serializer.fits)
+        serialize, deserialize = serializer.serialize, serializer.deserialize
+        origin = f"{type(serializer).__name__}.serialize"
+        return cls(
+            serializer.data_content_type,
+            lambda message: as_bytes(serialize(message), origin),
+            lambda payload: deserialize(bytes(payload)),
+        )
+
+
+def as_bytes(payload: object, origin: str) -> bytes:
+    """A payload from the user's code. Raises TypeError, naming ``origin``, if it is not bytes-like."""
+    if type(payload) is bytes:
+        return payload
+    if isinstance(payload, (bytes, bytearray, memoryview)):
+        return bytes(memoryview(payload))  # a subclass may override bytes()
+    raise TypeError(f"{origin} gave {type(payload).__name__} instead of bytes")
+
+
+def builtin_codecs(cls: type[Any]) -> tuple[ClassCodec, ...]:
+    """The codecs of a class, best first; empty if it isn't a message class.
+
+    Plain JSON comes first, and is used if it loses nothing. Then tagged JSON, which never does. Last, for receivers
+    that read nothing else, plain JSON whatever it loses.
+    """
+    if cls in VALUE_SERIALIZERS:
+        return tuple(map(ClassCodec.of, VALUE_SERIALIZERS[cls]))
+    if not is_message_class(cls):
+        return ()
+    if issubclass(cls, Message):
+        return (ClassCodec.of(ProtobufMessageSerializer(cls)),)
+    serializer = JsonSerializer(cls)
+    plain = ClassCodec.of(serializer)
+    return (
+        plain._replace(write=serializer.write_fitting),
+        ClassCodec.of(TaggedJsonSerializer(cls)),
+        plain._replace(fits=None),
+    )
+
+
+def is_builtin(serializer: Any) -> bool:
+    """Whether a serializer does the same as the built-in ones (AutoGen's own and our two JSON codecs)."""
+    autogens = {DataclassJsonMessageSerializer, PydanticJsonMessageSerializer, ProtobufMessageSerializer}
+    return type(serializer) in {JsonSerializer, TaggedJsonSerializer, ValueSerializer, *autogens}
+
+
+def fallback_serializers(annotation: Any) -> list[MessageSerializer[Any]]:
+    """Our serializers for a message type that AutoGen has none for."""
+    cls = get_origin(annotation) or annotation
+    if is_structured(cls):
+        return [JsonSerializer(cls), TaggedJsonSerializer(cls)]
+    return list(VALUE_SERIALIZERS.get(cls, ()))
+
+
+# -- registry ------------------------------------------------------------------------------------------------------
 
 Accepts = Mapping[str, Sequence[str]]
 """The content types that a receiver reads, by type name; see ``content_types.read_as``."""

@@ -13,10 +13,10 @@ from typing import Any, Generic, TypeVar
 
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import MessagePayload, Part
+from zmqagents.runtime.serialization.annotations import find
 from zmqagents.runtime.serialization.long_text import LongText
 from zmqagents.runtime.serialization.names import describe
 from zmqagents.runtime.serialization.shape import bounded
-from zmqagents.runtime.serialization.walk import find
 
 T = TypeVar("T")
 

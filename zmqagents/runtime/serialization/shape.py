@@ -18,11 +18,14 @@ forbid extra fields, and collide with users' dictionaries; flat paths, because e
 
 from __future__ import annotations
 
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from pydantic import ValidationError
+
+# -- shape ---------------------------------------------------------------------------------------------------------
 
 TypeTable = str | dict[str, Any] | list[Any]
 Dumped = tuple[Any, TypeTable | None]
@@ -161,3 +164,13 @@ def bounded(error: BaseException) -> BaseException:
     if len(text) > _MAX_TEXT_CHARS:
         return UnfitError(f"{text[:_MAX_TEXT_CHARS]} [...]")
     return error if text else UnfitError(type(error).__name__)
+
+
+# -- numpy scalars -------------------------------------------------------------------------------------------------
+# Converts numpy's scalars to Python's, without importing numpy.
+
+
+def python_scalar(value: Any) -> Any:
+    """The equal ``bool``, ``int`` or ``float`` for a numpy scalar; any other value unchanged."""
+    generic: Any = getattr(sys.modules.get("numpy"), "generic", ())
+    return value.item() if isinstance(value, generic) and value.dtype.kind in "biuf" else value

@@ -39,8 +39,7 @@ from pydantic import SecretBytes, SecretStr
 
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization.names import choose, class_key, is_class, loaded_by_key, may_have_moved, subclasses
-from zmqagents.runtime.serialization.numpy_scalars import python_scalar
-from zmqagents.runtime.serialization.shape import UnfitError, bounded, kind_of
+from zmqagents.runtime.serialization.shape import UnfitError, bounded, kind_of, python_scalar
 
 _TREE_START = re.compile(r'\{("(?:[^"\\]|\\.)*"): \{"\$types": ')
 _FIRST_NAME = re.compile(rb'\{"(?:[^"\\]|\\.)*": ?')

@@ -16,7 +16,7 @@ from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization import content_types, json_text
 from zmqagents.runtime.serialization.serializer import Serializer
 from zmqagents.runtime.serialization.shape import UnfitError, kind_of
-from zmqagents.runtime.serialization.tagged import document
+from zmqagents.runtime.serialization.tagged import compiler
 from zmqagents.runtime.serialization.tagged.compiler import shape_of
 
 NULL_NAME = "null"
@@ -58,7 +58,7 @@ class ValueSerializer(Serializer[Any]):
             self.fits = _ANYTHING.exact
 
     def _read_tagged(self, payload: Part) -> Any:
-        value = document.read(payload, _ANYTHING.load)
+        value = compiler.read(payload, _ANYTHING.load)
         if type(value) is not self.cls:
             raise UnfitError(f"expected {self.type_name}, got {kind_of(value)}")
         return value
@@ -83,7 +83,7 @@ def _read_float(payload: Part) -> float:
 
 
 def _write_tagged(value: Any) -> bytes:
-    return document.write(value, *_ANYTHING.dump(value, binary=False))
+    return compiler.write(value, *_ANYTHING.dump(value, binary=False))
 
 
 VALUE_SERIALIZERS: dict[type, tuple[ValueSerializer, ...]] = {

@@ -38,7 +38,7 @@ class _Context(zmq.Context["zmq.Socket[bytes]"]):
     """Keeps its sockets alive until they are closed.
 
     An event loop that is never closed is garbage-collected with everything it refers to, in any order. The goodbye
-    that is sent then (``runtime/process/loop_end.py``) needs open sockets.
+    that is sent then (``runtime/cluster/process.py``) needs open sockets.
     """
 
     _open_sockets: set[zmq.Socket[bytes]]

@@ -9,8 +9,7 @@ from autogen_core import AgentId, BaseAgent, SingleThreadedAgentRuntime
 
 from tests.integration.agents import Counter, Echo, agent
 from tests.integration.clusters import within
-from zmqagents.runtime.activations.catalog import Catalog
-from zmqagents.runtime.activations.factories import Factories
+from zmqagents.runtime.activations.catalog import Catalog, Factories
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.telemetry.event_log import EventLog
 

@@ -87,8 +87,8 @@ async def publish(sender, first, *stops):
 @pytest.fixture
 def scene(wired, caplog, monkeypatch):
     caplog.set_level(logging.INFO, "zmqagents")
-    monkeypatch.setattr("zmqagents.runtime.dispatch.causality.FIRST_LOG_S", 0.05)
-    monkeypatch.setattr("zmqagents.runtime.dispatch.causality.LOG_INTERVAL_S", 0.05)
+    monkeypatch.setattr("zmqagents.runtime.dispatch.ordering.FIRST_LOG_S", 0.05)
+    monkeypatch.setattr("zmqagents.runtime.dispatch.ordering.LOG_INTERVAL_S", 0.05)
     made = Scene(wired, caplog)
     yield made
     made.model.set()

@@ -5,8 +5,8 @@ import math
 
 import pytest
 
-from zmqagents.runtime.dispatch import quarantine
-from zmqagents.runtime.dispatch.quarantine import Quarantine
+from zmqagents.runtime.dispatch import ordering
+from zmqagents.runtime.dispatch.ordering import Quarantine
 
 
 async def rounds_of(count, crashes, max_group=math.inf):
@@ -32,7 +32,7 @@ async def test_suspects_of_two_crashes_run_alone():
 
 @pytest.mark.parametrize(("max_group", "sizes"), [(math.inf, [1, 9]), (4, [1, 4, 4, 1]), (1, [1] * 10)])
 async def test_suspects_run_in_groups_when_running_alone_takes_too_long(monkeypatch, max_group, sizes):
-    monkeypatch.setattr(quarantine, "ONE_BY_ONE_S", 0)
+    monkeypatch.setattr(ordering, "ONE_BY_ONE_S", 0)
     assert await rounds_of(10, crashes=2, max_group=max_group) == sizes
 
 

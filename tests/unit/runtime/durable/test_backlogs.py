@@ -13,9 +13,9 @@ from tests.timeouts import NEVER_S
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
 from zmqagents import JobCancelledError, JobNotFoundError, concurrency
-from zmqagents.runtime.durable import storage
-from zmqagents.runtime.durable.message import Kind, key_of
-from zmqagents.runtime.durable.scheduler import backlogs, due_queue, reader, scheduler, sweeper
+from zmqagents.runtime.durable.scheduler import due_queue, reader, scheduler, sweeper
+from zmqagents.runtime.durable.store import storage
+from zmqagents.runtime.durable.store.message import Kind, key_of
 
 NAMES = [f"{number:03}" for number in range(120)]
 
@@ -140,7 +140,7 @@ async def test_marker_of_an_empty_backlog_is_deleted(host, data, monkeypatch):
     gates["g"].set()
     await results(jobs)
     assert queues_of(data)["backlogs/serial"] == 1
-    monkeypatch.setattr(backlogs, "MARKER_LIFETIME_MS", 0)
+    monkeypatch.setattr(reader, "MARKER_LIFETIME_MS", 0)
     await eventually(lambda: not queues_of(data)["backlogs/serial"])
 
 

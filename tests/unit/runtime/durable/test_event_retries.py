@@ -167,7 +167,7 @@ async def test_failed_activation_surfaces_without_waiting_for_its_retries(subscr
 async def test_publisher_without_a_store_uses_the_clock_of_the_store(wired, subscribe, data, monkeypatch, skew_s):
     await subscribe(Book)
     publisher = await wired.host()
-    clock = "zmqagents.runtime.durable.storage.host_now_us"  # only processes without a store read it there
+    clock = "zmqagents.runtime.durable.store.storage.host_now_us"  # only processes without a store read it there
     monkeypatch.setattr(clock, lambda: host_now_us() + skew_s * 1_000_000)
     before_us = host_now_us()
     await within(publisher.publish_message(Note(1, gate="never"), NOTES, durable=True))

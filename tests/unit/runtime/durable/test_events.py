@@ -13,8 +13,8 @@ from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.books import BOOK, DESK, NOTES, Book, Desk, Mailer, Note, SerialBook
 from tests.unit.runtime.durable.workers import gates, started
 from zmqagents import SerializationError, StateError
-from zmqagents.runtime.durable.message import PREFIX
-from zmqagents.runtime.durable.storage import MessageStore, message_of
+from zmqagents.runtime.durable.store.message import PREFIX
+from zmqagents.runtime.durable.store.storage import MessageStore, message_of
 
 SUBSCRIBER_RECORDS = ["announced/book/", "announced/book/Note", "subscriptions/book"]
 

@@ -17,8 +17,9 @@ from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Wor
 from zmqagents import StateError
 from zmqagents.errors import StoreError
 from zmqagents.runtime.dispatch import inbox
-from zmqagents.runtime.durable import liveness, withdrawal
-from zmqagents.runtime.durable.withdrawal import FAILED_TICKS, RECOVERY_TICKS, StoreHealth
+from zmqagents.runtime.durable.execution import withdrawal
+from zmqagents.runtime.durable.execution.withdrawal import FAILED_TICKS, RECOVERY_TICKS, StoreHealth
+from zmqagents.runtime.durable.hosts import heartbeats
 
 AGENTS = [AgentId("serial", str(number)) for number in range(24)]
 
@@ -26,8 +27,8 @@ AGENTS = [AgentId("serial", str(number)) for number in range(24)]
 @pytest.fixture(autouse=True)
 def _short_times(monkeypatch):
     for name, value in {"BEAT_S": 0.05, "LEASE_S": NEVER_S, "SCAN_S": 0, "POLL_S": 0.02, "REPORT_AFTER_S": 0}.items():
-        monkeypatch.setattr(liveness, name, value)
-    monkeypatch.setattr(liveness, "SCAN_PER_MEMBER_S", 0)
+        monkeypatch.setattr(heartbeats, name, value)
+    monkeypatch.setattr(heartbeats, "SCAN_PER_MEMBER_S", 0)
     monkeypatch.setattr(withdrawal, "TICK_S", 0.02)
     monkeypatch.setattr("zmqagents.runtime.durable.scheduler.sweeper.SWEEP_S", 0.05)
 
@@ -88,7 +89,7 @@ async def test_call_waits_for_job_on_other_side(sides, data, monkeypatch):
     await eventually(lambda: started)
     [idle] = [side for side in sides if not stats_of(side).agents]
     with monkeypatch.context() as patch:
-        patch.setattr(liveness, "CALL_WAIT_S", 0)
+        patch.setattr(heartbeats, "CALL_WAIT_S", 0)
         with pytest.raises(StateError, match="uses the same store but can't be reached"):
             await idle.send_message(Work("refused"), SERIAL)
     call = asyncio.ensure_future(idle.send_message(Work("call"), SERIAL))
@@ -100,7 +101,7 @@ async def test_call_waits_for_job_on_other_side(sides, data, monkeypatch):
 @pytest.mark.parametrize("end", ["kill", "freeze"])
 async def test_job_fails_over_when_runner_beyond_split_ends(wired, start_host, data, end, monkeypatch):
     if end == "freeze":
-        monkeypatch.setattr(liveness, "LEASE_S", 0.5)
+        monkeypatch.setattr(heartbeats, "LEASE_S", 0.5)
     runner = await start_host()
     await runner.submit(Work("a", gate="g"), SERIAL, job_id="a")
     await eventually(lambda: started)
@@ -144,20 +145,20 @@ async def test_stored_events_of_both_sides_finish_in_split(wired, start_host, da
 
 
 async def test_outage_of_whole_store_does_not_expire_heartbeats(start_host, data, monkeypatch):
-    monkeypatch.setattr(liveness, "LEASE_S", 0.2)
+    monkeypatch.setattr(heartbeats, "LEASE_S", 0.2)
     one, other = await start_host(seeds=[]), await start_host(seeds=[])
     await eventually(lambda: stats_of(one).split_from)
     data.is_away = True
     other._lifecycle.running.liveness._store = None  # it is slow to reconnect
     await eventually(lambda: all(one.due_ms < time.time() * 1_000 for one in data.heartbeats.values()))
-    monkeypatch.setattr(liveness, "LEASE_S", NEVER_S)
+    monkeypatch.setattr(heartbeats, "LEASE_S", NEVER_S)
     data.is_away = False
     await beats(data)
     assert stats_of(one).split_from
 
 
 async def test_blocked_event_loop_extends_lease_in_split(start_host, data, monkeypatch):
-    monkeypatch.setattr(liveness, "LEASE_S", 0.2)
+    monkeypatch.setattr(heartbeats, "LEASE_S", 0.2)
     await start_host(seeds=[])
     side = await start_host(seeds=[])
     await eventually(lambda: stats_of(side).split_from)

@@ -16,7 +16,7 @@ from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import StateError, ZmqAgentRuntime
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable.reminders import rows as reminders
+from zmqagents.runtime.durable import reminder_rows as reminders
 
 DIARY = agent("diary")
 HOUR_S = 3_600.0

@@ -12,8 +12,8 @@ from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Work, Worker, done_by, gates, started
 from zmqagents import JobCancelledError, JobFailedError, Placement
-from zmqagents.runtime.durable import message, storage
 from zmqagents.runtime.durable.scheduler import due_queue, sweeper
+from zmqagents.runtime.durable.store import message, storage
 from zmqagents.runtime.telemetry.metrics import metrics_of
 
 AGENTS = [AgentId("worker", str(number)) for number in range(16)]

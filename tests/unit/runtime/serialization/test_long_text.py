@@ -10,7 +10,7 @@ from autogen_core import UnknownPayload
 
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import MessagePayload, Reply
-from zmqagents.runtime.serialization.large_json import LONG
+from zmqagents.runtime.serialization.fast import LONG
 from zmqagents.runtime.serialization.long_text import LongText
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 

@@ -28,8 +28,7 @@ from pydantic import BaseModel
 
 from zmqagents.runtime.autogen_compat import extend_serializer_lookup
 from zmqagents.runtime.serialization.content_types import JSON, TAGGED_JSON
-from zmqagents.runtime.serialization.registry import PayloadRegistry
-from zmqagents.runtime.serialization.selection import fallback_serializers
+from zmqagents.runtime.serialization.registry import PayloadRegistry, fallback_serializers
 
 HOLDERS: list[Any] = [autogen_core, _serialization, _base_agent, _routed_agent, _closure_agent]
 

@@ -11,8 +11,7 @@ from hypothesis import strategies as st
 
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.telemetry.counters import MAX_ERRORS, MAX_KEYS, MAX_ROWS, OTHERS, Counts, Tally, TallyTable
-from zmqagents.runtime.telemetry.histogram import percentile_s
-from zmqagents.runtime.telemetry.stats import BOUNDS_S, Row
+from zmqagents.runtime.telemetry.stats import BOUNDS_S, Row, percentile_s
 
 TEAM = "6b3c6f1e-0d5c-4a53-9a35-3f6f5a2f9d11"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from autogen_core import AgentId, CancellationToken, MessageContext
 
-from zmqagents.runtime.telemetry import runs as module
-from zmqagents.runtime.telemetry.runs import MAX_IN_SLOT, WATCHED_S, RunRecorder
+from zmqagents.runtime.telemetry import counters as module
+from zmqagents.runtime.telemetry.counters import MAX_IN_SLOT, WATCHED_S, RunRecorder
 
 
 class Clock:

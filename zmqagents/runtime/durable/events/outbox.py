@@ -10,18 +10,190 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from types import NoneType
 
+from autogen_core.exceptions import UndeliverableException
+from msgspec import DecodeError, Struct
 from msgspec.structs import replace
 
-from zmqagents.protocol.wire.ids import AgentKey, NodeId
+from zmqagents.driver import Driver
+from zmqagents.errors import MessageTooLargeError, SerializationError, StateError, StoreError, ZmqAgentsError
+from zmqagents.protocol.agents.event_order import MAX_CRASHES, MAX_REPORTED_LOSSES, POISON
+from zmqagents.protocol.causality.ancestry import DETACHED
+from zmqagents.protocol.node import Node
+from zmqagents.protocol.wire.frames import Event, Operation
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import STORES_EVENTS, Phase, Record
 from zmqagents.runtime.activations.state_manager import StateManager
-from zmqagents.runtime.durable.events.records import UNAVAILABLE, EventRecords, EventRequest
-from zmqagents.runtime.durable.message import DurableMessage
-from zmqagents.runtime.durable.storage import record_of, versioned
+from zmqagents.runtime.dispatch.inbox import base_of, is_stored, receipt_prefix
+from zmqagents.runtime.dispatch.ordering import Lanes
+from zmqagents.runtime.durable.hosts.heartbeats import Liveness, RunnerStatus
+from zmqagents.runtime.durable.store.message import Body, DurableMessage, EventHeader, Kind, decode_body, encode
+from zmqagents.runtime.durable.store.storage import Clock, MessageStore, Swap, record_of, versioned
+from zmqagents.runtime.events.dead_letters import DeadLetters
+from zmqagents.runtime.events.storage import OUTBOX
+from zmqagents.runtime.operations.flow_control import limit_bytes
+from zmqagents.runtime.operations.requests import Operations, OperationSpec
+from zmqagents.runtime.serialization.content_types import read_as
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.serialization.tagged.compiler import simplified
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.records import Write
+
+# -- records -------------------------------------------------------------------------------------------------------
+# Events as durable messages, and how a process reaches them: in its own store, or through a member that has one.
+
+UNAVAILABLE = (ZmqAgentsError, UndeliverableException)
+"""What reaching a record raises."""
+SYNC_US = 60_000_000  # how long a process without a store relies on its offset from the store's clock
+SYNC_TIMEOUT_S = 5.0
+MAX_DRIFT_US = 1_000_000  # a smaller change of the offset doesn't disturb the order of events
+
+
+class EventRequest(Struct, omit_defaults=True):
+    """The argument of STORE_EVENT, with one of the first three members."""
+
+    put: DurableMessage | None = None
+    delete: str | None = None
+    is_parked: str | None = None
+    rescan: bool = False
+    """Whether earlier events for the type were stored without the receiver's knowledge."""
+
+
+STORE_EVENT = OperationSpec[EventRequest, bool](Operation.STORE_EVENT, EventRequest, bool, background=True)
+ABSENT_SUBSCRIBERS = OperationSpec[str, list[str]](Operation.ABSENT_SUBSCRIBERS, str, list[str], background=True)
+STORE_TIME = OperationSpec[None, int](Operation.STORE_TIME, NoneType, int, background=True)
+
+
+class EventRecords:
+    """``identity`` is that of this process's store; None if it has none with records."""
+
+    def __init__(
+        self, node: Node, operations: Operations, clock: Clock, identity: str | None, max_message_bytes: int
+    ) -> None:
+        self._node = node
+        self._operations = operations
+        self._clock = clock
+        self._offset_us = 0
+        self._synced: tuple[NodeId | None, int] = None, 0
+        self._syncing = asyncio.Lock()  # events pass in order
+        self._max_message_bytes = max_message_bytes
+        self.has_store = identity is not None
+        self._feature = STORES_EVENTS + (identity or "")
+        self._members: set[NodeId] = set()
+        self._members_version = -1
+        self._created_us = 0
+
+    def has_our_store(self, record: Record) -> bool:
+        """For a process without a store, any will do."""
+        return any(feature.startswith(self._feature) for feature in record.features)
+
+    def members(self) -> set[NodeId]:
+        """The active members that have our store."""
+        membership = self._node.membership
+        if self._members_version != membership.changes:
+            self._members_version = membership.changes
+            active = (record for record in membership.live() if record.phase is Phase.ACTIVE)
+            self._members = {record.node_id for record in active if self.has_our_store(record)}
+        return self._members
+
+    def has_host(self, agent: AgentKey) -> bool:
+        """Whether an active process can have the agent."""
+        directory = self._node.directory
+        return bool(directory.hosts(agent_type_of(agent)) or directory.pinned_at(agent))
+
+    def scheduler_of(self, agent: AgentKey) -> NodeId | None:
+        """Who delivers the agent's stored events: its home, or a stand-in if that lacks the store."""
+        home, members = self._node.directory.home(agent), self.members()
+        return home if home in members else min(members, default=None)
+
+    def any_store(self, agent: AgentKey = "/") -> NodeId:
+        """A process that has the store. Raises StateError if there is none."""
+        own = self._node.node_id if self.has_store else None
+        is_reachable = self.has_store and self.has_our_store(self._node.record)  # not while it has withdrawn
+        node_id = own if is_reachable else self.scheduler_of(agent) or own
+        if node_id is None:
+            raise StateError(
+                "a durable event needs a store, and no running process has one: set `state` (ZMQAGENTS_STATE) to an"
+                " SQLite, Redis or PostgreSQL URL in the subscribers' processes, and in the publisher's if it is to"
+                " publish while they are all down",
+                committed=False,
+            )
+        return node_id
+
+    async def ask(self, agent: AgentKey, request: EventRequest, at: NodeId | None = None) -> bool:
+        """Perform the request. Raises one of ``UNAVAILABLE``."""
+        node_id = at or self.any_store(agent)
+        limit = limit_bytes(self._max_message_bytes, self._node.membership.get(node_id)) // 2  # it travels in JSON
+        if request.put is not None and request.put.size_bytes > limit:
+            if not self.has_store:
+                raise MessageTooLargeError(request.put.size_bytes, limit)
+            node_id = self._node.node_id
+        return await self._operations.ask(node_id, STORE_EVENT, request)
+
+    async def sync_clock(self) -> None:
+        """Without a store, learn its time from a member. Must precede ``now_us`` and ``message_of``."""
+        if self.has_store:
+            return
+        async with self._syncing:
+            member, (synced_with, synced_us) = min(self.members(), default=None), self._synced
+            if member is None or (member == synced_with and abs(self._clock.now_us() - synced_us) < SYNC_US):
+                return
+            with suppress(*UNAVAILABLE):  # an earlier release doesn't serve it
+                store_us = await self._operations.ask(member, STORE_TIME, None, timeout_s=SYNC_TIMEOUT_S)
+                self._offset_us = store_us - self._clock.now_us()
+                if self._created_us > store_us + MAX_DRIFT_US:
+                    self._created_us = store_us
+            self._synced = member, self._clock.now_us()
+
+    def now_us(self) -> int:
+        """The store's time."""
+        return self._clock.now_us() + self._offset_us
+
+    def next_us(self) -> int:
+        """As ``now_us``, but later than each earlier result, which orders this process's events."""
+        self._created_us = max(self.now_us(), self._created_us + 1)
+        return self._created_us
+
+    def message_of(self, event: Event, recipient: AgentKey, record_id: str) -> DurableMessage:
+        """An event for one recipient, queued behind all that this process has created before."""
+        created_us, payload = self.next_us(), bytes(event.payload)
+        header = EventHeader(event.topic_type, event.topic_source, event.message_id, event.token or record_id)
+        body = Body((event.type_name, event.content_type, payload), event.sender, event.context, event=header)
+        times = created_us, created_us // 1_000
+        return DurableMessage(
+            Kind.EVENT, recipient, record_id, event.type_name, *times, len(payload), body=encode(body)
+        )
+
+
+def event_of(message: DurableMessage) -> Event:
+    """The frame of a stored event. Raises ValueError if its body is damaged."""
+    body = decode_body(message.body or b"")
+    if body.event is None:
+        raise ValueError("it has no topic")
+    type_name, content_type, payload = body.message
+    return Event(
+        topic_type=body.event.topic_type,
+        topic_source=body.event.topic_source,
+        message_id=body.event.message_id,
+        sender=body.sender,
+        recipients=[message.agent],
+        type_name=type_name,
+        content_type=content_type,
+        hops=0,
+        context=body.trace,
+        payload=payload,
+        losses=min(message.starts, 1),
+        cause=DETACHED,
+        token=body.event.token if is_stored(body.event.token) else body.event.token + OUTBOX,
+        crashes=message.crashes or None,
+    )
+
+
+# -- outbox --------------------------------------------------------------------------------------------------------
 
 RETRY_S = 0.5
 
@@ -135,3 +307,114 @@ def _write_with_state(held: HeldEvent) -> Write:
 
 def _request_for(held: HeldEvent) -> EventRequest:
     return EventRequest(delete=held.message.key) if held.is_finished else EventRequest(put=held.message)
+
+
+# -- relay ---------------------------------------------------------------------------------------------------------
+# The scheduler's attempt at a stored event: hold its record, and send it as its publisher would have.
+#
+# So stored and live events share one path to their handlers, and a subscriber needs neither the store nor this release.
+
+
+class EventRelay:
+    """Delivers the stored events that nobody holds."""
+
+    def __init__(
+        self,
+        driver: Driver,
+        store: MessageStore,
+        records: EventRecords,
+        outbox: Outbox,
+        payloads: PayloadRegistry,
+        dead_letters: DeadLetters,
+        *,
+        liveness: Liveness,
+    ) -> None:
+        self._driver = driver
+        self._node = driver.node
+        self._store = store
+        self._liveness = liveness
+        self._records = records
+        self._outbox = outbox
+        self._payloads = payloads
+        self._dead_letters = dead_letters
+        self._order = Lanes()
+
+    def is_held(self, message: DurableMessage) -> bool:
+        """Whether a live process is delivering it."""
+        if message.runner == self._node.node_id:
+            return message.key in self._outbox.keys
+        return message.runner in self._node.membership
+
+    def is_ours(self, message: DurableMessage) -> bool:
+        """Whether this process is to deliver it."""
+        agent, records = message.agent, self._records
+        is_free = not self.is_held(message) and records.has_host(agent)
+        return is_free and records.scheduler_of(agent) == self._node.node_id
+
+    async def deliver(self, message: DurableMessage) -> DurableMessage | None:
+        """Returns what the store holds once the event is finished, released, or taken by another process."""
+        async with AsyncExitStack() as reservation:
+            with self._order.enter(message.agent) as is_first:
+                is_claimed, latest = await self._claim_patiently(message, reservation)
+                if not is_claimed or latest is None or latest.dead:
+                    return latest
+                event = self._readable(event_of(latest))
+                await is_first.wait()
+                held = self._outbox.hold(event.token or "", latest, None)
+                self._node.deliver(event, self._driver.now_s)
+                self._driver.perform()
+            await held.ended.wait()
+        if held.is_finished and held.message.key != latest.key:  # a second record of the same event
+            await self._store.delete([latest.key])
+        return None if held.is_finished else await self._store.get(latest.key)
+
+    async def _claim_patiently(self, message: DurableMessage, reservation: AsyncExitStack) -> Swap:
+        """An outage is waited out here, where the event keeps its place."""
+        while True:
+            with suppress(StoreError):
+                latest = await self._store.get(message.key)
+                if latest is None or not latest.is_pending or not self.is_ours(latest):
+                    return Swap(applied=False, latest=latest)
+                is_foreign = latest.runner not in (b"", self._node.node_id)
+                is_held = is_foreign and await self._liveness.status_of(latest) is RunnerStatus.ALIVE  # beyond a split
+                if is_held or not await reservation.enter_async_context(self._liveness.reserve(latest.agent)):
+                    return Swap(applied=False, latest=latest)
+                return await self._claim(latest)
+            await asyncio.sleep(RETRY_S)
+
+    async def _claim(self, message: DurableMessage) -> Swap:
+        try:
+            event = event_of(message)
+        except (ValueError, DecodeError) as error:
+            return await self.dead_letter(message, f"its record can't be read: {error}")
+        is_orphan = message.runner not in (b"", self._node.node_id)
+        if message.crashes >= MAX_CRASHES or message.failures >= MAX_REPORTED_LOSSES:
+            [receipt] = await self._store.store.get_records(
+                [receipt_prefix(message.agent) + base_of(event.token or "")]
+            )
+            return await (self.dead_letter(message, POISON) if receipt is None else self._store.swap(message, None))
+        counted = replace(message, crashes=max(message.crashes, int(is_orphan)), failures=message.failures + is_orphan)
+        return await self._store.swap(message, replace(counted, runner=self._node.node_id, starts=message.starts + 1))
+
+    async def dead_letter(self, message: DurableMessage, reason: str) -> Swap:
+        """Make a stored event, which has its body, a dead letter. Raises StoreError."""
+        released = replace(message, runner=b"", attempts=max(message.starts, message.crashes))
+        swap = await self._store.swap(message, released.dead_lettered(reason, self._store.clock.now_ms()))
+        if swap.applied:
+            try:
+                self._dead_letters.add_event(event_of(message), reason)
+            except (ValueError, DecodeError):
+                self._dead_letters.add_stored(message.agent, message.kind.value, message.id, message.type_name, reason)
+        return swap
+
+    def _readable(self, event: Event) -> Event:
+        """In a content type that the recipient's host reads, which was not known when the event was stored."""
+        host = self._node.membership.get(self._node.directory.home(event.recipients[0]) or b"")
+        if host is None or event.content_type in (read_as(host.readable, event.type_name) or [event.content_type]):
+            return event
+        try:
+            message = self._payloads.decode(event.type_name, event.content_type, event.payload)
+            _, content_type, payload = self._payloads.encode(message, host.readable)
+        except SerializationError:
+            content_type, payload = simplified(event.content_type, bytes(event.payload))
+        return replace(event, content_type=content_type, payload=payload)

@@ -28,18 +28,28 @@ from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.dispatch.inbox import base_of
-from zmqagents.runtime.durable.announcements import Announcements
-from zmqagents.runtime.durable.events.outbox import RETRY_S, HeldEvent, Outbox
-from zmqagents.runtime.durable.events.records import ABSENT_SUBSCRIBERS, UNAVAILABLE, EventRecords, EventRequest
-from zmqagents.runtime.durable.events.subscribers import Subscribers
+from zmqagents.runtime.durable.events.outbox import (
+    ABSENT_SUBSCRIBERS,
+    RETRY_S,
+    UNAVAILABLE,
+    EventRecords,
+    EventRequest,
+    HeldEvent,
+    Outbox,
+)
 from zmqagents.runtime.durable.events.upkeep import EventUpkeep
-from zmqagents.runtime.durable.message import MAX_ERROR_CHARS, PREFIX, DurableMessage
-from zmqagents.runtime.durable.outages import LOST_PEER, is_outage, unavailable_in
+from zmqagents.runtime.durable.hosts.absent_types import (
+    LOST_PEER,
+    Announcements,
+    Subscribers,
+    is_outage,
+    unavailable_in,
+)
+from zmqagents.runtime.durable.store.message import MAX_ERROR_CHARS, PREFIX, DurableMessage
 from zmqagents.runtime.events.dead_letters import DeadLetters
-from zmqagents.runtime.events.storage import Accepted
-from zmqagents.runtime.events.tokens import EventHistory, new_token, revived
+from zmqagents.runtime.events.storage import Accepted, EventHistory, new_token, revived
 from zmqagents.runtime.identities import is_agent_key
-from zmqagents.runtime.operations import UNREACHABLE, Operations
+from zmqagents.runtime.operations.requests import UNREACHABLE, Operations
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")

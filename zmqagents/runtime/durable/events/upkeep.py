@@ -14,22 +14,21 @@ from msgspec.structs import replace
 from zmqagents.errors import StoreError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import agent_type_of
-from zmqagents.runtime.durable.announcements import Announcements
 from zmqagents.runtime.durable.blocked import BlockedWork
-from zmqagents.runtime.durable.events.records import (
+from zmqagents.runtime.durable.events.outbox import (
     ABSENT_SUBSCRIBERS,
     STORE_EVENT,
     STORE_TIME,
     EventRecords,
+    EventRelay,
     EventRequest,
 )
-from zmqagents.runtime.durable.events.relay import EventRelay
-from zmqagents.runtime.durable.events.subscribers import Subscribers, hosted_types
-from zmqagents.runtime.durable.message import DurableMessage, Kind, queue_of
+from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers, hosted_types
+from zmqagents.runtime.durable.retention import purge_receipts
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.steps.retention import purge_receipts
-from zmqagents.runtime.durable.storage import MessageStore
-from zmqagents.runtime.operations import Operations
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind, queue_of
+from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.operations.requests import Operations
 from zmqagents.state.records import Transaction, Write
 
 

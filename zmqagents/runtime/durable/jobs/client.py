@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any, TypeVar
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeVar
 
 from autogen_core import AgentId, CancellationToken, MessageContext
 from autogen_core.exceptions import MessageDroppedException
@@ -15,26 +16,100 @@ from zmqagents.errors import CallTimeoutError, JobNotFoundError, StateError, Sta
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import LONG_POLLS, RUNS_STEPS
+from zmqagents.runtime import validation
 from zmqagents.runtime.context import current_deadline_s
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
-from zmqagents.runtime.durable.codec import Codec
-from zmqagents.runtime.durable.homes import Homes
-from zmqagents.runtime.durable.jobs.options import JobOptions
-from zmqagents.runtime.durable.jobs.queries import DetailsRequest, SignalRequest
-from zmqagents.runtime.durable.jobs.server import JOB_STATUS, POLL_S, SUBMIT_JOB, JobReport, JobRequest, Submission
-from zmqagents.runtime.durable.message import Body, DurableMessage, JobReference, Kind, key_of
-from zmqagents.runtime.durable.scheduler.attempt import current_steps
+from zmqagents.runtime.durable.execution.attempt import current_steps
+from zmqagents.runtime.durable.hosts.homes import Homes
+from zmqagents.runtime.durable.jobs.server import (
+    JOB_STATUS,
+    POLL_S,
+    SUBMIT_JOB,
+    DetailsRequest,
+    JobReport,
+    JobRequest,
+    SignalRequest,
+    Submission,
+)
+from zmqagents.runtime.durable.store.message import Body, DurableMessage, JobReference, Kind, RetryPolicy, key_of
+from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.limits.turns import Turns
-from zmqagents.runtime.long_polls import LongPolls
-from zmqagents.runtime.operations import UNREACHABLE, Operations, OperationSpec
-from zmqagents.runtime.serialization.exceptions import AgentNotFound, mark_unavailable
+from zmqagents.runtime.operations.requests import UNREACHABLE, LongPolls, Operations, OperationSpec
+from zmqagents.runtime.serialization.exceptions import AgentNotFound, mark_unavailable, qualified_names
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
 logger = logging.getLogger("zmqagents")
-
 T = TypeVar("T")
 RequestT = TypeVar("RequestT")
 JobRequestT = TypeVar("JobRequestT", JobRequest, Submission, SignalRequest, DetailsRequest)
+
+
+# -- options -------------------------------------------------------------------------------------------------------
+# The options of ``submit``: validation, and their stored form.
+
+MAX_ATTEMPTS = 1_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class Retry:
+    """When a job is retried after its handler has raised. Raises TypeError or ValueError for an invalid argument."""
+
+    attempts: int = 3
+    """How often the handler may raise before the job fails."""
+    on: type[BaseException] | tuple[type[BaseException], ...] = Exception
+    """The exceptions to retry, including their subclasses."""
+    backoff_s: float = 1.0
+    """The initial backoff. It doubles with each retry, with up to 25% jitter."""
+    max_backoff_s: float = 300.0
+    """The backoff stops doubling at this value."""
+
+    def __post_init__(self) -> None:
+        policy_of(self)
+
+
+def policy_of(retry: Retry | None) -> RetryPolicy:
+    """The stored form of the argument ``retry``."""
+    if retry is None:
+        return RetryPolicy()
+    validation.check("retry", retry, Retry, "Retry(attempts=3), or leave it out")
+    validation.check("attempts", retry.attempts, int, "a whole number, such as 3")
+    if not 1 <= retry.attempts <= MAX_ATTEMPTS:
+        raise ValueError(f"attempts={retry.attempts}: write a number from 1 to {MAX_ATTEMPTS:,}")
+    classes: tuple[Any, ...] = retry.on if isinstance(retry.on, (tuple, list)) else (retry.on,)
+    if not all(isinstance(cls, type) and issubclass(cls, BaseException) for cls in classes):
+        raise validation.wrong("on", retry.on, "an exception class, or a tuple of them")
+    backoff_ms = validation.as_milliseconds("backoff_s", retry.backoff_s)
+    max_backoff_ms = max(validation.as_milliseconds("max_backoff_s", retry.max_backoff_s), backoff_ms)
+    names = tuple(name for cls in classes for name in qualified_names(cls))
+    return RetryPolicy(retry.attempts, names, backoff_ms, max_backoff_ms)
+
+
+class JobOptions(NamedTuple):
+    """The validated options of one job. Every ``submit`` method ends in ``of``."""
+
+    in_ms: int
+    retry: RetryPolicy
+    retention_ms: int
+    attempt_timeout_ms: int = 0
+
+    @classmethod
+    def of(
+        cls, *, in_s: float, retry: Retry | None, retention_s: float, attempt_timeout_s: float | None = None
+    ) -> JobOptions:
+        """Raises TypeError or ValueError for an invalid argument."""
+        if isinstance(attempt_timeout_s, (int, float)) and attempt_timeout_s <= 0:
+            raise ValueError(f"attempt_timeout_s={attempt_timeout_s}: write more than 0 seconds, or leave it out")
+        return cls(
+            in_ms=max(validation.as_delay_ms(in_s), 0),
+            retry=policy_of(retry),
+            retention_ms=max(validation.as_milliseconds("retention_s", retention_s), 1),
+            attempt_timeout_ms=0
+            if attempt_timeout_s is None
+            else validation.as_milliseconds("attempt_timeout_s", attempt_timeout_s),
+        )
+
+
+# -- client --------------------------------------------------------------------------------------------------------
 
 MAX_LOST_HOMES = 8
 SILENT_HOME_S = 3.0  # then another process cancels a job, or reports on it

@@ -8,8 +8,8 @@ from functools import partial
 from typing import Any, ParamSpec, TypeVar, cast, overload
 
 from zmqagents.runtime import validation
-from zmqagents.runtime.durable.scheduler.attempt import current_attempt, current_steps
-from zmqagents.runtime.durable.steps.runner import StepRunner
+from zmqagents.runtime.durable.execution.attempt import current_attempt, current_steps
+from zmqagents.runtime.durable.execution.steps import StepRunner
 
 P = ParamSpec("P")
 T = TypeVar("T")

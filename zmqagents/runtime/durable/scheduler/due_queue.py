@@ -23,10 +23,9 @@ from typing import NamedTuple, Protocol
 
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
-from zmqagents.runtime.durable.message import DurableMessage, Kind, prefix_of
-from zmqagents.runtime.durable.scheduler.backlogs import Backlogs
-from zmqagents.runtime.durable.scheduler.reader import LOOKAHEAD_MS, DueBatch, QueueReader
-from zmqagents.runtime.durable.storage import START, MessageStore, Position, Storage
+from zmqagents.runtime.durable.scheduler.reader import LOOKAHEAD_MS, Backlogs, DueBatch, QueueReader
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind, prefix_of
+from zmqagents.runtime.durable.store.storage import START, MessageStore, Position, Storage
 from zmqagents.runtime.tasks import Tasks
 
 MAX_IN_FLIGHT = 8_192

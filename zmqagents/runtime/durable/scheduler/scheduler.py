@@ -11,10 +11,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Hashable
-from contextlib import suppress
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager, suppress
 from types import NoneType
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
@@ -24,27 +25,203 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import BACKLOGS
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.durable.blocked import BlockedWork
-from zmqagents.runtime.durable.homes import Homes
-from zmqagents.runtime.durable.message import DurableMessage, Kind
-from zmqagents.runtime.durable.scheduler.attempt import Dispatch
-from zmqagents.runtime.durable.scheduler.backlogs import Backlogs
-from zmqagents.runtime.durable.scheduler.dispatch_order import DispatchOrder
+from zmqagents.runtime.durable.execution.attempt import Dispatch
+from zmqagents.runtime.durable.execution.executor import INTERRUPT_JOB, RUN_MESSAGE, DispatchOrder, Executor, RunRequest
+from zmqagents.runtime.durable.hosts.homes import Homes
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
-from zmqagents.runtime.durable.scheduler.executor import INTERRUPT_JOB, RUN_MESSAGE, Executor, RunRequest
-from zmqagents.runtime.durable.scheduler.insertion import Insertion
-from zmqagents.runtime.durable.scheduler.reader import DueBatch
-from zmqagents.runtime.durable.scheduler.watchers import Watchers
-from zmqagents.runtime.durable.storage import MessageStore, Storage, Swap
-from zmqagents.runtime.operations import UNREACHABLE, Operations, OperationSpec
+from zmqagents.runtime.durable.scheduler.reader import Backlogs, DueBatch
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind
+from zmqagents.runtime.durable.store.storage import MessageStore, Storage, Swap
+from zmqagents.runtime.operations.requests import UNREACHABLE, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")
+T = TypeVar("T")
+
+
+# -- watchers ------------------------------------------------------------------------------------------------------
+# The requests that wait at a home for one of its jobs to change.
+
+MIN_RECHECK_S = 20.0
+RECHECK_EVERY_S = 0.2  # one watcher at a time, however many there are
+STAND_IN_S = 0.25  # in a process that is not the job's home, and so is notified of nothing
+MAX_RECENT, MAX_RECENT_BYTES, RECENT_S = 1_024, 4_096, 1.0  # outcomes retained for a request that is on its way
+
+_Change: TypeAlias = asyncio.Future[DurableMessage | None]
+
+
+class _Watcher(NamedTuple):
+    agent: AgentKey
+    home: NodeId | None
+    recheck_s: float
+
+
+class Watchers:
+    """A watcher is notified of every change that this process knows of, and rechecks the store only rarely."""
+
+    def __init__(self, own: NodeId, home_of: Callable[[AgentKey], NodeId | None]) -> None:
+        self._own = own
+        self._home_of = home_of
+        self._loop = asyncio.get_running_loop()
+        self._by_key: dict[str, dict[_Change, bool]] = {}
+        self._all: OrderedDict[_Change, _Watcher] = OrderedDict()
+        self._recent: OrderedDict[str, tuple[DurableMessage, float]] = OrderedDict()
+        self._timer: asyncio.TimerHandle | None = None
+        self.stand_ins = 0
+        """How many wait here although this process is not their job's home."""
+
+    @contextmanager
+    def watch(self, agent: AgentKey, key: str, *, dispatch: bool) -> Iterator[_Change]:
+        """A future for the message once it is no longer due; with ``dispatch``, also once it is sent to a host.
+
+        None means that the store has to be read.
+        """
+        home, change = self._home_of(agent), self._loop.create_future()
+        patience_s = MIN_RECHECK_S if home == self._own else STAND_IN_S
+        watchers = self._by_key.setdefault(key, {})
+        watchers[change] = dispatch
+        self._all[change] = _Watcher(agent, home, self._loop.time() + patience_s)
+        self.stand_ins += home != self._own
+        if home not in (self._own, None):  # the caller has to ask that one
+            self._loop.call_later(STAND_IN_S, _resolve, change, None)
+        elif self._timer is None:
+            self._timer = self._loop.call_later(STAND_IN_S, self._recheck)
+        try:
+            yield change
+        finally:
+            self.stand_ins -= home != self._own
+            del self._all[change], watchers[change]
+            if not watchers:
+                del self._by_key[key]
+
+    def _recheck(self) -> None:
+        self._timer = None
+        if self._all:
+            change, oldest = next(iter(self._all.items()))
+            wait_s = oldest.recheck_s - self._loop.time()
+            if wait_s <= 0:
+                _resolve(change, None)
+                self._all.move_to_end(change)
+            self._timer = self._loop.call_later(max(wait_s, RECHECK_EVERY_S), self._recheck)
+
+    def recent(self, key: str) -> DurableMessage | None:
+        """The job, if it has just succeeded here. A quick job often ends before its caller asks for the result."""
+        job, until_s = self._recent.get(key, (None, 0.0))
+        return job if self._loop.time() < until_s else None
+
+    def forget(self, key: str) -> None:
+        """The record has been written by something other than an attempt."""
+        self._recent.pop(key, None)
+
+    def notify(self, key: str, message: DurableMessage | None) -> None:
+        """The message is no longer due."""
+        self.forget(key)
+        if key in self._by_key:
+            for change in self._by_key[key]:
+                _resolve(change, message)
+        elif message is not None and message.state == "succeeded" and 0 < len(message.body or b"") <= MAX_RECENT_BYTES:
+            self._recent[key] = message, self._loop.time() + min(RECENT_S, message.retention_ms / 1_000)
+            if len(self._recent) > MAX_RECENT:
+                self._recent.popitem(last=False)
+
+    def dispatched(self, key: str) -> None:
+        """A host has been asked for an attempt."""
+        for change, dispatch in self._by_key.get(key, {}).items():
+            if dispatch:
+                _resolve(change, None)
+
+    def homes_changed(self) -> None:
+        """Wake those that have to wait elsewhere now."""
+        self._recent.clear()
+        for change, watcher in self._all.items():
+            if self._home_of(watcher.agent) != watcher.home:
+                _resolve(change, None)
+
+
+def _resolve(change: _Change, message: DurableMessage | None) -> None:
+    if not change.done():
+        change.set_result(message)
+
+
+# -- insertion -----------------------------------------------------------------------------------------------------
+# Saves a write for a job that can start at once: it is inserted as running.
+
+
+class Insertion(MessageStore):
+    """The storage for the first attempt at a job that is not stored yet, which has version 0.
+
+    If the attempt gets to its first write in the first step of its task, that write inserts the job. Otherwise it has
+    to wait for something, and the submission inserts the job as queued.
+    """
+
+    def __init__(self, records: MessageStore, job: DurableMessage) -> None:
+        super().__init__(records.store)
+        self._records = records
+        self._job = job
+        self._is_inserting = False
+        self._result: Swap | StoreError | None = None
+        self._waiters: list[asyncio.Future[None]] = []
+
+    async def stored(self) -> Swap:
+        """For the submission, right after it has created the attempt's task. Raises StoreError."""
+        asyncio.get_running_loop().call_soon(self._wake_unless_inserting)
+        await self._wait()
+        return await self._insert_once(self._job)
+
+    async def get(self, key: str) -> DurableMessage | None:
+        """See ``Storage``."""
+        with suppress(StoreError):
+            await self._insert_once(self._job)
+        return await self._records.get(key)
+
+    async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
+        """See ``Storage``."""
+        if old.version:
+            return await self._records.swap(old, new)
+        if not self._is_inserting and new is not None:
+            return await self._insert_once(new)
+        try:
+            is_new, queued = await self._insert_once(self._job)
+        except StoreError:  # the submitter gets the error; the store decides whether the job exists
+            return Swap(False, await self._records.get(old.key))
+        return await self._records.swap(queued, new) if is_new and queued is not None else Swap(False, queued)
+
+    async def _insert_once(self, job: DurableMessage) -> Swap:
+        if not self._is_inserting:
+            self._is_inserting = True
+            try:
+                self._result = await self._records.insert(job)
+            except StoreError as error:
+                self._result = error
+            finally:
+                self._result = self._result or StoreError("the request was interrupted while the job was being stored")
+                self._wake()
+        while self._result is None:
+            await self._wait()
+        if isinstance(self._result, StoreError):
+            raise self._result
+        return self._result
+
+    def _wait(self) -> asyncio.Future[None]:
+        self._waiters.append(asyncio.get_running_loop().create_future())
+        return self._waiters[-1]
+
+    def _wake_unless_inserting(self) -> None:
+        if not self._is_inserting or self._result is not None:
+            self._wake()
+
+    def _wake(self) -> None:
+        while self._waiters:
+            if not (waiter := self._waiters.pop()).done():
+                waiter.set_result(None)
+
+
+# -- scheduler -----------------------------------------------------------------------------------------------------
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.05, 2.0  # while a message makes no progress
 NOTICE_S = 1.0  # the longest that a submitter waits for a busy home to be notified
 WARN_EVERY_S = 60.0
 
-T = TypeVar("T")
 
 MESSAGE_STORED = OperationSpec[str, None](f.Operation.MESSAGE_STORED, str, NoneType, background=True)
 DUE_MESSAGES = OperationSpec[DueBatch, None](

@@ -11,14 +11,13 @@ from typing import Any, NamedTuple
 
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import agent_type_of
-from zmqagents.runtime.durable.message import DEAD_QUEUE, FINISHED_QUEUE, OWNED_QUEUE, blocked_queue_of, queue_of
-from zmqagents.runtime.durable.scheduler.backlogs import PREFIX, Backlogs, markers_of
+from zmqagents.runtime.durable.execution.executor import Executor
+from zmqagents.runtime.durable.retention import purge_owned
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
-from zmqagents.runtime.durable.scheduler.executor import Executor
-from zmqagents.runtime.durable.scheduler.reader import LOOKAHEAD_MS
+from zmqagents.runtime.durable.scheduler.reader import LOOKAHEAD_MS, PREFIX, Backlogs, markers_of
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.steps.retention import purge_owned
-from zmqagents.runtime.durable.storage import NOTICE_MS, NOTICE_QUEUE, MessageStore
+from zmqagents.runtime.durable.store.message import DEAD_QUEUE, FINISHED_QUEUE, OWNED_QUEUE, blocked_queue_of, queue_of
+from zmqagents.runtime.durable.store.storage import NOTICE_MS, NOTICE_QUEUE, MessageStore
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.telemetry.stats import Backlog

@@ -16,11 +16,14 @@ from functools import cache, lru_cache, partial
 from types import NoneType
 from typing import Annotated, Any, ForwardRef, cast, get_args, get_origin
 
+import msgspec
 from autogen_core import AgentId
 from google.protobuf.message import Message
 from pydantic import BaseModel, JsonValue, PydanticUserError, RootModel, SecretBytes, SecretStr
 from typing_extensions import is_typeddict
 
+from zmqagents.protocol.wire.frames import Part
+from zmqagents.runtime.serialization import content_types, json_text, pydantic_models
 from zmqagents.runtime.serialization.annotations import (
     alias_value,
     dataclass_annotations,
@@ -29,30 +32,50 @@ from zmqagents.runtime.serialization.annotations import (
     union_members,
     unwrap,
 )
-from zmqagents.runtime.serialization.lookup import autogen_class, how_to_register
-from zmqagents.runtime.serialization.names import choose, class_key, is_class, is_structured, latest, short_key
-from zmqagents.runtime.serialization.shape import Shape, UnfitError
-from zmqagents.runtime.serialization.tagged import model_fields
-from zmqagents.runtime.serialization.tagged.containers import ArrayShape, DictShape
-from zmqagents.runtime.serialization.tagged.instances import DataclassInstance, Instance, ModelInstance, RootInstance
-from zmqagents.runtime.serialization.tagged.polymorphic import (
+from zmqagents.runtime.serialization.names import (
+    autogen_class,
+    choose,
+    class_key,
+    how_to_register,
+    is_class,
+    is_structured,
+    latest,
+    short_key,
+)
+from zmqagents.runtime.serialization.pydantic_models import restore_unset, unset_tree
+from zmqagents.runtime.serialization.shape import Shape, TypeTable, UnfitError
+from zmqagents.runtime.serialization.tagged.containers import (
     AnyShape,
+    ArrayShape,
     ClassShape,
+    DictShape,
     OpenUnionShape,
     OptionalShape,
     UnionShape,
 )
+from zmqagents.runtime.serialization.tagged.instances import (
+    DataclassInstance,
+    Instance,
+    ModelInstance,
+    RootInstance,
+    restoring,
+)
 from zmqagents.runtime.serialization.tagged.scalars import (
     NATIVE,
     STANDARD,
+    AgentIdShape,
+    AnnotatedShape,
     BytesShape,
+    CheckedShape,
     EnumShape,
     FloatShape,
     LeafShape,
     LenientStrShape,
     NativeShape,
+    SecretBytesShape,
 )
-from zmqagents.runtime.serialization.tagged.special import AgentIdShape, AnnotatedShape, CheckedShape, SecretBytesShape
+
+# -- compiler ------------------------------------------------------------------------------------------------------
 
 _SEQUENCES: dict[Any, tuple[type, bool]] = {
     list: (list, False),
@@ -147,9 +170,9 @@ def _open_fields(cls: type[BaseModel]) -> dict[str, Shape]:
 
 def _open_field(cls: type[BaseModel], name: str) -> Shape | None:
     info = cls.model_fields[name]
-    has_serializer = model_fields.has_serializer(cls, name)
+    has_serializer = pydantic_models.has_serializer(cls, name)
     # Reading undoes what writing did only where both are custom; a serializer alone would change the value.
-    if info.exclude or (has_serializer and model_fields.has_parser(cls, name)):
+    if info.exclude or (has_serializer and pydantic_models.has_parser(cls, name)):
         return None
     is_annotated = any(map(is_special, info.metadata))
     if is_annotated:
@@ -157,7 +180,7 @@ def _open_field(cls: type[BaseModel], name: str) -> Shape | None:
         shape = _annotated(Annotated[arguments])
     else:
         shape = shape_of(info.annotation, in_model=True)
-    if shape is None or (has_serializer and (is_annotated or shape.closed) and model_fields.has_model_parser(cls)):
+    if shape is None or (has_serializer and (is_annotated or shape.closed) and pydantic_models.has_model_parser(cls)):
         return None
     return shape if has_serializer or not shape.closed else None
 
@@ -167,8 +190,8 @@ def _annotated(annotation: Any) -> Shape | None:
     if get_origin(annotation) is not Annotated:
         return None
     bare, *metadata = get_args(annotation)
-    has_serializer = model_fields.only_serializes(metadata)
-    if not has_serializer and not model_fields.only_validates(metadata):
+    has_serializer = pydantic_models.only_serializes(metadata)
+    if not has_serializer and not pydantic_models.only_validates(metadata):
         return None
     shape = shape_of(bare, in_model=True)
     if shape.closed and not has_serializer:
@@ -269,3 +292,57 @@ def _any_shape() -> AnyShape:
 def _mentions(annotation: Any, alias: Any) -> bool:
     """Whether a type alias occurs in its own value."""
     return annotation is alias or any(_mentions(arg, alias) for arg in get_args(annotation))
+
+
+# -- document ------------------------------------------------------------------------------------------------------
+# The document of tagged JSON: ``{"value": ..., "types": ..., "unset": ...}`` (SPEC.md section 8.7).
+
+_PLAIN_START = b'{"plain":true,'
+
+
+class _Document(msgspec.Struct, omit_defaults=True):
+    value: msgspec.Raw
+    types: Any = None
+    unset: Any = None
+
+
+_parse = msgspec.json.Decoder(_Document).decode
+
+
+def write(message: Any, data: Any, table: TypeTable | None) -> bytes:
+    """The document for a message with this plain data and type table."""
+    optional = {"types": table, "unset": unset_tree(message)}
+    return json_text.encode({"value": data} | {name: member for name, member in optional.items() if member})
+
+
+def wrap_plain(message: Any, plain: bytes) -> bytes:
+    """The document for a message whose plain JSON lacks only the unset tree."""
+    return b'%b"value":%b,"unset":%b}' % (_PLAIN_START, plain, json_text.encode(unset_tree(message)))
+
+
+def read(payload: Part, load: Callable[[Any, Any], Any], read_plain: Callable[[Part], Any] | None = None) -> Any:
+    """The message, built by ``load(data, table)``, or by ``read_plain`` if the document wraps plain JSON."""
+    if read_plain is not None and payload[: len(_PLAIN_START)] == _PLAIN_START:
+        wrapper = _parse(payload)
+        message, unset = read_plain(bytes(wrapper.value)), wrapper.unset
+    else:
+        document = json_text.decode(payload)
+        if type(document) is not dict or "value" not in document:
+            raise UnfitError('expected {"value": ..., "types": ...}')
+        with restoring():
+            message, unset = load(document["value"], document.get("types")), document.get("unset")
+    restore_unset(message, unset)
+    return message
+
+
+def simplified(content_type: str, payload: bytes) -> tuple[str, bytes]:
+    """The payload as release 0.1.0 wrote it: without the unset tree, and as plain JSON if it has no type table."""
+    if content_type != content_types.TAGGED_JSON:
+        return content_type, payload
+    try:
+        document = _parse(payload)
+    except (ValueError, RecursionError):
+        return content_type, payload
+    if document.types is None:
+        return content_types.JSON, bytes(document.value)
+    return content_type, json_text.encode(_Document(document.value, document.types)) if document.unset else payload

@@ -25,14 +25,26 @@ from autogen_core import AgentId, TopicId
 from pydantic import BaseModel, RootModel
 
 from zmqagents._logging import get_logger
-from zmqagents.runtime.serialization.annotations import initvars
+from zmqagents.runtime.serialization.annotations import initvars, mentions
 from zmqagents.runtime.serialization.names import describe
-from zmqagents.runtime.serialization.numpy_scalars import python_scalar
-from zmqagents.runtime.serialization.secret_values import SECRETS, declares_secret, dump_revealed
-from zmqagents.runtime.serialization.shape import Dumped, Shape, UnfitError, dump_parts, kind_of, load_parts
-from zmqagents.runtime.serialization.tagged.model_fields import has_serializer, has_shadowing_alias, reads_own_json
+from zmqagents.runtime.serialization.pydantic_models import (
+    SECRETS,
+    declares_secret,
+    dump_revealed,
+    has_serializer,
+    has_shadowing_alias,
+    reads_own_json,
+)
+from zmqagents.runtime.serialization.shape import (
+    Dumped,
+    Shape,
+    UnfitError,
+    dump_parts,
+    kind_of,
+    load_parts,
+    python_scalar,
+)
 from zmqagents.runtime.serialization.tagged.scalars import NativeShape
-from zmqagents.runtime.serialization.walk import mentions
 
 logger = get_logger()
 

@@ -4,14 +4,14 @@ import pytest
 
 from tests.twins.records import RecordData
 from tests.unit.runtime.durable.steps.scripts import Actor, Soloist, calls
-from zmqagents.runtime.durable.steps import runner
+from zmqagents.runtime.durable.execution import steps
 
 
 @pytest.fixture(autouse=True)
 def _suspend_quickly(monkeypatch):
     calls.clear()
-    monkeypatch.setattr(runner, "SUSPEND_AFTER_S", 0.02)
-    monkeypatch.setattr(runner, "IDLE_AFTER_S", 0.04)
+    monkeypatch.setattr(steps, "SUSPEND_AFTER_S", 0.02)
+    monkeypatch.setattr(steps, "IDLE_AFTER_S", 0.04)
 
 
 @pytest.fixture

@@ -15,10 +15,10 @@ from tests.unit.runtime.durable.books import NOTES, Book, Note
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, reach, script
 from tests.unit.runtime.durable.workers import Worker, gates
 from zmqagents import JobFailedError, step
-from zmqagents.runtime.dispatch import quarantine
-from zmqagents.runtime.durable import message
-from zmqagents.runtime.durable.message import DurableMessage, Kind, Wait, decode_header
-from zmqagents.runtime.durable.scheduler import attempt
+from zmqagents.runtime.dispatch import ordering
+from zmqagents.runtime.durable.execution import attempt
+from zmqagents.runtime.durable.store import message
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind, Wait, decode_header
 from zmqagents.state.engine import RejectedError
 
 JOB = DurableMessage(Kind.JOB, "actor/1", "1", "str", created_us=1, due_ms=1)
@@ -27,7 +27,7 @@ JOB = DurableMessage(Kind.JOB, "actor/1", "1", "str", created_us=1, due_ms=1)
 @pytest.fixture(autouse=True)
 def _retry_quickly(monkeypatch):
     monkeypatch.setattr(message, "BACKOFF_MS", 2)
-    monkeypatch.setattr(quarantine, "PAUSE_S", 0)
+    monkeypatch.setattr(ordering, "PAUSE_S", 0)
     monkeypatch.setattr(attempt, "STORE_RETRY_S", 0.01)
 
 

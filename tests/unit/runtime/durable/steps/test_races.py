@@ -13,9 +13,8 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from tests.effort import soak
 from tests.integration.clusters import within
 from zmqagents import JobCancelledError, JobFinishedError, StateError, concurrency, durable_sleep, step, wait_for_signal
-from zmqagents.runtime.dispatch import quarantine
-from zmqagents.runtime.durable.scheduler import attempt
-from zmqagents.runtime.durable.steps import journal
+from zmqagents.runtime.dispatch import ordering
+from zmqagents.runtime.durable.execution import attempt, journal
 
 JOBS, ROUNDS, SPAN_S = 24, 3, 0.4
 returned = defaultdict(set)
@@ -86,8 +85,8 @@ async def test_each_job_ends_once_with_consistent_steps_and_its_signals_in_order
     wired, start_host, kill, data, monkeypatch, seed
 ):
     for module, name in (
-        (quarantine, "PAUSE_S"),
-        (quarantine, "STAGGER_S"),
+        (ordering, "PAUSE_S"),
+        (ordering, "STAGGER_S"),
         (attempt, "STORE_RETRY_S"),
         (journal, "STORE_RETRY_S"),
     ):

@@ -27,9 +27,10 @@ from zmqagents import (
     step,
     wait_for_signal,
 )
+from zmqagents.runtime.durable import retention
+from zmqagents.runtime.durable.execution import steps
 from zmqagents.runtime.durable.jobs import handle
 from zmqagents.runtime.durable.scheduler import sweeper
-from zmqagents.runtime.durable.steps import retention, runner
 
 QUICKLY = Retry(attempts=3, on=OSError, backoff_s=0.001)
 
@@ -250,7 +251,7 @@ async def test_step_beyond_the_limit_does_not_run(host, monkeypatch):
         while True:
             await step("ask", paid, "a")
 
-    monkeypatch.setattr(runner, "MAX_STEPS", 3)
+    monkeypatch.setattr(steps, "MAX_STEPS", 3)
     with pytest.raises(JobError, match="can have 3 steps"):
         await run(host, endless)
     assert calls["a"] == 3

@@ -25,8 +25,9 @@ from zmqagents import (
     step,
     wait_for_signal,
 )
-from zmqagents.runtime.durable.scheduler.attempt import Attempt
-from zmqagents.runtime.durable.steps import records, runner
+from zmqagents.runtime.durable.execution import steps
+from zmqagents.runtime.durable.execution.attempt import Attempt
+from zmqagents.runtime.durable.store import journal_records
 
 
 async def approval(agent):
@@ -53,7 +54,7 @@ async def test_waiting_job_holds_no_turn_and_costs_no_attempt(host, caller):
 
 
 async def test_waiting_jobs_hold_no_memory(host, monkeypatch):
-    monkeypatch.setattr(runner, "POLL_S", 0.03)  # a cancelled timer stays in the loop until its time
+    monkeypatch.setattr(steps, "POLL_S", 0.03)  # a cancelled timer stays in the loop until its time
     for job in [await host.submit(script(approval), AgentId("actor", f"idle {n}")) for n in range(50)]:
         await reach(job, "waiting")
 
@@ -226,7 +227,7 @@ async def test_bad_signal_raises_and_stores_nothing(caller, data, monkeypatch):
     for name, signal_id in ("", None), (3, None), ("go", ""), ("go", 3):
         with pytest.raises((TypeError, ValueError), match="write"):
             await job.signal(name, signal_id=signal_id)
-    monkeypatch.setattr(records, "MAX_SIGNALS", 0)
+    monkeypatch.setattr(journal_records, "MAX_SIGNALS", 0)
     with pytest.raises(JobError, match="can receive 0 signals"):
         await job.signal("go")
     assert not [key for key in data.records if key.startswith("journal/")]

@@ -1,0 +1,434 @@
+"""One process in its cluster: it opens sockets, discovers the others, joins, leaves, and lists its peers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import secrets
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache
+
+from msgspec.structs import replace
+
+from zmqagents._text import closest_first, printable
+from zmqagents.config import RuntimeConfig
+from zmqagents.discovery import CombinedDiscovery, DiscoveredPeer, Discovery, StaticDiscovery
+from zmqagents.driver import Application, Driver
+from zmqagents.keys import warn_if_key_file_exposed
+from zmqagents.protocol.connections.greeting import VERSIONS
+from zmqagents.protocol.connections.idle import CLOSES_IDLE
+from zmqagents.protocol.link.fragments import BufferFactory
+from zmqagents.protocol.node import Node, Reachability
+from zmqagents.protocol.state import NodeLimits
+from zmqagents.protocol.wire.ids import agent_type_of, make_node_id
+from zmqagents.protocol.wire.records import (
+    ANY_MESSAGE,
+    BACKLOGS,
+    CAUSALITY,
+    CENSUS_REPORTS,
+    CHUNKED_STATES,
+    LINEAGE,
+    LONG_POLLS,
+    RUNS_JOBS,
+    RUNS_STEPS,
+    SMALL_EVENTS,
+    START_PERMITS,
+    STREAMS_RESPONSES,
+    SUSPECTS,
+    WITHDRAWN,
+    HostedType,
+    Phase,
+    Record,
+    Release,
+)
+from zmqagents.runtime.cluster.presence import Presence, advertisement_of
+from zmqagents.transport.base import Bound, Transport, TransportOptions
+from zmqagents.transport.zeromq import ZeroMqTransport
+
+logger = logging.getLogger("zmqagents")
+
+
+# -- peer info -----------------------------------------------------------------------------------------------------
+# What ``ZmqAgentRuntime.peers`` returns.
+
+
+@dataclass(frozen=True, slots=True)
+class HostedAgents:
+    """How a process hosts one agent type."""
+
+    type: str
+    policy: str
+    weight: int
+    store: str = ""
+    """The identity of the store that persists its agents' states; "memory" if none does, empty if they have none."""
+    state_version: int = 1
+    """The version of the states that it saves, and the highest that it loads."""
+    messages: tuple[str, ...] | None = None
+    """The message classes that it handles, sorted; None if it has a catch-all handler, or doesn't announce them."""
+
+
+@dataclass(frozen=True, slots=True)
+class PeerInfo:
+    """Another process of the cluster."""
+
+    instance_id: str
+    node_id: str
+    """32 hexadecimal digits; a process gets a new one with each start."""
+    endpoint: str
+    """Where others connect to it: ``tcp://host:port``."""
+    agent_types: tuple[str, ...]
+    """The agent types it hosts, sorted."""
+    source: str
+    """How this process learned of it: ``"mdns"``, ``"seed"``, ``"gossip"`` from another process, ``"greeting"``
+    from the process itself, or ``"forwarder"``."""
+    connected: bool
+    """Whether there is a connection for calls. If not, the first call opens one."""
+    state: str
+    """``"up"``; ``"busy"``: connected, but silent for three heartbeats; ``"suspected"``: other processes are being
+    asked whether it is dead; ``"unreachable"``: others are connected to it, this process can't connect;
+    ``"known"``: not connected."""
+    path: str
+    """How calls reach it: ``"direct"``, on a connection opened by this process; ``"accepted"``, on one opened by
+    the other; ``"forwarded"``, through a forwarder; ``"none"``."""
+    forwarder: str
+    """The forwarder's endpoint if ``path`` is ``"forwarded"``; else empty."""
+    endpoints: tuple[str, ...]
+    """All endpoints it advertises, best first."""
+    gossip_endpoints: tuple[str, ...]
+    """Where it publishes its gossip."""
+    hosted: tuple[HostedAgents, ...]
+    """How it hosts each type, sorted by name."""
+    pinned: tuple[str, ...]
+    """``type/key`` of the agent instances registered with it, sorted."""
+    reads: Mapping[str, tuple[str, ...]] = field(hash=False)
+    """The message types it can read, with their content types, best first."""
+    protocol: tuple[int, int]
+    """The lowest and the highest protocol version it speaks."""
+    load: int
+    """How many calls it was serving when it last reported."""
+    max_message_bytes: int
+    """The largest message it accepts; 0 if unknown."""
+    started_ms: int
+    """When it was started, by its own clock: milliseconds since 1970; 0 if unknown."""
+    guest: bool = False
+    """Whether it is only an observer, such as the command line."""
+    draining: bool = False
+    """Whether it is stopping: it finishes its handlers and hands its agents over. ``hosted`` is what it has hosted."""
+    withdrawn: tuple[str, ...] = ()
+    """The agent types that it has left to other hosts because it has lost the state store, sorted."""
+
+
+def _hosted_agents(agent_type: str, hosted: HostedType) -> HostedAgents:
+    release = hosted.release or Release(frozenset({ANY_MESSAGE}))
+    messages = None if ANY_MESSAGE in release.messages else tuple(sorted(release.messages))
+    return HostedAgents(agent_type, hosted.policy, hosted.weight, hosted.store, release.state_version, messages)
+
+
+def info_of(record: Record, reach: Reachability, source: str | None) -> PeerInfo:
+    """The process of ``record``; ``source`` is the discovery that showed it, if one did."""
+    return PeerInfo(
+        instance_id=record.instance_id,
+        node_id=record.node_id.hex(),
+        endpoint=record.endpoints[0] if record.endpoints else "",
+        agent_types=tuple(sorted({*record.types, *(key.partition("/")[0] for key in record.pinned)})),
+        source=source or reach.met_by,
+        connected=reach.load is not None,
+        state=reach.standing,
+        path=reach.path,
+        forwarder=reach.forwarder,
+        endpoints=record.endpoints,
+        gossip_endpoints=record.gossip_endpoints,
+        hosted=tuple(_hosted_agents(name, hosted) for name, hosted in sorted(record.types.items())),
+        pinned=tuple(sorted(record.pinned)),
+        reads=dict(record.readable),
+        protocol=record.protocol,
+        load=record.load if reach.load is None else reach.load,
+        max_message_bytes=record.max_payload_bytes,
+        started_ms=record.started_ms,
+        guest=bool(record.guest),
+        draining=record.phase is Phase.LEAVING,
+        withdrawn=tuple(name for name in sorted(record.types) if WITHDRAWN + name in record.features),
+    )
+
+
+# -- cluster -------------------------------------------------------------------------------------------------------
+
+LAST_RESPONSES_S = 1.0  # a call that was forwarded at the very end: its caller is to learn that it did not run
+
+ABSENT_AGAIN_S = 60.0  # between two warnings that nobody hosts an agent type
+MAX_ABSENT = 1_024  # types to remember for that
+
+MAX_CLUES, MAX_CLUE_CHARS = 5, 400  # an exception is read by people
+
+
+_PEOPLE = range(1_000, 60_001)  # user ids that Linux gives to people (login.defs)
+
+
+class Cluster:
+    """The membership of one runtime, from start to stop."""
+
+    def __init__(self, config: RuntimeConfig, gather: BufferFactory, transport: Transport | None = None) -> None:
+        """``gather`` chooses how large payloads are assembled."""
+        self._config = config
+        self._gather = gather
+        self._transport = transport or ZeroMqTransport()
+        self.refuses = self._transport.refuses
+        self._seeds: Discovery = CombinedDiscovery(())
+        self._forwarders: Discovery = CombinedDiscovery(())
+        self._forwarders_named = not config.forwarders()
+        """False while the names of forwarders are still being resolved."""
+        self._sources: dict[bytes, str] = {}
+        self._absent: dict[str, float] = {}
+        """When the last warning about each type without a host was logged."""
+        self._node_id = make_node_id(secrets.token_bytes(16))
+        self._started_ms = int(time.time() * 1_000)
+        self._presence = Presence(config, self._transport)
+        self.driver = Driver(self._transport, self._open)
+
+    def _open(self, driver: Driver) -> Node:
+        config = self._config
+        options = TransportOptions(
+            listen=self._presence.initial_addresses,
+            port=config.port,
+            gossip_port=config.gossip_port,
+            max_part_bytes=config.max_message_bytes + (1 << 16),
+            zmtp_heartbeat_ms=max(int(config.zmtp_heartbeat_s * 1_000), 1),
+            zmtp_timeout_ms=max(int(config.zmtp_heartbeat_s * 1_000), 1),
+            curve_secrets=config.curve_secrets(),
+        )
+        bound = self._transport.bind(self._node_id, options, driver)
+        limits = NodeLimits(
+            max_payload_bytes=config.max_message_bytes,
+            heartbeat_s=config.heartbeat_s,
+            host_wait_s=config.discovery_timeout_s,
+        )
+        return Node(self._record(self._presence.advertised(bound)), limits, now_s=driver.now_s, gather=self._gather)
+
+    def _record(self, advertised: Bound) -> Record:
+        return Record(
+            node_id=self._node_id,
+            version=1,
+            phase=Phase.JOINING,
+            instance_id=self._config.instance_id,
+            cluster=self._config.cluster,
+            endpoints=advertised.endpoints,
+            gossip_endpoints=advertised.gossip_endpoints,
+            protocol=VERSIONS,
+            types={},
+            pinned=frozenset(),
+            subscriptions={},
+            readable={},
+            load=0,
+            max_payload_bytes=self._config.max_message_bytes,
+            started_ms=self._started_ms,
+            guest=int(self._config.guest),
+            features=frozenset(
+                {
+                    STREAMS_RESPONSES,
+                    CHUNKED_STATES,
+                    RUNS_JOBS,
+                    RUNS_STEPS,
+                    CENSUS_REPORTS,
+                    BACKLOGS,
+                    LONG_POLLS,
+                    CAUSALITY,
+                    LINEAGE,
+                    START_PERMITS,
+                    SMALL_EVENTS,
+                    CLOSES_IDLE,
+                    SUSPECTS,
+                }
+            ),
+        )
+
+    async def join(self, application: Application) -> None:
+        """Find the other processes, learn what they know, and only then become a full member."""
+        driver, node = self.driver, self.driver.node
+        self._warn_of_open_access()
+        driver.attach(application)
+        own = advertisement_of(driver)
+        self._seeds = StaticDiscovery(self._config.seeds, withdrawn=node.remove_seed)
+        self._forwarders = StaticDiscovery(self._config.forwarders(), what="forwarder", withdrawn=node.remove_forwarder)
+        await self._seeds.start(own, self._sighted)
+        await self._presence.start(driver, self._sighted)
+        await self._forwarders.start(own, self._forwarder_named)
+        await self._seeds.settled()
+        await self._presence.mdns.settled()
+        await self._forwarders.settled()
+        await self._wait_for_the_others()
+        self._warn_of_missing(node)
+        node.publish_record(replace(node.record, phase=Phase.ACTIVE))
+        driver.perform()
+
+    async def _wait_for_the_others(self) -> None:
+        """Wait until the others have sent what they know, but at most for ``join_timeout_s``.
+
+        Joining earlier could create agents that already exist elsewhere. If this process itself was held up,
+        the time starts again.
+        """
+        driver, loop = self.driver, asyncio.get_running_loop()
+        since_s = loop.time()
+        while not await driver.wait_until(self._has_joined, self._config.join_timeout_s):
+            if driver.closed or not driver.node.has_stalled_since(since_s, loop.time()):
+                return
+            since_s = loop.time()
+
+    def _has_joined(self) -> bool:
+        return self._forwarders_named and self.driver.node.is_synchronised()
+
+    def _warn_of_missing(self, node: Node) -> None:
+        absent = node.missing_forwarders() if self._forwarders_named else self._config.forwarders()
+        if absent:
+            logger.warning(
+                "No forwarder responds at %s yet; retrying in the background. Processes that can be reached only there"
+                " are not known until then",
+                ", ".join(absent),
+            )
+        missing = node.unsynchronised()
+        if missing:
+            logger.warning(
+                "%s did not respond within %g s; continuing without what they know",
+                ", ".join(missing),
+                self._config.join_timeout_s,
+            )
+
+    def _warn_of_open_access(self) -> None:
+        key_file = os.environ.get("ZMQAGENTS_CLUSTER_KEY_FILE")
+        if self._config.cluster_key is None:
+            _warn_of_local_users()
+        elif key_file:
+            warn_if_key_file_exposed(key_file)
+        exposed = self._config.exposed()
+        if exposed:
+            logger.warning(
+                "INSECURE: insecure_lan=True, no cluster key, and listening on %s: whoever can connect to that can call"
+                " every agent of this process, and read what it sends",
+                ", ".join(exposed),
+            )
+
+    def _sighted(self, sighting: DiscoveredPeer) -> None:
+        if sighting.node_id is not None and len(self._sources) < 8_192:
+            self._sources[sighting.node_id] = sighting.source
+        self.driver.peer_discovered(sighting.endpoints, sighting.node_id)
+
+    def _forwarder_named(self, sighting: DiscoveredPeer) -> None:
+        self._forwarders_named = self._forwarders_named or bool(sighting.endpoints)
+        for endpoint in sighting.endpoints:
+            self.driver.node.add_forwarder(endpoint, self.driver.now_s)
+        self.driver.perform()
+
+    def explain(self, agent_type: str) -> str:
+        """Why no host of the type may have been found, and the types that there are instead."""
+        records = self.driver.node.membership.live()
+        hosted = frozenset(name for one in records for name in (*one.types, *map(agent_type_of, one.pinned)))
+        if not hosted or agent_type in hosted:
+            return self._connection_clues()
+        return f"{self._connection_clues()} The cluster hosts {closest_first(agent_type, hosted)}."
+
+    def _connection_clues(self) -> str:
+        """What may explain why an agent or a process is not found, or else what to check."""
+        node = self.driver.node
+        clues = self.driver.drop_log.refusals(self.driver.now_s)
+        mentioned = " ".join(clues)
+        silent = {"no forwarder responds at": node.missing_forwarders()}
+        silent["no response from the seed"] = node.unanswered_seeds()
+        clues += [f"{what} {endpoint}" for what, at in silent.items() for endpoint in at if endpoint not in mentioned]
+        clues += [*self._forwarders.clues(), *self._seeds.clues(), *self._presence.mdns.clues()]
+        if not clues:
+            return "Is the process that registers it running, in the same cluster?"
+        clues = list(map(printable, clues))  # peers wrote some of it
+        more = f"; and {len(clues) - MAX_CLUES} more" if len(clues) > MAX_CLUES else ""
+        return f"Seen from here: {'; '.join(clue[:MAX_CLUE_CHARS] for clue in clues[:MAX_CLUES])}{more}."
+
+    def warn_of_absent(self, agent_type: str) -> None:
+        """Log that something still waits for a process that hosts the type, if none does: each minute at most."""
+        now_s = self.driver.now_s
+        has_warned = now_s < self._absent.get(agent_type, -math.inf) + ABSENT_AGAIN_S
+        if has_warned or self.driver.node.directory.process_count(agent_type):
+            return
+        if len(self._absent) >= MAX_ABSENT:
+            self._absent.clear()
+        self._absent[agent_type] = now_s
+        logger.warning(
+            "Still waiting for a process that hosts agent type %r: there is none in cluster %r. %s",
+            agent_type,
+            self._config.cluster,
+            self.explain(agent_type),
+        )
+
+    def announce_leaving(self) -> None:
+        """Accept no new work from now on."""
+        node = self.driver.node
+        if node.record.phase is Phase.ACTIVE:
+            node.publish_record(replace(node.record, phase=Phase.LEAVING))
+            self.driver.perform()
+
+    async def leave(self, timeout_s: float) -> None:
+        """Deliver what has been sent, for at most ``timeout_s``, say goodbye, and close every socket and task."""
+        try:
+            await self._presence.stop()
+            await self._seeds.stop()
+            await self._forwarders.stop()
+            node = self.driver.node
+            await self.driver.wait_acknowledged(
+                timeout_s
+            )  # the states of agents have to arrive before the calls that follow them
+            silent = ", ".join(map(node.label, node.unconfirmed()))
+            if silent:
+                logger.warning("%s did not confirm within %g s what was sent: it may be lost", silent, timeout_s)
+            given_up = node.agents.give_up()
+            self.driver.perform()
+            await self.driver.leave(timeout_s=min(timeout_s, LAST_RESPONSES_S) if given_up else 0.0)
+        finally:
+            await self.driver.close()
+
+    def close_now(self) -> None:
+        """As ``leave``, but without awaiting: the event loop has ended or is about to."""
+        try:
+            self._seeds.close_now()
+            self._presence.mdns.close_now()
+        finally:
+            self.driver.close_now()
+
+    def peers(self) -> list[PeerInfo]:
+        """The other members as this process sees them, sorted by instance id."""
+        node = self.driver.node
+        found = [
+            info_of(record, node.reach_of(record.node_id, self.driver.now_s), self._sources.get(record.node_id))
+            for record in node.membership.live()
+            if record.node_id != node.node_id
+        ]
+        return sorted(found, key=lambda info: (info.instance_id, info.node_id))
+
+
+@cache
+def _warn_of_local_users() -> None:
+    """Log once per process. It is a warning only if other people use this machine."""
+    logger.log(
+        logging.WARNING if _has_other_people() else logging.INFO,
+        "no cluster key: every user of this machine can call the agents of this process, and impersonate them."
+        " `zmqagents keygen` makes a key",
+    )
+
+
+def _has_other_people() -> bool:
+    """Whether other people's programs run on this machine, as far as Linux tells."""
+    if sys.platform == "linux":
+        import pwd  # noqa: PLC0415 - Unix only
+
+        users = set()
+        with suppress(OSError):  # there is no /proc
+            for entry in os.scandir("/proc"):
+                with suppress(OSError):  # the process has just ended
+                    users.add(entry.stat().st_uid)
+        for user in users - {os.getuid()}:
+            with suppress(KeyError):  # a user of a container has no name here, and a loopback interface of its own
+                if user in _PEOPLE and pwd.getpwuid(user):
+                    return True
+    return False

@@ -1,0 +1,209 @@
+"""What this process announces: the addresses where it can be reached, and its member record."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from zmqagents._platform.threads import in_daemon_thread
+from zmqagents._tasks import create_task
+from zmqagents.config import RuntimeConfig
+from zmqagents.discovery.addresses import advertised_as, to_advertise, to_bind
+from zmqagents.discovery.base import Advertisement, CombinedDiscovery, Discovery, Found
+from zmqagents.discovery.network import POLL_S, NetworkState, can_change, read_network, to_rebind
+from zmqagents.driver import Driver
+from zmqagents.errors import ConfigError
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.protocol.wire.records import REACHES_STORE, STORES_EVENTS, WITHDRAWN, HostedType, Record
+from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.activations.placement import hosted_type
+from zmqagents.runtime.events.subscriptions import Subscriptions
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.transport.base import Bound, Transport
+
+logger = logging.getLogger("zmqagents")
+
+
+# -- presence ------------------------------------------------------------------------------------------------------
+# Where a process can be reached: its listening addresses, and their advertisement in its record and by mDNS.
+
+
+class Presence:
+    """Runs mDNS, and follows the addresses of the host."""
+
+    def __init__(self, config: RuntimeConfig, transport: Transport) -> None:
+        """Raises ConfigError if the host lacks an interface of ``listen``."""
+        self._config = config
+        self._transport = transport
+        self._interfaces = config.interfaces if config.discovery == "mdns" else ()
+        self._network = read_network(self._interfaces)
+        self.initial_addresses = to_bind(config.listen, self._network.host)
+        self.mdns: Discovery = CombinedDiscovery(())
+        self._announced: object = None
+        """The advertisement and the interfaces that mDNS was started with."""
+        self._following: asyncio.Task[None] | None = None
+
+    def advertised(self, bound: Bound) -> Bound:
+        """The endpoints that others dial to reach those sockets."""
+        advertise, host = self._config.advertise, self._network.host
+        if advertise and bound.endpoints and bound.gossip_endpoints:
+            return Bound(
+                advertised_as(advertise, bound.endpoints, gossip=False),
+                advertised_as(advertise, bound.gossip_endpoints, gossip=True),
+            )
+        return Bound(to_advertise(bound.endpoints, host), to_advertise(bound.gossip_endpoints, host))
+
+    async def start(self, driver: Driver, found: Found) -> None:
+        """Announce the driver's node. Raises ConfigError for an unknown interface."""
+        await self._announce(advertisement_of(driver), self._interfaces, found)
+        if can_change((*self._config.listen, *self._interfaces)):
+            self._following = create_task(self._follow(driver, found))
+
+    async def stop(self) -> None:
+        """Withdraw the announcement."""
+        if self._following is not None:
+            self._following.cancel()
+            await asyncio.wait([self._following])
+        await self.mdns.stop()
+
+    async def _follow(self, driver: Driver, found: Found) -> None:
+        while True:
+            await asyncio.sleep(POLL_S)
+            try:
+                network = await in_daemon_thread(partial(read_network, self._interfaces), "zmqagents-addresses")
+                if driver.closed:
+                    return
+                self._rebind(driver, network)
+                await self._announce(advertisement_of(driver), tuple(network.multicast), found)
+            except (OSError, RuntimeError, ConfigError) as error:  # no descriptor, no thread, or another change
+                logger.debug("Could not follow the addresses of this host, retrying in %g s: %s", POLL_S, error)
+
+    def _rebind(self, driver: Driver, network: NetworkState) -> None:
+        self._network = network
+        addresses = to_rebind(self._config.listen, network.host, self.initial_addresses)
+        new, record = self.advertised(self._transport.rebind(addresses)), driver.node.record
+        if new == Bound(record.endpoints, record.gossip_endpoints):
+            return
+        where = ", ".join(new.endpoints) or "no address"
+        if self._config.exposed():
+            logger.warning("INSECURE: the network has changed; now reachable without a cluster key at %s", where)
+        else:
+            logger.info("The network has changed; now reachable at %s", where)
+        driver.node.publish_record(replace(record, endpoints=new.endpoints, gossip_endpoints=new.gossip_endpoints))
+        driver.perform()
+
+    async def _announce(self, own: Advertisement, interfaces: tuple[str, ...], found: Found) -> None:
+        """Start mDNS, or restart it if the endpoints or its own addresses have changed."""
+        announced = (own, self._network.multicast)
+        if announced == self._announced:
+            return
+        self._announced = None
+        await self.mdns.stop()
+        if interfaces:
+            from zmqagents.discovery.mdns import SETTLE_S, MdnsDiscovery  # noqa: PLC0415 - zeroconf only where it is used
+
+            settle_s = SETTLE_S if self._config.settle_s is None else self._config.settle_s
+            self.mdns = MdnsDiscovery(interfaces=interfaces, settle_s=settle_s)
+            await self.mdns.start(own, found)
+        self._announced = announced
+
+
+def advertisement_of(driver: Driver) -> Advertisement:
+    """What discovery says about the driver's node."""
+    record = driver.node.record
+    return Advertisement(record.cluster, record.node_id, record.instance_id, record.endpoints)
+
+
+# -- member record -------------------------------------------------------------------------------------------------
+# Keeps this process's member record up to date with what it hosts, subscribes to and can read.
+
+
+class StoreAccess(NamedTuple):
+    """What ``durable/execution/withdrawal.py`` has decided."""
+
+    is_reachable: bool = True
+    is_withdrawn: bool = False
+    withdrawn_types: frozenset[str] = frozenset()
+    standby_types: frozenset[str] = frozenset()
+    """Types for which a weight of 0 is raised to 1, so that this host outranks the withdrawn ones."""
+
+    def adjust(self, agent_type: str, hosted: HostedType) -> HostedType:
+        """With the weight to announce."""
+        if agent_type in self.withdrawn_types:
+            return replace(hosted, weight=0)
+        return replace(hosted, weight=hosted.weight or 1) if agent_type in self.standby_types else hosted
+
+
+def has_withdrawn(record: Record, agent: AgentKey) -> bool:
+    """Whether the node has lost the store, and left the agent's durable work to other hosts."""
+    return WITHDRAWN + agent_type_of(agent) in record.features and agent not in record.pinned
+
+
+class MemberRecord:
+    """Registrations come in bursts, so the record is rebuilt only before the next message or flush."""
+
+    def __init__(
+        self,
+        config: RuntimeConfig,
+        driver: Driver,
+        catalog: Catalog,
+        subscriptions: Subscriptions,
+        payloads: PayloadRegistry,
+    ) -> None:
+        self._config = config
+        self._driver = driver
+        self._catalog = catalog
+        self._subscriptions = subscriptions
+        self._payloads = payloads
+        self._is_stale = True
+        self.store_access = StoreAccess()
+
+    def set_store_access(self, access: StoreAccess) -> None:
+        """Publish it, if it has changed."""
+        if access != self.store_access:
+            self.store_access = access
+            self.invalidate()
+
+    def _features(self) -> frozenset[str]:
+        states, access = self._catalog.states, self.store_access
+        own = self._driver.node.record.features
+        features = {name for name in own if not name.startswith((REACHES_STORE, STORES_EVENTS, WITHDRAWN))}
+        if states.has_store and not self._config.guest:
+            features.update(WITHDRAWN + agent_type for agent_type in access.withdrawn_types)
+            if access.is_reachable:
+                features.add(REACHES_STORE + states.store_identity)
+            if states.has_records and not access.is_withdrawn:
+                features.add(STORES_EVENTS + states.store_identity)
+        return frozenset(features)
+
+    def invalidate(self) -> None:
+        """A registration has changed: publish that with the next flush."""
+        self._is_stale = self._driver.record_stale = True
+        self._driver.schedule_flush()
+
+    def refresh(self) -> None:
+        """Publish the record again if it is out of date."""
+        if not self._is_stale:
+            return
+        self._is_stale = False
+        node, states = self._driver.node, self._catalog.states
+        store = states.store_identity
+        node.publish_record(
+            replace(
+                node.record,
+                types={
+                    agent_type: self.store_access.adjust(
+                        agent_type, hosted_type(self._config, agent_type, cls, self._payloads.name_of, store)
+                    )
+                    for agent_type, cls in self._catalog.factories.classes.items()
+                },
+                features=self._features(),
+                pinned=frozenset(self._catalog.pinned),
+                subscriptions=self._subscriptions.entries(),
+                readable=self._payloads.readable(),
+            )
+        )

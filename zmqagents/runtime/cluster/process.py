@@ -1,0 +1,184 @@
+"""A runtime in its host process: forks, green threads, the end of the event loop, and other runtimes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Protocol
+from weakref import WeakValueDictionary
+
+from zmqagents._platform.forking import after_fork
+from zmqagents.config import RuntimeConfig
+from zmqagents.errors import ConfigError
+
+logger = logging.getLogger("zmqagents")
+
+
+# -- host ----------------------------------------------------------------------------------------------------------
+# Which process this is, and whether a runtime can work in it.
+
+
+class _Process:
+    """The id of this process, cached: asking the operating system for each message would be slower."""
+
+    def __init__(self) -> None:
+        self.id = os.getpid()
+        after_fork(self._forked)
+
+    def _forked(self) -> None:
+        self.id = os.getpid()
+
+
+this_process = _Process()
+
+
+def require_native_threads() -> None:
+    """Raises ConfigError if threads are greenlets. Ours block in C, which would freeze the whole process."""
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    if gevent is not None and gevent.is_module_patched("threading"):
+        library = "gevent"
+    elif eventlet is not None and eventlet.is_monkey_patched("thread"):
+        library = "eventlet"
+    else:
+        return
+    raise ConfigError(
+        f"zmqagents needs native threads, but {library} has monkey-patched threading. Start the runtime in a process"
+        f" without {library}; with gunicorn, use gthread or uvicorn workers"
+    )
+
+
+# -- loop end ------------------------------------------------------------------------------------------------------
+# Detects that an event loop was closed.
+#
+# asyncio has no hook for that. But a loop drops its timers when it is closed or garbage-collected. So a timer in the
+# distant future holds the only reference to an object, whose finalizer then runs. Rejected: replacing ``loop.close``,
+# which uvloop doesn't allow; a thread that polls.
+
+FAR_S = 100 * 365 * 24 * 3_600.0
+
+
+class _Held:
+    """The object that only the timer refers to."""
+
+    def __init__(self, closed: Callable[[], None]) -> None:
+        self.closed: Callable[[], None] | None = closed
+
+    def let_go(self) -> None:
+        """The timer's callback. It is never called."""
+
+    def __del__(self) -> None:
+        if self.closed is None or sys.is_finalizing():  # the operating system closes the sockets of a process that ends
+            return
+        try:
+            self.closed()
+        except Exception:
+            logger.exception("a runtime whose event loop was closed could not be ended")
+
+
+class LoopEnd:
+    """Calls ``closed``, in the thread that closed the loop, unless ``dismiss`` was called before."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, closed: Callable[[], None]) -> None:
+        held = _Held(closed)
+        self._held = weakref.ref(held)
+        self._timer = weakref.ref(loop.call_later(FAR_S, held.let_go))
+
+    def dismiss(self) -> None:
+        """Don't call ``closed`` any more."""
+        held, timer = self._held(), self._timer()
+        if held is not None:
+            held.closed = None
+        if timer is not None:
+            timer.cancel()
+
+
+# -- neighbours ----------------------------------------------------------------------------------------------------
+# The other runtimes of this process.
+#
+# In a program, several runtimes run side by side, as separate processes would. In a notebook or at Python's prompt, an
+# older runtime that conflicts with a new one was most likely made by an earlier run of the same cell, from older code.
+# It would keep its port, and share agents with the new one. So it is stopped, and the log says so.
+
+
+class Neighbour(Protocol):
+    """What the runtimes of a process know of each other."""
+
+    config: RuntimeConfig
+    process_id: int
+    """The process that has started it. A fork copies the runtimes of its parent, which go on there."""
+
+    @property
+    def is_named(self) -> bool:
+        """Whether the user has set the instance id."""
+
+    @property
+    def hosted_types(self) -> set[str]:
+        """The agent types that are registered."""
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The event loop it runs in; None if it is stopped, or if that loop is closed."""
+
+    async def stop_quickly(self) -> None:
+        """Stop in favour of another runtime; handlers get little time."""
+
+
+_all: WeakValueDictionary[int, Neighbour] = WeakValueDictionary()
+"""Keyed by ``id``, in the order in which they were started. Event loops in several threads may use this at once."""
+
+
+def is_interactive() -> bool:
+    """Whether this is a prompt or a notebook: Python, IPython and Jupyter then set ``sys.ps1``."""
+    return hasattr(sys, "ps1")
+
+
+def enter(own: Neighbour) -> None:
+    """Register a runtime that is about to start, as the newest."""
+    _all.pop(id(own), None)
+    _all[id(own)] = own
+
+
+async def stop_conflicting(own: Neighbour) -> None:
+    """At a prompt, stop the older runtimes of this event loop that conflict with this one."""
+    if not is_interactive():
+        return
+    for other in _older(own):
+        why = _in_the_way(own, other)
+        if why and other.loop is asyncio.get_running_loop():
+            logger.warning(
+                "The runtime %s was not stopped, and %s: it is stopped now, in favour of the new one. Call"
+                " `await runtime.stop()` before a cell makes another, or give each an instance_id of its own",
+                other.config.instance_id,
+                why,
+            )
+            await other.stop_quickly()
+
+
+def _older(own: Neighbour) -> Iterator[Neighbour]:
+    """Running ones that were started before. Newer ones are left out, so that two starts can't wait for each other."""
+    for reference in _all.valuerefs():
+        other = reference()
+        if other is own:
+            return
+        if other is not None and other.process_id == own.process_id and other.loop is not None:
+            yield other
+
+
+def _in_the_way(own: Neighbour, other: Neighbour) -> str:
+    """Why both can't run; empty if they can."""
+    mine, its = own.config, other.config
+    ports = {mine.port, mine.gossip_port} & {its.port, its.gossip_port} - {0}
+    if ports:
+        return f"has port {ports.pop()}"
+    if mine.cluster != its.cluster:
+        return ""
+    if mine.instance_id == its.instance_id:
+        return "has the same instance_id"
+    shared = own.hosted_types & other.hosted_types
+    if shared and not (own.is_named and other.is_named):
+        return f"hosts agent type {min(shared)!r}, too"
+    return ""

@@ -1,0 +1,276 @@
+"""The order in which handlers start: per agent, after the events that caused them, and after a crash."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import NamedTuple, TypeAlias
+
+from autogen_core import AgentId
+
+from zmqagents._text import printable
+from zmqagents.driver import Driver
+from zmqagents.protocol.causality.ancestry import Ancestry, origin_of
+from zmqagents.protocol.causality.idle import IdleWait
+from zmqagents.protocol.causality.order import MAX_WAIT_S, Waiter
+from zmqagents.protocol.wire.frames import Cause, Stamp
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.context import RunningHandler, running_handler
+from zmqagents.runtime.identities import agent_key
+
+logger = logging.getLogger("zmqagents")
+
+
+# -- lanes ---------------------------------------------------------------------------------------------------------
+# Keeps the messages of one agent in order across a step that some of them have to await.
+
+
+class Lanes:
+    """A first-in, first-out queue for each agent. Unlike under a lock, the steps themselves may overlap."""
+
+    def __init__(self) -> None:
+        self.busy: dict[AgentKey, OrderedDict[asyncio.Event, None]] = {}
+        """The agents that have a message in their lane."""
+
+    @contextmanager
+    def enter(self, key: AgentKey) -> Iterator[asyncio.Event]:
+        """Join the agent's lane. The event is set once all earlier messages have left it."""
+        lane, is_first = self.busy.setdefault(key, OrderedDict()), asyncio.Event()
+        lane[is_first] = None
+        next(iter(lane)).set()
+        try:
+            yield is_first
+        finally:
+            del lane[is_first]
+            if lane:
+                next(iter(lane)).set()
+            else:
+                del self.busy[key]
+
+    async def follow(self, key: AgentKey) -> None:
+        """Wait for the messages that are in the agent's lane now."""
+        with self.enter(key) as is_first:
+            await is_first.wait()
+
+
+# -- causality -----------------------------------------------------------------------------------------------------
+# The asyncio side of causal order and idle detection; the algorithms are in ``protocol/causality``.
+
+FIRST_LOG_S = 5.0  # of a wait for other processes
+LOG_INTERVAL_S = 30.0
+
+Stamped: TypeAlias = tuple[Cause | None, Stamp | None]
+
+
+class Causality:
+    """Passes causes from handlers to their messages, delays handlers that would overtake, and waits for idleness.
+
+    All state is in the node and the handlers, so instances are interchangeable.
+    """
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._node = driver.node
+        self._order = driver.node.order
+        self._activity = driver.node.activity
+        self._origin = origin_of(driver.node.node_id)
+        self._root = Cause(self._origin, ())
+        """The cause of messages that are sent from outside a handler."""
+
+    # -- sending -----------------------------------------------------------------------------------------------
+
+    def _ancestry(self) -> Ancestry | None:
+        """That of the handler that runs this task, or started it; None outside this runtime's handlers."""
+        handler = running_handler()
+        if handler is None or handler.chains is not self._node.agents.chains:
+            return None
+        if handler.ancestry is None:
+            handler.ancestry = Ancestry(self._origin, handler.key, handler.cause, handler.stamp)
+        return handler.ancestry
+
+    def cause(self) -> Cause:
+        """The cause of a message that is sent now."""
+        ancestry = self._ancestry()
+        return self._root if ancestry is None else ancestry.cause()
+
+    def stamp(self, sender: AgentId | None, audience: bytes) -> Stamped:
+        """The cause and the stamp of an event that is published now."""
+        stamp = self._order.stamp(None if sender is None else agent_key(sender), audience)
+        ancestry = self._ancestry()
+        return self._root if ancestry is None else ancestry.publish(stamp), stamp
+
+    def sending(self) -> ExitStack:
+        """Count a message that has to wait as work until the result is closed: its handler may end first."""
+        work, handler = ExitStack(), running_handler()
+        if handler is not None:
+            self._activity.begin(work, handler.key, self.cause())
+            work.callback(self._activity.end, work, None)
+        return work
+
+    # -- handling ----------------------------------------------------------------------------------------------
+
+    def enter(self, handler: RunningHandler, cause: Cause | None, stamp: Stamp | None = None) -> bool:
+        """Count the handler as work until it ends. If this returns False, await ``wait_for_causes`` before it."""
+        if cause is None:  # from a node without the feature
+            return True
+        handler.cause, handler.stamp, handler.activity = cause, stamp, self._activity
+        self._activity.begin(handler, handler.key, cause)
+        return (stamp is None and not cause.after) or self._order.admit(handler.key, cause, stamp)
+
+    async def wait_for_causes(self, handler: RunningHandler, *, movable: bool) -> bool:
+        """Wait until the agent has received the events that led to the handler's message.
+
+        Returns False if one of them needs another host: a ``movable`` message has to follow it there.
+        """
+        woken = asyncio.Event()
+        after = () if handler.cause is None else handler.cause.after
+        movable = movable and not self._node.agents.chains.is_at(handler.key, handler.chain)
+        waiter = Waiter(handler.key, after, handler.stamp, self._driver.now_s, woken.set, movable)
+        self._order.hold(waiter)
+        self._driver.schedule_flush()  # sets the timer
+        try:
+            await woken.wait()
+        except asyncio.CancelledError:
+            self._order.resume(waiter, starts=False)
+            raise
+        self._order.resume(waiter, starts=not waiter.redirected)
+        if waiter.overdue is not None:
+            logger.warning(
+                "%s handles a message ahead of an event that led to it: the event from %s did not arrive within %g s",
+                printable(handler.key),
+                self._node.label(waiter.overdue.node),
+                MAX_WAIT_S,
+            )
+        return not waiter.redirected
+
+    # -- idleness ----------------------------------------------------------------------------------------------
+
+    async def wait_until_idle(self, is_idle: Callable[[], bool], aborted: Callable[[], bool], timeout_s: float) -> None:
+        """Wait until this process ``is_idle`` and all that it caused is handled, or until ``aborted``.
+
+        ``timeout_s`` limits only the wait for other processes, and starts when this one is first idle.
+        """
+        driver, wait = self._driver, self._node.idle_wait()
+        began_s, log_after_s = None, FIRST_LOG_S
+        while await driver.wait_until(lambda: is_idle() or aborted(), None):
+            now_s = driver.now_s
+            if aborted() or driver.closed or not timeout_s or wait.step(now_s):
+                return
+            began_s = now_s if began_s is None else began_s
+            if now_s >= began_s + timeout_s:
+                text = "stop_when_idle() stopped waiting after idle_timeout_s=%g; work that it caused continues at %s"
+                logger.warning(text, timeout_s, self._describe(wait))
+                return
+            if now_s >= began_s + log_after_s:
+                log_after_s = now_s - began_s + LOG_INTERVAL_S
+                logger.info("stop_when_idle() is waiting for %s", self._describe(wait))
+            if self._node.has_output:
+                driver.schedule_flush()
+            await driver.wait_for_change(min(wait.due_s, began_s + timeout_s))
+
+    def _describe(self, wait: IdleWait) -> str:
+        places = [
+            self._node.label(node_id) + (f": {printable(', '.join(agents))}" if agents else "")
+            for node_id, agents in wait.awaited.items()
+        ]
+        return "; ".join(places) or "a process that has just joined"
+
+
+# -- quarantine ----------------------------------------------------------------------------------------------------
+# Restarts the messages that were running in a lost process, so that a poison message stands out from its neighbours.
+#
+# Most crashes are no message's fault, and handlers take minutes. So after one crash the suspects are only staggered, in
+# groups that double. After a second they run one at a time, because a crash of a suspect that runs alone convicts it.
+# If that takes too long, the rest run as a group. A crash of a group convicts nobody, but halves its members' next
+# groups.
+
+PAUSE_S = 0.25  # for each crash, before a retry
+STAGGER_S = 0.25
+ONE_BY_ONE_S = 5.0  # then the suspects that still wait run in groups
+MAX_ROUND_S = 120.0  # a suspect that waits for a person must not hold up the others for longer
+
+
+class Clearance(NamedTuple):
+    """A suspect may start."""
+
+    leave: Callable[[], None]
+    """To be called when it has ended, or only waits. It may be called repeatedly."""
+    group_size: int
+    """How many suspects run in its group, if it has crashed twice; else 0."""
+
+
+class _Suspect(NamedTuple):
+    admitted: asyncio.Future[Clearance]
+    max_group: float
+
+
+class Quarantine:
+    """The suspects of one process."""
+
+    def __init__(self) -> None:
+        self._staggered = _Rounds(STAGGER_S, lambda rounds, _: 1 << rounds, is_isolating=False)
+        self._isolated = _Rounds(
+            MAX_ROUND_S, lambda _, age_s: 1 if age_s < ONE_BY_ONE_S else math.inf, is_isolating=True
+        )
+
+    async def enter(self, crashes: int, *, max_group: float = 1, pauses: bool = True) -> Clearance:
+        """Wait until a suspect may start. After two crashes, it runs in a group of at most ``max_group``."""
+        await asyncio.sleep(PAUSE_S * crashes if pauses else 0)
+        return await (self._staggered.enter(math.inf) if crashes == 1 else self._isolated.enter(max_group))
+
+
+class _Rounds:
+    """Admits one group at a time. A round ends when all its members have left, or after ``round_s``.
+
+    ``size`` gives a group's size from the number of earlier rounds, and the time since the queue was last empty.
+    """
+
+    def __init__(self, round_s: float, size: Callable[[int, float], float], *, is_isolating: bool) -> None:
+        self._round_s = round_s
+        self._size = size
+        self._is_isolating = is_isolating
+        self._waiting: deque[_Suspect] = deque()
+        self._running: set[asyncio.Future[Clearance]] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self._rounds = 0
+        self._since_s = 0.0
+
+    async def enter(self, max_group: float) -> Clearance:
+        loop = asyncio.get_running_loop()
+        admitted: asyncio.Future[Clearance] = loop.create_future()
+        self._waiting.append(_Suspect(admitted, max_group))
+        if self._timer is None:
+            self._rounds, self._since_s = 0, loop.time()
+            self._next_round()
+        try:
+            return await admitted
+        except asyncio.CancelledError:
+            self._leave(admitted)
+            raise
+
+    def _leave(self, member: asyncio.Future[Clearance]) -> None:
+        if member in self._running:
+            self._running.remove(member)
+            if not self._running and not member.get_loop().is_closed():  # else its task is being garbage-collected
+                self._next_round()
+
+    def _next_round(self) -> None:
+        loop = asyncio.get_running_loop()
+        if self._timer is not None:
+            self._timer.cancel()
+        size = self._size(min(self._rounds, 32), loop.time() - self._since_s)
+        group: list[asyncio.Future[Clearance]] = []
+        while self._waiting and len(group) < min(size, self._waiting[0].max_group):
+            suspect = self._waiting.popleft()
+            if not suspect.admitted.done():
+                group.append(suspect.admitted)
+                size = min(size, suspect.max_group)
+        self._running, self._rounds = set(group), self._rounds + 1
+        self._timer = loop.call_later(self._round_s, self._next_round) if group else None
+        for member in group:
+            member.set_result(Clearance(partial(self._leave, member), len(group) * self._is_isolating))

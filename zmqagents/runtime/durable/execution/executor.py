@@ -1,0 +1,403 @@
+"""The attempts that run in this process. They go on when the scheduler that asked for them is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterable
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
+from operator import attrgetter
+from types import NoneType
+
+from msgspec import Struct
+
+from zmqagents.errors import StateError, StoreError
+from zmqagents.protocol.wire.frames import Operation
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.calls.client import RpcClient
+from zmqagents.runtime.cluster.presence import has_withdrawn
+from zmqagents.runtime.dispatch.ordering import Lanes
+from zmqagents.runtime.durable.execution.attempt import Attempt, AttemptServices, Dispatch, Interruption
+from zmqagents.runtime.durable.execution.parts import JOB_PARTS
+from zmqagents.runtime.durable.hosts.heartbeats import POLL_S, RunnerStatus
+from zmqagents.runtime.durable.hosts.homes import Homes
+from zmqagents.runtime.durable.store.message import DurableMessage, split_key
+from zmqagents.runtime.durable.store.storage import Storage, Swap
+from zmqagents.runtime.operations.requests import Operations, OperationSpec
+from zmqagents.runtime.tasks import Tasks
+
+# -- dispatch order ------------------------------------------------------------------------------------------------
+# Keeps an agent's durable messages in order while its host changes.
+#
+# Messages that were sent to a stopping or lost host come back one by one, and may have to be read from the store again,
+# whereas a new one could go to the next host at once. So a message goes only to the host that has all earlier ones.
+# While a returned message is on its way back, the home still takes it to be there, so that host refuses later ones.
+
+RETURN_S = 2.0  # for a previous host to return a message; after a partition, its own instance may be running it
+RESEND_S = 5.0  # for the home to send a returned message again; it may have been cancelled, or have gone elsewhere
+
+
+@dataclass(slots=True)
+class _Entry:
+    agent: AgentKey
+    rank: tuple[int, int]
+    host: NodeId | None = None
+    """None until it is dispatched."""
+    dispatched: asyncio.Event = field(default_factory=asyncio.Event)
+    overdue_s: float = math.inf
+    """When later messages stop waiting for its host to return it."""
+
+
+class DispatchOrder:
+    """The messages that are on their way to an agent, or at another process. Keyless agents have no order."""
+
+    def __init__(self, own: NodeId, is_keyless: Callable[[AgentKey], bool]) -> None:
+        self._own = own
+        self._is_keyless = is_keyless
+        self._entries: dict[str, _Entry] = {}
+        self._by_agent: dict[AgentKey, dict[str, _Entry]] = {}
+
+    def hold(self, message: DurableMessage) -> None:
+        """Hold the agent's later messages until this one is admitted or removed."""
+        key, agent = message.key, message.agent
+        self.remove(key)
+        if not self._is_keyless(agent):
+            entry = self._entries[key] = _Entry(agent, (message.due_ms, message.created_us))
+            self._by_agent.setdefault(agent, {})[key] = entry
+
+    def remove(self, key: str) -> None:
+        """The message no longer holds any others."""
+        if (entry := self._entries.pop(key, None)) is not None:
+            entry.dispatched.set()
+            del self._by_agent[entry.agent][key]
+            if not self._by_agent[entry.agent]:
+                del self._by_agent[entry.agent]
+
+    async def wait(self, message: DurableMessage) -> None:
+        """Wait until the agent's earlier messages are dispatched."""
+        if message.agent in self._by_agent:
+            self.hold(message)
+            entry = self._entries.get(message.key)
+            while entry is not None and (held := [one for one in self._earlier(entry) if one.host is None]):
+                await max(held, key=attrgetter("rank")).dispatched.wait()
+
+    def admit(self, message: DurableMessage, host: NodeId) -> bool:
+        """Whether the message may go to this host now. If so, it counts as dispatched."""
+        entry = self._entries.get(message.key) if self._entries else None
+        if entry is None:
+            return True
+        now_s = asyncio.get_running_loop().time()
+        elsewhere = [one for one in self._earlier(entry) if one.host != host and now_s < one.overdue_s]
+        for one in elsewhere:
+            if one.host is not None:
+                one.overdue_s = min(one.overdue_s, now_s + RETURN_S)
+        if elsewhere:
+            return False
+        entry.host = host
+        entry.dispatched.set()
+        if host == self._own:
+            self.remove(message.key)
+        return True
+
+    def _earlier(self, entry: _Entry) -> list[_Entry]:
+        return [one for one in self._by_agent.get(entry.agent, {}).values() if one.rank < entry.rank]
+
+
+class ReturnedMessages:
+    """The messages that this host has given back to their home without running them."""
+
+    def __init__(self) -> None:
+        self._ranks: dict[AgentKey, dict[str, tuple[int, int]]] = {}
+        self._timers: dict[AgentKey, asyncio.TimerHandle] = {}
+
+    def add(self, message: DurableMessage) -> None:
+        """Refuse the agent's later messages until this one has come again."""
+        agent = message.agent
+        self._ranks.setdefault(agent, {})[message.key] = message.due_ms, message.created_us
+        if agent in self._timers:
+            self._timers[agent].cancel()
+        self._timers[agent] = asyncio.get_running_loop().call_later(RESEND_S, self._forget, agent)
+
+    def admit(self, message: DurableMessage) -> bool:
+        """Whether it overtakes none of them. If it does, it counts as returned too."""
+        ranks = self._ranks.get(message.agent)
+        if ranks is None:
+            return True
+        ranks.pop(message.key, None)
+        if not ranks:
+            self._forget(message.agent)
+        elif min(ranks.values()) < (rank := (message.due_ms, message.created_us)):
+            ranks[message.key] = rank
+            return False
+        return True
+
+    def _forget(self, agent: AgentKey) -> None:
+        del self._ranks[agent]
+        self._timers.pop(agent).cancel()
+
+
+# -- executor ------------------------------------------------------------------------------------------------------
+
+RELEASE_S = 2.0  # at a stop, for interrupted handlers to end and for their messages to be queued again
+RELEASE_PAUSES_S = (0.01, 0.02, 0.1, 0.5, 0.02, 2.0, 0.02)
+STALL_CHECK_S = 0.1  # during a drain
+CANCEL_S = 5.0  # for a cancelled handler to end; after that its job is cancelled in the store, and it can't commit
+
+
+class RunRequest(Struct):
+    """The argument of RUN_MESSAGE."""
+
+    store: str
+    """The identity of the store."""
+    storage: str
+    message: DurableMessage
+
+
+class RunResponse(Struct):
+    """The response to RUN_MESSAGE."""
+
+    latest: DurableMessage | None
+
+
+RUN_MESSAGE = OperationSpec[RunRequest, RunResponse](
+    Operation.RUN_MESSAGE, RunRequest, RunResponse, background=True, detached=True
+)
+INTERRUPT_JOB = OperationSpec[str, None](Operation.INTERRUPT_JOB, str, NoneType, background=True)
+CHECK_SIGNALS = OperationSpec[str, None](Operation.CHECK_SIGNALS, str, NoneType, background=True)
+
+
+class Executor:
+    """Runs at most one attempt at a message at a time."""
+
+    def __init__(
+        self,
+        services: AttemptServices,
+        homes: Homes,
+        client: RpcClient,
+        operations: Operations,
+        storages: Iterable[Storage],
+        *,
+        catalog: Catalog,
+        tasks: Tasks,
+    ) -> None:
+        self._catalog = catalog
+        self._services = services
+        self._homes = homes
+        self._client = client
+        self._storages = {storage.name: storage for storage in storages}
+        self._tasks = tasks
+        self._attempts: dict[str, tuple[Attempt, asyncio.Future[DurableMessage | None]]] = {}
+        self._asked: dict[str, DurableMessage] = {}
+        """By key: the message of each attempt, as its home sent it."""
+        self._order = Lanes()
+        self._returned = ReturnedMessages()
+        self._last_spawned: Attempt | None = None
+        """Set until the task of the latest attempt has started. Tasks start in the order of their creation."""
+        self._closed = False
+        operations.serve(RUN_MESSAGE, self._serve_run)
+        operations.serve(INTERRUPT_JOB, self._cancel)
+        operations.serve(CHECK_SIGNALS, self._check_signals)
+        operations.serve(JOB_PARTS, services.parts.read)
+
+    def __len__(self) -> int:
+        return len(self._attempts)
+
+    def awaiting_store(self) -> int:
+        """How many attempts are reading or writing their record."""
+        return sum(not attempt.interruptible for attempt, _ in self._attempts.values())
+
+    async def run(
+        self, storage: Storage, message: DurableMessage, dispatch: Dispatch | None = None
+    ) -> DurableMessage | None:
+        """Make an attempt, or wait for the one under way. Returns what the store holds then; raises StoreError."""
+        key = message.key
+        if has_withdrawn(self._homes.node.record, message.agent):
+            self._homes.node.agents.send_home(message.agent)
+            return message
+        if key not in self._attempts:
+            if self._closed or not self._returned.admit(message):
+                return message
+            attempt, self._asked[key] = Attempt(self._services, storage, message, dispatch), message
+            # The caller's task was created for a new job, and has done nothing else. But it must not overtake.
+            if not message.version and self._last_spawned is None:
+                return await self._run_here(attempt, storage, message)
+            self._last_spawned = attempt
+            self._attempts[key] = attempt, self._tasks.spawn(self._run(attempt, storage, message), self._tasks.context)
+        return await asyncio.shield(self._attempts[key][1])
+
+    async def _run_here(self, attempt: Attempt, storage: Storage, job: DurableMessage) -> DurableMessage | None:
+        """If it fails, those who wait for it get the job as it was, and ask again."""
+        ended: asyncio.Future[DurableMessage | None] = asyncio.get_running_loop().create_future()
+        self._attempts[attempt.key] = attempt, ended
+        latest: DurableMessage | None = job.header()
+        try:
+            latest = await self._run(attempt, storage, job)
+            return latest
+        finally:
+            ended.set_result(latest)
+
+    async def _run(self, attempt: Attempt, storage: Storage, asked: DurableMessage) -> DurableMessage | None:
+        if self._last_spawned is attempt:
+            self._last_spawned = None
+        node = self._homes.node
+        holds_agent = node.agents.enter_active(asked.agent)  # it must not move, also if the request is abandoned
+        try:
+            async with AsyncExitStack() as reservation:
+                with self._order.enter(asked.agent) as is_first:  # no message overtakes one that waits for the store
+                    message = await storage.get(attempt.key) if asked.body is None else asked
+                    if message is None or message.version != asked.version:
+                        return message
+                    await is_first.wait()
+                    may_start, message = await self._admit(attempt, storage, message, reservation)
+                    if not may_start or message is None:
+                        return message and message.header()  # without its body, it is read again next time
+                latest = await attempt.run(message)
+                if latest is not None and latest.outages > message.outages and latest.due_ms == message.due_ms:
+                    self._return_queued(message.agent)
+                return latest
+        except StoreError:
+            if attempt.is_withdrawn:  # after an error, the scheduler would let the agent's next message overtake
+                return asked.header()
+            raise
+        finally:
+            del self._attempts[attempt.key], self._asked[attempt.key]
+            if holds_agent:
+                self._client.left(asked.agent)
+
+    async def _admit(
+        self, attempt: Attempt, storage: Storage, message: DurableMessage, reservation: AsyncExitStack
+    ) -> Swap:
+        """Whether the attempt may start, and the latest record. Waits while another side of a split has the agent."""
+        liveness = self._homes.liveness
+        while True:
+            status = await liveness.status_of(message) if message.state == "running" else None
+            # If this process is the runner, the store applied its start, but the response was lost.
+            if status is RunnerStatus.WITHDRAWN or (status and message.runner == self._homes.node.node_id):
+                applied, latest = await storage.swap(message, message.released(storage.clock.now_ms()))
+                if not applied or latest is None:
+                    return Swap(applied=False, latest=latest)
+                message = latest
+                continue
+            if status is not RunnerStatus.ALIVE:
+                if await reservation.enter_async_context(liveness.reserve(message.agent)):
+                    return Swap(applied=True, latest=message)
+                await reservation.aclose()
+            elif liveness.is_reachable(message):
+                return Swap(applied=False, latest=message)
+            await asyncio.sleep(POLL_S)
+            latest = await storage.get(message.key)
+            is_waiting = latest is not None and latest.is_pending and latest.due_ms <= message.due_ms
+            if latest is None or not is_waiting or attempt.is_interrupted():
+                return Swap(applied=False, latest=latest)
+            message = latest
+
+    def _return_queued(self, agent: AgentKey) -> None:
+        """An outage has ended an attempt, and those that wait for the agent's turn must not overtake its retry."""
+        for attempt, _ in list(self._attempts.values()):
+            if attempt.agent == agent and not attempt.has_started:
+                self._return(attempt)
+
+    def _return(self, attempt: Attempt) -> None:
+        """Give a message that has not started back to its home, which may send it here again."""
+        attempt.interrupt(Interruption.STOP)
+        if not self._homes.node.directory.is_keyless(attempt.agent):
+            self._returned.add(self._asked[attempt.key])
+
+    async def _serve_run(self, request: RunRequest) -> RunResponse:
+        if request.store != self._services.states.store_identity:
+            raise StateError(
+                f"{self._homes.node.record.instance_id} doesn't use the store that holds it: give all processes that"
+                " host the agent's type the same setting `state`"
+            )
+        latest = await self.run(self._storages[request.storage], request.message)
+        return RunResponse(None if latest is None else latest.header())
+
+    async def _cancel(self, key: str) -> None:
+        if key in self._attempts:
+            attempt, task = self._attempts[key]
+            attempt.interrupt(Interruption.CANCEL)
+            await asyncio.wait([task], timeout=CANCEL_S)
+
+    async def _check_signals(self, key: str) -> None:
+        if key in self._attempts and (steps := self._attempts[key][0].steps) is not None:
+            steps.check_signals()
+
+    def cancel_outdated(self, message: DurableMessage) -> None:
+        """Cancel the attempt at this version of a message, which an operator has replaced or deleted."""
+        running = self._attempts.get(message.key)
+        if running is not None and running[0].version == message.version:
+            running[0].interrupt(Interruption.CANCEL)
+
+    def abandon_withdrawn(self) -> None:
+        """Interrupt the attempts that this process has left to other hosts."""
+        for attempt, _ in list(self._attempts.values()):
+            if attempt.is_withdrawn:
+                attempt.interrupt(Interruption.STOP)
+
+    def release_misplaced(self) -> None:
+        """Hosts have changed: leave the queued attempts of agents that don't exist yet to their new homes."""
+        if self._attempts:
+            self._tasks.spawn(self._release_misplaced(), self._tasks.context)
+
+    async def _release_misplaced(self) -> None:
+        """It repeats, because a new home sends a message here again until it learns that the agent has left."""
+        agents: set[AgentKey] = set()
+        for pause_s in RELEASE_PAUSES_S:
+            for attempt, _ in list(self._attempts.values()):
+                if attempt.interruptible and not attempt.has_started and self._is_misplaced(attempt.agent):
+                    self._return(attempt)
+                    agents.add(attempt.agent)
+            if not agents:
+                return
+            await asyncio.sleep(pause_s)
+            for agent in filter(self._is_misplaced, agents):
+                self._homes.node.agents.retire(agent)
+
+    def _is_misplaced(self, agent: AgentKey) -> bool:
+        node, catalog = self._homes.node, self._catalog
+        if agent in catalog.instances or agent in catalog.arrived or catalog.is_activating(agent):
+            return False
+        is_routed_here = agent_type_of(agent) in node.directory.mixed  # it may need this host's release
+        return (
+            node.agents.is_active(agent)
+            and not is_routed_here
+            and node.directory.home(agent) not in (node.node_id, None)
+        )
+
+    def close(self) -> None:
+        """Start no more attempts, and leave those that wait for their turn to the next home."""
+        if not self._closed and self._attempts:
+            self._tasks.spawn(self._release_stalled_parents(), self._tasks.context)
+        self._closed = True
+        for attempt, _ in list(self._attempts.values()):
+            if not attempt.has_started:
+                attempt.interrupt(Interruption.STOP)
+
+    async def _release_stalled_parents(self) -> None:
+        """Pass on each job that only awaits children which can't start until this process has stopped."""
+        suspects: set[tuple[str, str]] = set()
+        while self._attempts:
+            await asyncio.sleep(STALL_CHECK_S)
+            stalled = {
+                (key, child)
+                for key, (attempt, _) in self._attempts.items()
+                for child in (attempt.steps.awaited_children() if attempt.steps is not None else ())
+                if child not in self._attempts and self._is_stuck_here(split_key(child)[0], split_key(key)[0])
+            }
+            for key, _ in stalled & suspects:  # a child that has just finished is not seen twice
+                self._attempts[key][0].abandon()
+            suspects = stalled
+
+    def _is_stuck_here(self, agent: AgentKey, parent: AgentKey) -> bool:
+        node = self._homes.node
+        return agent == parent or all(host == node.node_id for host in node.directory.hosts(agent_type_of(agent)))
+
+    async def interrupt_all(self) -> None:
+        """Cancel the handlers that still run, and queue their messages again."""
+        running = list(self._attempts.values())
+        for attempt, _ in running:
+            attempt.interrupt(Interruption.STOP)
+        if running:
+            await asyncio.wait([task for _, task in running], timeout=RELEASE_S)

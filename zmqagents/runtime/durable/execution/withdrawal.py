@@ -1,0 +1,198 @@
+"""A process that alone has lost the store hands its work to the others, and returns later (SPEC.md section 8.4.6).
+
+It withdraws from a type by announcing weight 0, so that every release computes other homes. It does so only after
+another host of the type has just written to the store on its request: if all have lost the store, nothing moves.
+Persisted agents then migrate at once. Others would lose their memory, so they stay until durable work arrives for them.
+
+*Rejected:* unregistering the types, which would hide the remaining agents from a census; and trusting peers that merely
+haven't announced a failure, since an idle or hung one hasn't noticed it yet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from contextlib import suppress
+from types import NoneType
+
+from zmqagents.driver import Driver
+from zmqagents.errors import LocalProtocolError, StoreError, ZmqAgentsError
+from zmqagents.protocol.wire.frames import Operation
+from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.protocol.wire.records import REACHES_STORE, WITHDRAWN, Phase
+from zmqagents.runtime.cluster.presence import MemberRecord, StoreAccess
+from zmqagents.runtime.durable.execution.executor import Executor
+from zmqagents.runtime.operations.requests import UNREACHABLE, Operations, OperationSpec
+from zmqagents.runtime.tasks import Tasks
+from zmqagents.state.group_commit import GroupCommit
+
+logger = logging.getLogger("zmqagents")
+
+# Time is counted in ticks, so that a blocked event loop is not taken for a store that hangs.
+TICK_S = 1.0
+FAILED_TICKS = 5  # more with failures than without; a reconnection or a failover takes fewer
+PROBE_TICKS = 4  # without any request; where there are heartbeats, they come sooner
+RECOVERY_TICKS, MAX_RECOVERY_TICKS = 5, 320  # in a row without a failure; doubled by each withdrawal
+STABLE_TICKS = 600  # after this many, earlier withdrawals are forgotten
+CHECK_S = 3.0
+
+CHECK_STORE = OperationSpec[None, None](Operation.CHECK_STORE, NoneType, NoneType, background=True, detached=True)
+
+
+class StoreHealth:
+    """Decides from the outcome of each tick whether the store is lost, with hysteresis and without I/O."""
+
+    def __init__(self) -> None:
+        self.is_lost = False
+        self._score = self._good_ticks = self._withdrawals = 0
+
+    def record(self, *, failed: bool, is_needed: bool) -> None:
+        """``is_needed``: no other host has the store, so it is better to return at the risk of flapping."""
+        self._score = min(self._score + 1, FAILED_TICKS) if failed else max(self._score - 1, 0)
+        self._good_ticks = 0 if failed else self._good_ticks + 1
+        doublings = 0 if is_needed else max(self._withdrawals - 1, 0)
+        if self._score == FAILED_TICKS:
+            self.is_lost = True
+        elif self._good_ticks >= min(RECOVERY_TICKS << doublings, MAX_RECOVERY_TICKS):
+            self.is_lost = False
+        if self._good_ticks >= STABLE_TICKS:
+            self._withdrawals = 0
+
+    def withdrew(self) -> None:
+        """Each withdrawal makes the next return slower."""
+        self._withdrawals += 1
+
+
+class Withdrawal:
+    """Watches this process's access to the store, and announces the consequences in its member record."""
+
+    def __init__(
+        self,
+        driver: Driver,
+        store: GroupCommit,
+        identity: str,
+        record: MemberRecord,
+        operations: Operations,
+        *,
+        executor: Executor,
+        tasks: Tasks,
+    ) -> None:
+        self._driver = driver
+        self._node = driver.node
+        self._store = store
+        self._feature = REACHES_STORE + identity
+        self._record = record
+        self._operations = operations
+        self._executor = executor
+        self._tasks = tasks
+        self._health = StoreHealth()
+        self._counts = store.responses, store.failures
+        self._idle_ticks = 0
+        self._is_withdrawn = False
+        self._types: set[str] = set()
+        operations.serve(CHECK_STORE, self._check)
+
+    async def _check(self, _: None) -> None:
+        await self._store.check_writable()
+
+    def start(self) -> None:
+        """Watch until the tasks are cancelled."""
+        self._tasks.spawn(self._run(), self._tasks.context)
+
+    async def _run(self) -> None:
+        confirmed: set[NodeId] = set()
+        while True:
+            await asyncio.sleep(TICK_S)
+            has_failed = self._observe()
+            is_cut_off = has_failed and self._health.is_lost and self._node.record.phase is Phase.ACTIVE
+            if is_cut_off and confirmed:
+                self._withdraw(confirmed)
+            elif self._is_withdrawn and not self._health.is_lost:
+                logger.warning("this process reaches the state store again, and resumes hosting")
+                self._is_withdrawn = False
+                self._types.clear()
+            self._announce()
+            confirmed = await self._confirm_peers() if is_cut_off else set()
+            if confirmed:  # only a failure from now on counts: the store may have just come back for everyone
+                self._counts = self._store.responses, self._store.failures
+            is_due = has_failed or self._health.is_lost or self._idle_ticks >= PROBE_TICKS
+            if is_due and not self._store.is_busy and self._node.membership.live_count > 1:
+                self._tasks.spawn(self._probe(), self._tasks.context)
+
+    def _observe(self) -> bool:
+        """Returns whether the store has failed, or has not responded, since the last tick."""
+        store, (responses, failures) = self._store, self._counts
+        self._counts = store.responses, store.failures
+        has_responded = store.responses > responses
+        failed = store.failures > failures or (store.is_busy and not has_responded)
+        if failed or has_responded:
+            self._idle_ticks = 0
+            self._health.record(
+                failed=failed, is_needed=self._health.is_lost and not all(map(self._peers, self._types))
+            )
+        else:
+            self._idle_ticks += 1
+        return failed
+
+    async def _probe(self) -> None:
+        with suppress(StoreError):
+            await self._store.outcomes([("@probe", "")])
+
+    def _peers(self, agent_type: str | None) -> list[NodeId]:
+        """The other hosts of a type, or all active members, that announce that they reach our store."""
+        membership = self._node.membership
+        hosts = self._node.directory.hosts
+        records = membership.live() if agent_type is None else filter(None, map(membership.get, hosts(agent_type)))
+        return [
+            record.node_id
+            for record in records
+            if self._feature in record.features and record.phase is Phase.ACTIVE and record is not membership.own
+        ]
+
+    async def _confirm_peers(self) -> set[NodeId]:
+        """Ask one other host of each remaining type to write to the store. Returns those that could."""
+        asked: set[NodeId] = set()
+        for agent_type in [*self._node.record.types.keys() - self._types, *([] if self._is_withdrawn else [None])]:
+            if (peers := self._peers(agent_type)) and asked.isdisjoint(peers):
+                asked.add(random.choice(peers))
+        return set(filter(None, await asyncio.gather(*map(self._confirm, asked))))
+
+    async def _confirm(self, node_id: NodeId) -> NodeId | None:
+        try:
+            await self._operations.ask(node_id, CHECK_STORE, None, timeout_s=CHECK_S)
+        except (ZmqAgentsError, *UNREACHABLE):
+            return None
+        return node_id
+
+    def _withdraw(self, confirmed: set[NodeId]) -> None:
+        self._types.update(name for name in self._node.record.types if not confirmed.isdisjoint(self._peers(name)))
+        if not self._is_withdrawn:
+            self._is_withdrawn = True
+            self._health.withdrew()
+            logger.error(
+                "this process has lost the state store, which %s still reaches. Other hosts take over its persisted"
+                " agents and durable work until it reaches the store again",
+                self._node.label(min(confirmed)),
+            )
+
+    def _announce(self) -> None:
+        hosted = self._node.record.types
+        standing_in = frozenset(name for name, how in hosted.items() if how.weight <= 1 and self._needs_standby(name))
+        access = StoreAccess(not self._health.is_lost, self._is_withdrawn, frozenset(self._types), standing_in)
+        self._record.set_store_access(access)
+        if self._types:  # at each tick: agents may still have been on their way here
+            with suppress(ValueError, LocalProtocolError):  # the flush logs it
+                self._record.refresh()
+            self._executor.abandon_withdrawn()
+            for agent_type in self._types:
+                if agent_type in hosted and hosted[agent_type].store:
+                    self._node.agents.send_all_home(agent_type)
+            self._driver.schedule_flush()
+
+    def _needs_standby(self, agent_type: str) -> bool:
+        """Whether hosts of weight 0 must announce 1, to outrank the ones that have withdrawn."""
+        hosts = self._node.directory.hosts(agent_type)
+        records = filter(None, map(self._node.membership.get, hosts))
+        has_withdrawn = any(WITHDRAWN + agent_type in record.features for record in records)
+        return has_withdrawn and all(how.weight <= 1 for how in hosts.values())

@@ -1,0 +1,366 @@
+"""Whether the process that runs a durable message is alive, also if it is not a member (SPEC.md section 8.4.5).
+
+Membership can't tell a crash from a *split*, in which processes share a store but don't see each other. If each side
+took the other's attempt for a crash and started its own, no job would finish. So every process renews a heartbeat
+record in the store, and a non-member counts as alive until its heartbeat expires by the store's clock. A process that
+leaves deletes its heartbeat, and a killed one is recognized by its port refusing connections: both fail over at once.
+
+In a split, an agent has a home on each side, and activating it on one side voids the commit of the other. Heartbeats
+then also list the agents that have durable work in progress, and the other side leaves those alone.
+
+All of this only avoids wasted work. Safety rests on the versions of records and rows.
+
+*Rejected:* a lease for each job, which costs writes in proportion to the running jobs and delays every failover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import socket
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+import msgspec
+from msgspec import Struct
+
+from zmqagents._text import printable
+from zmqagents.endpoints import parse_address, parse_numeric
+from zmqagents.errors import StateError, StoreError
+from zmqagents.protocol.node import Node
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, short
+from zmqagents.protocol.wire.records import Phase
+from zmqagents.runtime.cluster.presence import has_withdrawn
+from zmqagents.runtime.durable.store.message import DurableMessage, encode
+from zmqagents.runtime.serialization.exceptions import A_PEER, mark_unavailable
+from zmqagents.runtime.tasks import Tasks
+from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import StoredRecord, Transaction, Write
+
+logger = logging.getLogger("zmqagents")
+
+QUEUE, PREFIX = "heartbeats", "heartbeat/"
+
+BEAT_S = 3.0
+LEASE_S = 10.0  # two beats may be lost
+MAX_LEASE_S = 600.0
+SCAN_S = 5.0
+SCAN_PER_MEMBER_S = 0.2  # each process reads all heartbeats, so a large cluster does that less often
+POLL_S = 0.5  # while waiting for another side
+REPORT_AFTER_S = 5.0  # gossip about a new member arrives sooner
+RETENTION_MS = 600_000  # of an expired heartbeat
+STOPPING_RETENTION_MS = 86_400_000  # of one that announces a stop: the only worker may be down for long
+CALL_WAIT_S = 30.0  # for an agent that another side has reserved
+LEGACY_WAIT_S = 30.0  # for a runner without heartbeats, times the starts of the message
+_PAGE = 1_000
+
+
+class RunnerStatus(Enum):
+    """What has become of the process that a message names as its runner."""
+
+    ALIVE = auto()
+    WITHDRAWN = auto()  # it has lost the store, or was killed during its drain: no fault of the message
+    LOST = auto()
+
+
+class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
+    """The header of a heartbeat record, whose due time is its expiry."""
+
+    node_id: NodeId
+    instance_id: str
+    cluster: str
+    machine: str
+    endpoints: tuple[str, ...]
+    written_ms: int
+    agents: frozenset[AgentKey] = frozenset()
+    """Those with durable work in progress; listed only during a split."""
+    stopping: bool = False
+
+
+@dataclass(slots=True)
+class _NonMember:
+    """A process whose heartbeat has not expired."""
+
+    heartbeat: StoreHeartbeat
+    since_s: float
+    has_renewed: bool = False
+    probe_at_s: float = 0.0
+    refused_ms: int | None = None
+    """When its port refused a connection, or was found to belong to another process."""
+    running: set[AgentKey] = field(default_factory=set)
+    """Agents whose records name it as their runner, since its latest heartbeat. That may not list them yet."""
+
+    @property
+    def is_alive(self) -> bool:
+        """A heartbeat after a refusal shows that a firewall refused."""
+        return self.refused_ms is None or self.heartbeat.written_ms > self.refused_ms
+
+    def update(self, heartbeat: StoreHeartbeat) -> None:
+        if heartbeat != self.heartbeat:
+            self.heartbeat, self.has_renewed = heartbeat, True
+            self.running.clear()
+
+
+class Liveness:
+    """This process's heartbeat, and its view of the others'. Without a store that has records, only members live."""
+
+    def __init__(
+        self, node: Node, store: GroupCommit | None, refuses: Callable[[str], Awaitable[bool]], tasks: Tasks
+    ) -> None:
+        """``refuses`` as in ``Transport``."""
+        self._node = node
+        self._refuses = refuses
+        self._tasks = tasks
+        self._store = store if store is not None and store.has_records and not node.record.guest else None
+        self._now_s = asyncio.get_running_loop().time
+        self._machine = socket.gethostname()
+        self._lease_s = LEASE_S
+        self._writing, self._scanning = asyncio.Lock(), asyncio.Lock()
+        self._written_s = self._scanned_s = -math.inf
+        """When the latest successful request started."""
+        self._written_ms = 0
+        self._outage_ms = 0, 0
+        """When this process last wrote before an outage, and until when the others may need to notice its end."""
+        self._known: set[NodeId] = set()
+        """The processes that have a heartbeat, expired or not."""
+        self._stopping: set[NodeId] = set()
+        """Those among them that have announced their stop."""
+        self._non_members: dict[NodeId, _NonMember] = {}
+        self._busy: Counter[AgentKey] = Counter()
+        self._reserved: set[AgentKey] = set()
+        self._legacy_waits_s: dict[int, float] = {}
+        """By the version of a message: until when its runner counts as alive."""
+        self.split_from: list[str] = []
+        """The labels of the processes of this cluster that use the store, but are not members."""
+
+    # -- queries -----------------------------------------------------------------------------------------------
+
+    def is_reachable(self, message: DurableMessage) -> bool:
+        """Whether its runner is a member that can be asked about the attempt."""
+        record = self._node.membership.get(message.runner)
+        return record is not None and not has_withdrawn(record, message.agent)
+
+    async def status_of(self, message: DurableMessage) -> RunnerStatus:
+        """Reads the store only if the runner is not a member. Raises StoreError."""
+        runner = message.runner
+        if self._node.membership.get(runner) is not None:
+            return RunnerStatus.ALIVE if self.is_reachable(message) else RunnerStatus.WITHDRAWN
+        await self._scan(max_age_s=POLL_S if runner in self._non_members else 0)
+        if self._node.membership.get(runner) is not None:
+            return RunnerStatus.ALIVE
+        other = self._non_members.get(runner)
+        if other is not None:
+            other.running.add(message.agent)
+        is_alive = other.is_alive if other is not None else runner not in self._known and self._may_be_legacy(message)
+        if is_alive:
+            return RunnerStatus.ALIVE
+        return RunnerStatus.WITHDRAWN if runner in self._stopping else RunnerStatus.LOST
+
+    def _may_be_legacy(self, message: DurableMessage) -> bool:
+        """Release 0.2.0 writes no heartbeats. If it has taken this process for dead, it is beyond a split."""
+        if self._node.node_id not in message.lost_runners:
+            return False
+        until_s = self._legacy_waits_s.setdefault(message.version, self._now_s() + LEGACY_WAIT_S * message.starts)
+        return self._now_s() < until_s
+
+    @asynccontextmanager
+    async def reserve(self, agent: AgentKey) -> AsyncIterator[bool]:
+        """Surrounds durable work, which must not start if this gives False. Only a split makes it use the store."""
+        is_contested = self._is_split and agent not in self._reserved and not self._node.directory.is_keyless(agent)
+        if is_contested and await self._rival(agent) is not None:
+            yield False
+            return
+        self._busy[agent] += 1
+        try:
+            if is_contested:  # of two sides that do this at once, at least one sees the other
+                await self._write(max_age_s=0)
+                if await self._rival(agent) is None:
+                    self._reserved.add(agent)
+            yield not is_contested or agent in self._reserved
+        finally:
+            self._busy[agent] -= 1
+            if not self._busy[agent]:
+                self._busy.pop(agent)
+
+    async def wait_until_free(self, agent: AgentKey) -> None:
+        """Wait until activating the agent voids no durable work on another side. Raises StateError or StoreError."""
+        until_s = self._now_s() + CALL_WAIT_S
+        while self._is_split and (rival := await self._rival(agent)) is not None:
+            if agent in self._busy and self._node.node_id < rival.node_id:  # both started before they saw the split
+                return
+            if agent not in self._busy and self._now_s() >= until_s:
+                text = f"{agent} is busy in {_label(rival)}, which uses the same store but can't be reached from here"
+                raise mark_unavailable(StateError(text, executed=False), A_PEER)
+            await asyncio.sleep(POLL_S)
+
+    @property
+    def _is_split(self) -> bool:
+        membership = self._node.membership
+        return any(other.is_alive and node_id not in membership for node_id, other in self._non_members.items())
+
+    async def _rival(self, agent: AgentKey) -> StoreHeartbeat | None:
+        await self._scan(max_age_s=0)
+        others = (other for _, other in sorted(self._non_members.items()) if other.is_alive)
+        return next((one.heartbeat for one in others if agent in one.heartbeat.agents or agent in one.running), None)
+
+    # -- this process's heartbeat ------------------------------------------------------------------------------
+
+    async def open(self) -> None:
+        """Write a heartbeat now. The first one precedes the join, after which this process can run work."""
+        with suppress(StoreError):  # a full store must not prevent a start
+            await self._write(max_age_s=0)
+
+    def start(self) -> None:
+        """This process has joined: renew the heartbeat and watch for a split, until the tasks are cancelled."""
+        self._tasks.spawn(self._run(), self._tasks.context)
+
+    async def _run(self) -> None:
+        while self._store is not None:
+            interval_s = max(SCAN_S, SCAN_PER_MEMBER_S * self._node.membership.live_count)
+            with suppress(StoreError):  # whatever needs the store reports it
+                await self._scan(max_age_s=0 if self._non_members else interval_s)
+                await self._write(max_age_s=BEAT_S / 2)
+            started_s = self._now_s()
+            await asyncio.sleep(BEAT_S)
+            # A handler that blocks the event loop will do so again, and would be taken for dead on each side in turn.
+            stall_s = self._now_s() - started_s
+            self._lease_s = max(self._lease_s, min(2 * stall_s, MAX_LEASE_S)) if self._is_split else LEASE_S
+
+    def announce_stop(self) -> None:
+        """The drain starts. Supervisors often end it with SIGKILL, which must not count against the running work."""
+        if self._store is not None and self._busy:
+            self._tasks.spawn(self.open(), self._tasks.context)
+
+    def close(self) -> None:
+        """Delete the heartbeat; closing the store waits for that. If it fails, the heartbeat expires."""
+        if self._store is not None:
+            deletion = Transaction([Write(PREFIX + self._node.node_id.hex(), None, None)])
+            self._store.submit([deletion]).add_done_callback(lambda done: done.cancelled() or done.exception())
+
+    async def _write(self, *, max_age_s: float) -> None:
+        asked_s = self._now_s()
+        async with self._writing:
+            if (store := self._store) is None or self._written_s > asked_s - max_age_s:
+                return
+            started_s, now_ms, own = self._now_s(), store.now_ms(), self._node.record
+            agents = frozenset(self._busy if self._is_split else ())
+            self._reserved &= agents
+            heartbeat = StoreHeartbeat(
+                own.node_id,
+                own.instance_id,
+                own.cluster,
+                self._machine,
+                own.endpoints,
+                now_ms,
+                agents,
+                own.phase is Phase.LEAVING,
+            )
+            expires_ms = now_ms + int(self._lease_s * 1_000)
+            record = StoredRecord(PREFIX + own.node_id.hex(), expires_ms, QUEUE, expires_ms, encode(heartbeat))
+            await store.transact([Transaction([Write(record.key, None, record)])])
+            self._detect_outage(store.now_ms())
+            self._written_s, self._written_ms = started_s, now_ms
+
+    def _detect_outage(self, now_ms: int) -> None:
+        """If this process could not write for a while, perhaps nobody could, and expiry proves nothing."""
+        if self._written_ms and now_ms - self._written_ms > 2_000 * BEAT_S:
+            self._outage_ms = self._written_ms, now_ms + int(LEASE_S * 1_000)
+
+    # -- the others' heartbeats --------------------------------------------------------------------------------
+
+    async def _scan(self, *, max_age_s: float) -> None:
+        """Concurrent callers share one scan."""
+        asked_s = self._now_s()
+        async with self._scanning:
+            if (store := self._store) is None or self._scanned_s > asked_s - max_age_s:
+                return
+            started_s, now_ms = self._now_s(), store.now_ms()
+            records = await self._read_all(store)
+            self._detect_outage(store.now_ms())
+            expired_ms = self._outage_ms[0] if now_ms < self._outage_ms[1] else now_ms
+            await self._update(store, records, expired_ms)
+            self._scanned_s = started_s
+            self._report()
+            self._legacy_waits_s = {key: s for key, s in self._legacy_waits_s.items() if s > started_s - MAX_LEASE_S}
+            stopping = {PREFIX + node_id.hex() for node_id in self._stopping}
+            obsolete = [
+                record
+                for record in records
+                if record.due_ms < now_ms - (STOPPING_RETENTION_MS if record.key in stopping else RETENTION_MS)
+            ]
+            await store.transact([Transaction([Write(one.key, one.version, None)]) for one in obsolete])
+
+    @staticmethod
+    async def _read_all(store: GroupCommit) -> list[StoredRecord]:
+        records = page = await store.list_records(PREFIX, "", _PAGE)
+        while len(page) == _PAGE:
+            page = await store.list_records(PREFIX, page[-1].key, _PAGE)
+            records = records + page
+        return records
+
+    async def _update(self, store: GroupCommit, records: list[StoredRecord], expired_ms: int) -> None:
+        stopping = set()
+        known, non_members, first_probes = set(), {}, []
+        for record in records:
+            try:
+                heartbeat = msgspec.msgpack.decode(record.header, type=StoreHeartbeat)
+            except msgspec.DecodeError:
+                continue
+            node_id = heartbeat.node_id
+            known.add(node_id)
+            if heartbeat.stopping:
+                stopping.add(node_id)
+            if record.due_ms < expired_ms or node_id in self._node.membership:
+                continue
+            other = non_members[node_id] = self._non_members.get(node_id) or _NonMember(heartbeat, self._now_s())
+            other.update(heartbeat)
+            if other.refused_ms is None and other.probe_at_s <= self._now_s():
+                other.probe_at_s = math.inf
+                probe = self._tasks.spawn(self._probe(other, store), self._tasks.context)
+                if node_id not in self._non_members:  # later probes must not delay the scan: they may time out
+                    first_probes.append(probe)
+        if first_probes:
+            await asyncio.wait(first_probes)
+        self._known, self._stopping, self._non_members = known, stopping, non_members
+
+    async def _probe(self, other: _NonMember, store: GroupCommit) -> None:
+        """Try the first of its endpoints that means the same here."""
+        is_local = other.heartbeat.machine == self._machine
+        endpoint = next((one for one in other.heartbeat.endpoints if is_local or _is_routable(one)), None)
+        is_reused = any(endpoint in record.endpoints for record in self._node.membership.live())  # by its successor
+        if endpoint is not None and (is_reused or await self._refuses(endpoint)):
+            other.refused_ms = store.now_ms()
+        other.probe_at_s = self._now_s() + POLL_S
+
+    def _report(self) -> None:
+        own, before = self._node.record, self.split_from
+        self.split_from = sorted(
+            _label(other.heartbeat)
+            for other in self._non_members.values()
+            if other.has_renewed and other.is_alive and other.heartbeat.cluster == own.cluster
+            if self._now_s() - other.since_s >= REPORT_AFTER_S
+        )
+        if self.split_from and not before:
+            logger.warning(
+                "the cluster is split: %s the same state store, but can't be reached from here. Jobs still finish, but"
+                " agents may be active on both sides, and calls and events don't cross. Check the network, the seeds"
+                " and the cluster key with `zmqagents doctor`",
+                ", ".join(self.split_from[:5]) + (" uses" if len(self.split_from) == 1 else " use"),
+            )
+        elif before and not self.split_from:
+            logger.info("the cluster is no longer split")
+
+
+def _label(heartbeat: StoreHeartbeat) -> str:
+    return printable(f"{heartbeat.instance_id} ({short(heartbeat.node_id)})")
+
+
+def _is_routable(endpoint: str) -> bool:
+    try:
+        return not parse_address(parse_numeric(endpoint).host).is_loopback
+    except ValueError:
+        return False

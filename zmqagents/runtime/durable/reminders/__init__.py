@@ -1,1 +1,0 @@
-"""Reminders: named, optionally periodic messages."""

@@ -1,0 +1,462 @@
+"""A durable message and its transitions, without I/O, clock or randomness.
+
+::
+
+    queued ──start──▶ running ──▶ succeeded, failed or cancelled ──▶ purged when due
+       ▲                       │                │
+       └── retry, stop, wait ──┴─── requeue ────┘
+
+Each transition is a compare-and-set in the store, so two processes can't both finish a message. An attempt is written
+before its handler runs: a message that is running in a process that is gone has seen a crash.
+
+A *waiting* job is stored as a queued one that is due at its deadline, so it needs nothing from the scheduler, and
+callers of release 0.2.0 can decode its status.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from datetime import datetime, timezone
+from enum import Enum
+from functools import lru_cache
+from typing import Literal, TypeAlias
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from zmqagents._text import abridged
+from zmqagents.errors import StateVersionError
+from zmqagents.protocol.agents.event_order import MAX_CRASHES, POISON
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+
+MAX_LOST_COMMITS = 8  # although the store works; then the agent's state can't be saved at all
+MAX_FAILED_ACTIVATIONS = 8  # which span about two minutes
+MAX_LOSSES = 50  # of processes, whoever is to blame: the bound for a message that kills them in a way that we excuse
+BACKOFF_MS = 1_000  # after an outage or a failed activation; it doubles
+MAX_OUTAGE_BACKOFF_MS = 16_000
+MAX_HISTORY = 10  # ended attempts in the header
+MAX_LISTED_WAITS = 16
+MAX_OUTCOME_CHARS = 120
+MAX_ERROR_CHARS = 500  # in the header, which every scan reads; the body has the whole exception
+DAY_MS = 86_400_000
+DEAD_LETTER_RETENTION_MS = 30 * DAY_MS
+NEVER_MS = 253_370_764_800_000  # the year 9999, which a datetime can hold
+
+PREFIX = "message/"
+FINISHED_QUEUE, DEAD_QUEUE = "finished", "dead"
+OWNED_QUEUE = "owned"
+"""Records that are retained until the job that owns them has ended; see ``retention.py``."""
+
+State: TypeAlias = Literal["queued", "running", "succeeded", "failed", "cancelled"]
+JobState: TypeAlias = Literal["queued", "running", "waiting", "succeeded", "failed", "cancelled"]
+WaitKind: TypeAlias = Literal["signal", "sleep", "job"]
+Payload: TypeAlias = tuple[str, str, bytes]
+"""Type name, content type and bytes of a message."""
+
+
+class Kind(str, Enum):
+    """What a durable message is for."""
+
+    JOB = "job"
+    REMINDER = "reminder"
+    EVENT = "event"
+
+
+class RetryPolicy(Struct, frozen=True, array_like=True, gc=False):
+    """A ``Retry`` as it is stored: exception classes are qualified names, which are compared, never imported."""
+
+    attempts: int = 1
+    on: tuple[str, ...] = ("builtins.Exception",)
+    backoff_ms: int = 1_000
+    max_backoff_ms: int = 300_000
+
+
+class Blocked(Struct, frozen=True, array_like=True, gc=False):
+    """The wait of a message that no live host can handle; see ``blocked.py``."""
+
+    until_ms: int
+    """When it becomes a dead letter."""
+    due_ms: int
+    """Its place in its type's queue."""
+    state_version: int = 0
+    """The version of the agent's state, if that is the obstacle."""
+
+
+class EventHeader(Struct, frozen=True, array_like=True, gc=False):
+    """The fields of an EVENT frame that other durable messages lack."""
+
+    topic_type: str
+    topic_source: str
+    message_id: str
+    token: str
+
+
+class Wait(Struct, frozen=True, array_like=True, gc=False):
+    """Something that a job waits for."""
+
+    kind: WaitKind
+    name: str
+    since_ms: int
+    deadline_ms: int = NEVER_MS
+
+
+class EndedAttempt(Struct, frozen=True, array_like=True, gc=False):
+    """An attempt at a job that did not succeed."""
+
+    started_ms: int
+    ended_ms: int
+    host: str
+    outcome: str
+
+
+class JobReference(Struct, frozen=True, array_like=True, gc=False):
+    """A job, as opposed to a later one with the same id, at one of its attempts."""
+
+    key: str
+    created_us: int
+    starts: int = 0
+
+    def matches(self, other: DurableMessage | JobReference | None) -> bool:
+        """Whether it is that job, at any attempt."""
+        return other is not None and (other.key, other.created_us) == (self.key, self.created_us)
+
+
+class Body(Struct, omit_defaults=True, gc=False):
+    """The part of a durable message that may be large."""
+
+    message: Payload
+    sender: AgentKey | None = None
+    trace: dict[str, str] | None = None
+    submitter: NodeId = b""
+    """The process whose intervention handlers have seen the message."""
+    result: Payload | None = None
+    exception: tuple[str, str, bytes] | None = None
+    """Class name, text and detail, as in an ERROR frame."""
+    event: EventHeader | None = None
+
+
+encode = msgspec.msgpack.Encoder().encode
+decode_body = msgspec.msgpack.Decoder(Body).decode
+
+
+class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
+    """A message in the store. Times are those of the store's clock."""
+
+    kind: Kind
+    agent: AgentKey
+    id: str
+    type_name: str
+    created_us: int
+    due_ms: int
+    """When it runs next; once it is finished, when it is purged."""
+    size_bytes: int = 0
+    retry: RetryPolicy = RetryPolicy()
+    retention_ms: int = DAY_MS
+    every_ms: int = 0
+    """The period of a reminder that repeats."""
+    planned_ms: int = 0
+    """When a reminder was due before any retry; when a job was last requeued, which voids its earlier signals."""
+    state: State = "queued"
+    dead: bool = False
+    """Whether it has failed in a way that an operator should look at."""
+    runner: NodeId = b""
+    """The process of the latest attempt."""
+    starts: int = 0
+    """Unlike ``attempts``, it also counts those that a wait, an outage or a graceful stop ended."""
+    attempts: int = 0
+    failures: int = 0
+    crashes: int = 0
+    lost_runners: tuple[NodeId, ...] = ()
+    """The processes that ``crashes`` counts."""
+    group_size: int = 0
+    """How many suspects of two crashes ran together in its latest attempt; see ``dispatch/ordering.py``."""
+    lost_commits: int = 0
+    losses: int = 0
+    """All processes that were lost during its attempts, also those that ``crashes`` no longer counts or never did."""
+    outages: int = 0
+    failed_activations: int = 0
+    """Both count since its last progress, and set the backoff."""
+    raised_outages: int = 0
+    """Those that reached the handler as exceptions."""
+    error: str | None = None
+    attempt_timeout_ms: int = 0
+    parent: JobReference | None = None
+    """The job that submitted it."""
+    host: str = ""
+    started_ms: int = 0
+    """The instance id and the start of a job's latest attempt."""
+    changed_ms: int = 0
+    history: tuple[EndedAttempt, ...] = ()
+    waits: tuple[Wait, ...] = ()
+    """What a job waits for, while it does nothing else."""
+    entries: int = 0
+    """The length of a job's journal."""
+    first_outcome: int | None = None
+    """The index of the journal's first outcome of a wait."""
+    has_steps: bool = False
+    """Whether the journal has steps or waits."""
+    blocked: Blocked | None = None
+    """It outlasts ``is_blocked`` until an attempt starts, so that a release doesn't extend the wait."""
+    version: int = 0
+    """Of its record; 0 before it is stored."""
+    body: bytes | None = None
+    """An encoded ``Body``; None if it was not read."""
+
+    @property
+    def key(self) -> str:
+        """The key of its record."""
+        return key_of(self.agent, self.kind, self.id)
+
+    @property
+    def queue(self) -> str:
+        """The queue of its record."""
+        if self.is_blocked:
+            return blocked_queue_of(agent_type_of(self.agent))
+        if self.is_pending:
+            return queue_of(agent_type_of(self.agent))
+        if self.dead:
+            return DEAD_QUEUE
+        return FINISHED_QUEUE if self.parent is None else OWNED_QUEUE
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether it is queued, waiting or running."""
+        return self.state in ("queued", "running")
+
+    @property
+    def status(self) -> JobState:
+        """The state as applications see it."""
+        return "waiting" if self.waits and self.state == "queued" else self.state
+
+    @property
+    def reference(self) -> JobReference:
+        """Identifies it in the records that it owns."""
+        return JobReference(self.key, self.created_us, self.starts)
+
+    def waits_for_signal(self, name: str) -> bool:
+        """Whether it is waiting, and this signal may end that."""
+        is_named = any(wait.kind == "signal" and wait.name == name for wait in self.waits)
+        return self.status == "waiting" and (is_named or len(self.waits) == MAX_LISTED_WAITS)
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether it waits for a host that can handle it. ``error`` says why."""
+        return self.blocked is not None and self.state == "queued" and self.due_ms == self.blocked.until_ms
+
+    @property
+    def label(self) -> str:
+        """Names it in logs and errors."""
+        return f"{self.kind.value} {self.id!r} of {self.agent!r}"
+
+    @property
+    def message_id(self) -> str:
+        """What the handler sees as ``ctx.message_id``. It is the same in every retry."""
+        if self.kind is not Kind.REMINDER:
+            return self.id
+        planned = datetime.fromtimestamp(self.planned_ms / 1_000, timezone.utc).isoformat(timespec="milliseconds")
+        return f"reminder {self.id} {planned}"
+
+    @property
+    def attempt_id(self) -> str:
+        """Deduplicates a reminder, whose retry must not get the stored exception. Release 0.1.0 uses the same form."""
+        raised = self.failures + self.raised_outages
+        return f"{self.message_id} try {raised + 1}" if raised else self.message_id
+
+    def header(self) -> DurableMessage:
+        """Without the body."""
+        return replace(self, body=None)
+
+    def started(self, runner: NodeId, host: str = "", now_ms: int = 0) -> DurableMessage:
+        """An attempt starts."""
+        return replace(
+            self,
+            state="running",
+            runner=runner,
+            starts=self.starts + 1,
+            attempts=self.attempts + 1,
+            host=host,
+            started_ms=now_ms,
+            changed_ms=now_ms,
+            waits=(),
+            blocked=None,
+        )
+
+    def blocked_by(self, error: StateVersionError | None, now_ms: int, until_ms: int) -> DurableMessage:
+        """No live host can load the agent's state or, without ``error``, has a handler for the message."""
+        reason = f"no host that can take the agent handles {self.type_name!r}" if error is None else str(error)
+        if until_ms <= now_ms:
+            return self.dead_lettered(f"it was blocked for event_retention_s: {reason}", now_ms)
+        blocked = Blocked(until_ms, self.unblocked().due_ms, 0 if error is None else error.stored_version)
+        text = abridged(f"blocked: {reason}", MAX_ERROR_CHARS)
+        return replace(self.released(now_ms, "blocked"), blocked=blocked, due_ms=until_ms, error=text)
+
+    def unblocked(self) -> DurableMessage:
+        """Back at its place in its type's queue."""
+        return replace(self, due_ms=self.blocked.due_ms, error=None) if self.blocked and self.is_blocked else self
+
+    @property
+    def max_group(self) -> float:
+        """With how many other suspects it may run: half of the group that has just crashed, to find the culprit."""
+        return self.group_size // 2 if self.group_size > 1 else math.inf
+
+    def progressed(self) -> DurableMessage:
+        """The attempt has finished a step or a child job for the first time, so earlier crashes were not its fault."""
+        return replace(self, crashes=0, lost_runners=(), outages=0, failed_activations=0)
+
+    def released(self, now_ms: int = 0, outcome: str = "interrupted") -> DurableMessage:
+        """The attempt was interrupted through no fault of the message, which keeps its place in the queue."""
+        return replace(self._ended(outcome, now_ms), attempts=self.attempts - (self.state == "running"))
+
+    def suspended(self, waits: Sequence[Wait], now_ms: int) -> DurableMessage:
+        """The job waits without running, until the first deadline or until it is ``woken``."""
+        due_ms = min(wait.deadline_ms for wait in waits)
+        return replace(self.released(now_ms, "suspended"), waits=tuple(waits[:MAX_LISTED_WAITS]), due_ms=due_ms)
+
+    def woken(self, now_ms: int) -> DurableMessage:
+        """A signal that the job waits for has arrived."""
+        return replace(self, waits=(), due_ms=min(self.due_ms, now_ms), changed_ms=now_ms)
+
+    def postponed(self, error: str, now_ms: int, jitter: float, *, lost_peer: bool = False) -> DurableMessage:
+        """The attempt needed a store or a host that was unavailable. The first retry keeps its place in the queue."""
+        after = replace(self.released(now_ms, error), outages=self.outages + 1, losses=self.losses + lost_peer)
+        if after.losses >= MAX_LOSSES:
+            return after.dead_lettered(f"{MAX_LOSSES} processes were lost during its attempts: {error}", now_ms)
+        due_ms = _backed_off(now_ms, BACKOFF_MS // 2, self.outages, MAX_OUTAGE_BACKOFF_MS, jitter)
+        return replace(after, due_ms=due_ms if self.outages else self.due_ms, error=abridged(error, MAX_ERROR_CHARS))
+
+    def crashed(self, now_ms: int, survivor: NodeId) -> DurableMessage:
+        """The process was lost during the attempt, as ``survivor`` sees it.
+
+        The sides of a network partition take each other for lost again and again. So each process counts once, and the
+        survivor not at all. A job that was only waiting is not blamed, nor one that ran in a group of suspects.
+        """
+        blamed = () if self.waits or self.group_size > 1 else (self.runner,)
+        lost = tuple(sorted({*self.lost_runners, *blamed} - {survivor}))
+        after = replace(
+            self._ended(_LOST, now_ms),
+            crashes=self.crashes + len(lost) - len(self.lost_runners),
+            lost_runners=lost,
+            losses=self.losses + (self.runner not in (*self.lost_runners, survivor)),
+            error=_LOST,
+        )
+        if after.crashes >= MAX_CRASHES:
+            return after.dead_lettered(POISON, now_ms)
+        if after.losses >= MAX_LOSSES:
+            return after.dead_lettered(f"{MAX_LOSSES} processes were lost during its attempts", now_ms)
+        return after
+
+    def commit_lost(self, error: str, now_ms: int) -> DurableMessage:
+        """The agent's state could not be loaded or committed."""
+        after = replace(
+            self._ended(error, now_ms), lost_commits=self.lost_commits + 1, error=abridged(error, MAX_ERROR_CHARS)
+        )
+        return after if after.lost_commits < MAX_LOST_COMMITS else after.dead_lettered(error, now_ms)
+
+    def activation_failed(self, error: str, now_ms: int, jitter: float) -> DurableMessage:
+        """The agent's factory or ``load_state`` has raised, so the handler did not run."""
+        after = replace(self.released(now_ms, error), failed_activations=self.failed_activations + 1)
+        if after.failed_activations >= MAX_FAILED_ACTIVATIONS:
+            return after.dead_lettered(error, now_ms)
+        due_ms = _backed_off(now_ms, BACKOFF_MS, self.failed_activations, DAY_MS, jitter)
+        return replace(after, due_ms=due_ms, error=abridged(error, MAX_ERROR_CHARS))
+
+    def succeeded(self, now_ms: int) -> DurableMessage | None:
+        """The handler has returned. None if there is nothing to retain."""
+        if self.every_ms:
+            return self._next_period(now_ms)
+        if not self.retention_ms:
+            return None
+        return replace(self, state="succeeded", due_ms=now_ms + self.retention_ms, changed_ms=now_ms, waits=())
+
+    def raised(self, classes: set[str], error: str, now_ms: int, jitter: float) -> DurableMessage:
+        """The handler has raised an instance of ``classes``. ``jitter`` is a random number from 0 to 1."""
+        retry = self.retry
+        after = replace(self._ended(error, now_ms), failures=self.failures + 1, error=abridged(error, MAX_ERROR_CHARS))
+        if after.failures < retry.attempts and not classes.isdisjoint(retry.on):
+            due_ms = _backed_off(now_ms, retry.backoff_ms, self.failures, retry.max_backoff_ms, jitter)
+            return replace(after, due_ms=due_ms)
+        if self.every_ms:
+            return self._next_period(now_ms)
+        if self.kind is Kind.JOB:
+            return replace(after, state="failed", due_ms=now_ms + self.retention_ms)
+        return after.dead_lettered(error, now_ms)
+
+    def cancelled(self, now_ms: int) -> DurableMessage:
+        """It will not run again."""
+        after, error = self._ended("cancelled", now_ms), None if self.is_blocked else self.error
+        return replace(after, state="cancelled", error=error, due_ms=now_ms + self.retention_ms)
+
+    def dead_lettered(self, error: str, now_ms: int) -> DurableMessage:
+        """It will not run again until an operator retries it."""
+        after, due_ms = self._ended(error, now_ms), now_ms + max(DEAD_LETTER_RETENTION_MS, self.retention_ms)
+        return replace(after, state="failed", dead=True, error=abridged(error, MAX_ERROR_CHARS), due_ms=due_ms)
+
+    def requeued(self, due_ms: int) -> DurableMessage:
+        """Queued again, with all of its retries. A job loses its signals, and its journal from the first wait on."""
+        entries = self.entries if self.first_outcome is None else self.first_outcome
+        fresh = replace(self.progressed(), failures=0, lost_commits=0, losses=0, raised_outages=0)
+        fresh = replace(fresh, entries=entries, first_outcome=None)
+        fresh = replace(fresh, state="queued", dead=False, blocked=None)
+        return replace(fresh, due_ms=due_ms, planned_ms=due_ms, changed_ms=due_ms)
+
+    def _ended(self, outcome: str, now_ms: int) -> DurableMessage:
+        """Queued, with the running attempt of a job in its history."""
+        history, now_ms = self.history, now_ms or self.changed_ms
+        if self.state == "running" and self.kind is Kind.JOB:
+            attempt = EndedAttempt(self.started_ms, now_ms, self.host, abridged(outcome, MAX_OUTCOME_CHARS))
+            history = (*history, attempt)[-MAX_HISTORY:]
+        return replace(self, state="queued", waits=(), changed_ms=now_ms, history=history)
+
+    def _next_period(self, now_ms: int) -> DurableMessage:
+        """Periods that were missed are skipped."""
+        missed = max(now_ms - self.planned_ms, 0) // self.every_ms
+        return replace(self.requeued(self.planned_ms + (missed + 1) * self.every_ms), attempts=0, error=None)
+
+
+def _backed_off(now_ms: int, first_ms: int, doublings: int, max_ms: int, jitter: float) -> int:
+    return now_ms + round(min(first_ms << min(doublings, 64), max_ms) * (1 + jitter / 4))
+
+
+_LOST = "its process was lost"
+_decode_plain = msgspec.msgpack.Decoder(DurableMessage).decode
+_WRAPPER = b"\x91"  # a msgpack array of one item
+
+
+def encode_header(message: DurableMessage) -> bytes:
+    """Release 0.2.0 would run a job's steps again, so it gets a header that it can't decode, and skips."""
+    header = encode(message.header())
+    return _WRAPPER + header if message.has_steps and message.is_pending else header
+
+
+def decode_header(header: bytes) -> DurableMessage:
+    """Raises msgspec.DecodeError."""
+    return _decode_plain(header.removeprefix(_WRAPPER))
+
+
+def prefix_of(agent: AgentKey) -> str:
+    """What the keys of this agent's messages begin with, and no others."""
+    return PREFIX + agent.replace("\x1e", "\x1e0").replace("\x1f", "\x1e1") + "\x1f"
+
+
+@lru_cache(maxsize=1_024)  # a job's key is needed a dozen times within moments
+def key_of(agent: AgentKey, kind: Kind, message_id: str) -> str:
+    """The key of a message's record."""
+    return f"{prefix_of(agent)}{kind.value}\x1f{message_id}"
+
+
+def split_key(key: str) -> tuple[AgentKey, str, str]:
+    """The agent, the name of the kind, and the id."""
+    agent, kind, message_id = key.removeprefix(PREFIX).split("\x1f", 2)
+    return agent.replace("\x1e1", "\x1f").replace("\x1e0", "\x1e"), kind, message_id
+
+
+def queue_of(agent_type: str) -> str:
+    """The queue of a type's pending messages."""
+    return f"pending/{agent_type}"
+
+
+def blocked_queue_of(agent_type: str) -> str:
+    """The queue of those that are blocked. Release 0.2.0 doesn't read it, and so can't give them up."""
+    return f"blocked/{agent_type}"

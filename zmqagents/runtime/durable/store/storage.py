@@ -1,0 +1,330 @@
+"""Reads and writes durable messages as records of the store. Every method raises StoreError if the store fails."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeAlias
+
+import msgspec
+from autogen_core import UnknownPayload
+from msgspec.structs import replace
+
+from zmqagents.errors import MessageTooLargeError, SerializationError
+from zmqagents.protocol.wire.frames import Error, ErrorCode
+from zmqagents.protocol.wire.records import Record
+from zmqagents.runtime.durable.store.message import (
+    DEAD_QUEUE,
+    FINISHED_QUEUE,
+    DurableMessage,
+    Payload,
+    decode_header,
+    encode,
+    encode_header,
+    queue_of,
+)
+from zmqagents.runtime.operations.flow_control import limit_bytes
+from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
+from zmqagents.runtime.serialization.names import loaded_class
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.serialization.state import decode_state, encode_state
+from zmqagents.state.clock import host_now_us
+from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
+
+logger = logging.getLogger("zmqagents")
+
+
+# -- storage -------------------------------------------------------------------------------------------------------
+
+PAGE = 256  # records read at a time: about a millisecond of decoding
+
+NOTICE_QUEUE, NOTICE_PREFIX = "notices", "notice/"
+NOTICE_MS = 15_000  # three sweeps
+
+Position: TypeAlias = tuple[int, str]
+"""Due time and key."""
+START: Position = (0, "")
+
+
+class Clock(Protocol):
+    """The time for everything that is stored, since 1970."""
+
+    def now_us(self) -> int:
+        """In microseconds."""
+
+    def now_ms(self) -> int:
+        """In milliseconds."""
+
+
+class _HostClock:
+    def now_us(self) -> int:
+        return host_now_us()
+
+    def now_ms(self) -> int:
+        return host_now_us() // 1_000
+
+
+def clock_of(store: object) -> Clock:
+    """The store's clock; the host's if there is no store, or if it has none."""
+    return store if isinstance(store, GroupCommit) else _HostClock()
+
+
+class Page(NamedTuple):
+    """A part of a queue, without bodies."""
+
+    messages: list[DurableMessage]
+    end: Position | None
+    """Where the next page begins; None if this is the last."""
+
+
+class Swap(NamedTuple):
+    """The outcome of a compare-and-set."""
+
+    applied: bool
+    latest: DurableMessage | None
+    """What the store holds now."""
+
+
+class Storage(Protocol):
+    """What the scheduler needs of a place that holds durable messages."""
+
+    name: str
+    """Identifies it to another process."""
+    clock: Clock
+
+    def observe(self, key: str, message: DurableMessage | None) -> object:
+        """An attempt, perhaps in another process, has left this under the key."""
+
+    async def get(self, key: str) -> DurableMessage | None:
+        """The message with its body."""
+
+    async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
+        """Replace or delete ``old``, unless it has changed since it was read."""
+
+    async def pending(self, agent_type: str, after: Position) -> Page:
+        """The next pending messages of a type, by due time."""
+
+
+class MessageStore:
+    """Durable messages in a store that has records."""
+
+    name = "records"
+
+    def __init__(self, store: RecordStore) -> None:
+        self.store = store
+        self.clock = clock_of(store)
+
+    def observe(self, key: str, message: DurableMessage | None) -> None:
+        """See ``Storage``. Records need no index in memory."""
+
+    async def get(self, key: str) -> DurableMessage | None:
+        """See ``Storage``."""
+        [record] = await self.store.get_records([key])
+        return None if record is None else message_of(record)
+
+    async def insert(self, message: DurableMessage, queue: str | None = None) -> Swap:
+        """Store a message unless its key is taken; with ``queue``, there instead of in its own."""
+        message = versioned(message)
+        record = record_of(message) if queue is None else record_of(message)._replace(queue=queue)
+        return await self._write(Write(record.key, ABSENT, record), message)
+
+    async def put(self, message: DurableMessage) -> DurableMessage:
+        """Store a message in place of any other with its key."""
+        message = versioned(message)
+        await self._write(Write(message.key, None, record_of(message)), message)
+        return message
+
+    async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
+        """See ``Storage``."""
+        return await self._write(*replacement(old, new))
+
+    async def _write(self, write: Write, new: DurableMessage | None) -> Swap:
+        [applied] = await self.store.transact([Transaction([write])])
+        return Swap(applied, new if applied else await self.get(write.key))
+
+    async def delete(self, keys: Iterable[str]) -> None:
+        """Delete messages, whatever their state."""
+        await self.store.transact([Transaction([Write(key, None, None)]) for key in keys])
+
+    async def pending(self, agent_type: str, after: Position) -> Page:
+        """See ``Storage``."""
+        return await self.page(queue_of(agent_type), after)
+
+    async def oldest(self, queues: Sequence[str], until_ms: int) -> list[int | None]:
+        """For each queue, the earliest due time, if it is not after ``until_ms``. A built-in store doesn't count."""
+        store = self.store
+        measuring = partial(store.queue_sizes, limit=1) if isinstance(store, GroupCommit) else store.queue_sizes
+        return [size.oldest_due_ms for size in await measuring(queues, until_ms)]
+
+    async def page(self, queue: str, after: Position) -> Page:
+        """The next messages of a queue."""
+        records = await self.store.queued_records(queue, after, PAGE)
+        if len(records) < PAGE:
+            return Page(_readable(records), None)
+        # Messages of one millisecond stay on one page, where they can be sorted by the time of submission.
+        records = [record for record in records if record.due_ms < records[-1].due_ms] or records
+        return Page(_readable(records), (records[-1].due_ms, records[-1].key))
+
+    async def in_queue(self, queue: str) -> AsyncIterator[list[DurableMessage]]:
+        """All messages of a queue, a page at a time, without bodies."""
+        after: Position | None = START
+        while after is not None:
+            messages, after = await self.page(queue, after)
+            yield messages
+
+    async def with_prefix(self, prefix: str) -> AsyncIterator[list[DurableMessage]]:
+        """All messages whose keys have this prefix, a page at a time, without bodies."""
+        after = ""
+        while records := await self.store.list_records(prefix, after, PAGE):
+            yield _readable(records)
+            after = records[-1].key
+
+    async def swap_with_notice(self, old: DurableMessage, new: DurableMessage | None) -> bool:
+        """As ``swap``, for a tool outside the cluster: hosts learn of the change with their next sweep."""
+        notice = StoredRecord(
+            NOTICE_PREFIX + old.key, old.version, NOTICE_QUEUE, self.clock.now_ms(), encode(old.header())
+        )
+        return all(
+            await self.store.transact([Transaction([replacement(old, new)[0], Write(notice.key, None, notice)])])
+        )
+
+    async def purge(self, at_ms: int) -> None:
+        """Delete the finished messages, dead letters and notices that have expired by then."""
+        for queue, until_ms in ((FINISHED_QUEUE, at_ms), (DEAD_QUEUE, at_ms), (NOTICE_QUEUE, at_ms - NOTICE_MS)):
+            await self.purge_queue(queue, until_ms)
+
+    async def purge_queue(self, queue: str, until_ms: int) -> None:
+        """Delete the records of a queue that are due by then."""
+        while expired := [r for r in await self.store.queued_records(queue, START, PAGE) if r.due_ms <= until_ms]:
+            deletions = [Transaction([Write(record.key, record.version, None)]) for record in expired]
+            if not any(await self.store.transact(deletions)):  # another process is ahead of this one
+                break
+
+    async def delete_all(self, prefix: str) -> None:
+        """Delete the records whose keys have this prefix."""
+        while records := await self.store.list_records(prefix, "", PAGE):
+            await self.delete(record.key for record in records)
+
+
+def new_version() -> int:
+    """Versions are random, so that a message that was deleted and submitted again has another one."""
+    return secrets.randbits(52) + 1
+
+
+def versioned(message: DurableMessage) -> DurableMessage:
+    """With a new version."""
+    return replace(message, version=new_version())
+
+
+def record_of(message: DurableMessage) -> StoredRecord:
+    """The record of a message that is ``versioned``."""
+    header = encode_header(message)
+    return StoredRecord(message.key, message.version, message.queue, message.due_ms, header, message.body)
+
+
+def replacement(old: DurableMessage, new: DurableMessage | None) -> tuple[Write, DurableMessage | None]:
+    """The write that replaces or deletes ``old``, and ``new`` with its version. An unchanged body is not rewritten."""
+    if new is None:
+        return Write(old.key, old.version, None), None
+    new = versioned(new)
+    record = record_of(new.header() if new.body is old.body else new)
+    return Write(record.key, old.version, record), new
+
+
+def message_of(record: StoredRecord) -> DurableMessage | None:
+    """None, with a warning, if the record can't be read."""
+    try:
+        return replace(decode_header(record.header), version=record.version, due_ms=record.due_ms, body=record.body)
+    except msgspec.DecodeError as error:
+        logger.warning("the record %r is damaged or from a newer release, and is skipped: %s", record.key, error)
+        return None
+
+
+def _readable(records: list[StoredRecord]) -> list[DurableMessage]:
+    return [message for message in map(message_of, records) if message is not None]
+
+
+# -- codec ---------------------------------------------------------------------------------------------------------
+# Converts messages, results and exceptions to their stored form, and back.
+
+STATE_VALUE = "@value"
+"""The type name of a step's result that is no message. It is encoded as the member ``value`` of an agent's state."""
+
+
+class Codec:
+    """Payloads are limited to half of ``max_message_bytes``, since they travel inside JSON operations."""
+
+    def __init__(self, payloads: PayloadRegistry, exceptions: ExceptionRegistry, max_message_bytes: int) -> None:
+        self._payloads = payloads
+        self._exceptions = exceptions
+        self._max_message_bytes = max_message_bytes
+        self.max_bytes = max_message_bytes // 2
+
+    def encode(self, message: Any, reader: Record | None = None) -> Payload:
+        """Raises SerializationError or MessageTooLargeError."""
+        type_name, content_type, payload = self._payloads.encode(message, {} if reader is None else reader.readable)
+        _check_size(len(payload), limit_bytes(self._max_message_bytes, reader) // 2)
+        return type_name, content_type, bytes(payload)
+
+    def encode_own(self, value: Any) -> Payload:
+        """As ``encode``, for what only hosts read. It may also be anything that a state can hold, such as a date."""
+        try:
+            payload = self.encode(value)
+            self.decode(payload, response=True)  # else the error would come days later, in a replay
+        except SerializationError as error:
+            try:
+                payload = STATE_VALUE, "application/json", encode_state({"value": value})
+            except SerializationError:
+                raise error from None
+            _check_size(len(payload[2]), self.max_bytes)
+        return payload
+
+    def decode(self, payload: Payload, *, response: bool = False) -> Any:
+        """Raises SerializationError, also if the class is unknown."""
+        message = self._payloads.decode_response(*payload) if response else self._payloads.decode(*payload)
+        if type(message) is UnknownPayload:
+            raise SerializationError(
+                f"message type {payload[0]!r} as {payload[1]} is unknown to the process that has to read it: import"
+                " its class there, or register it with runtime.add_message_serializer(...)"
+            )
+        return message
+
+    def decode_own(self, payload: Payload, module: str) -> Any:
+        """The inverse of ``encode_own``. No handler need name the class, if its module is loaded."""
+        if payload[0] == STATE_VALUE:
+            return decode_state(payload[2])["value"]
+        if (cls := loaded_class(payload[0], [module])) is not None:
+            with suppress(SerializationError):  # another class has its name by now
+                self._payloads.add_class(cls)
+        return self.decode(payload, response=True)
+
+    def decode_or_unknown(self, payload: Payload) -> Any:
+        """As ``decode``, for a process that only displays it: an unknown class gives an ``UnknownPayload``."""
+        if payload[0] == STATE_VALUE:
+            return decode_state(payload[2], lenient=True)["value"]
+        return self._payloads.decode_response(*payload)
+
+    def are_equal(self, one: Payload, other: Payload) -> bool:
+        """Whether they hold equal messages. The bytes may still differ, for example in the order of a set."""
+        try:
+            return one == other or (one[0] == other[0] and bool(self.decode(one) == self.decode(other)))
+        except ValueError:  # one is unreadable, or has arrays, whose comparison has no truth value
+            return False
+
+    def encode_error(self, error: BaseException) -> tuple[str, str, bytes]:
+        """Class name, text and detail."""
+        frame = self._exceptions.encode(0, ErrorCode.RAISED, error, self.max_bytes // 2)
+        return frame.exception, frame.text[: self.max_bytes // 16], frame.payload
+
+    def decode_error(self, stored: tuple[str, str, bytes]) -> BaseException:
+        """The exception, or a RemoteCallError if its class is not registered."""
+        return self._exceptions.decode(Error(0, ErrorCode.RAISED, *stored), "the process that ran the job")
+
+
+def _check_size(size_bytes: int, max_bytes: int) -> None:
+    if size_bytes > max_bytes:
+        raise MessageTooLargeError(size_bytes, max_bytes)

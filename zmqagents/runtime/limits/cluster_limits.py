@@ -1,0 +1,254 @@
+"""The limits that all hosts of a type share: ``per_cluster`` and ``per_minute``."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import defaultdict
+from contextlib import suppress
+from contextvars import Context
+from itertools import count
+from typing import Annotated
+
+import msgspec
+from autogen_core.exceptions import UndeliverableException
+
+from zmqagents._tasks import create_task
+from zmqagents.errors import StoreError, ZmqAgentsError
+from zmqagents.protocol.node import Node
+from zmqagents.protocol.wire.frames import Operation
+from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.protocol.wire.records import LINEAGE, START_PERMITS
+from zmqagents.runtime.limits.pool import Pool
+from zmqagents.runtime.limits.turns import Turns
+from zmqagents.runtime.operations.requests import Operations, OperationSpec
+from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
+
+logger = logging.getLogger("zmqagents")
+
+
+# -- slot leases ---------------------------------------------------------------------------------------------------
+# Both ends of the operation LEASE_SLOTS. ``limits/pool.py`` has the rules.
+
+ROUND_S = 0.1  # little beside a call to a model
+LEASE_TIMEOUT_S = 1.0  # well below LEASE_S, so that one slow host doesn't let the leases of others expire
+ASKED_PER_ROUND = 2  # besides renewals: the traffic of a host must not grow with the cluster
+
+_Count = Annotated[int, msgspec.Meta(ge=0)]
+_Request = tuple[str, str, _Count, _Count]
+"""Agent type, the tenant's node id in hexadecimal, and how many slots it wants and holds."""
+LEASE_SLOTS = OperationSpec[_Request, int](Operation.LEASE_SLOTS, _Request, _Count, background=True)
+
+
+class SlotLeases:
+    """Runs for a type with ``per_cluster`` only while it has a queue or a lease here."""
+
+    def __init__(self, node: Node, turns: Turns, operations: Operations) -> None:
+        self._node = node
+        self._turns = turns
+        self._operations = operations
+        self._tasks: dict[Pool, asyncio.Task[None]] = {}
+        operations.serve(LEASE_SLOTS, self._grant)
+        turns.on_queued.append(self._wake)
+
+    def close(self) -> None:
+        """Stop renewing."""
+        for task in self._tasks.values():
+            task.cancel()
+
+    def _wake(self, pool: Pool) -> None:
+        if pool.limits.per_cluster is not None and (pool not in self._tasks or self._tasks[pool].done()):
+            self._tasks[pool] = Context().run(create_task, self._run(pool))
+
+    async def _run(self, pool: Pool) -> None:
+        position = count()
+        while pool.queued or pool.share.has_leases:
+            await asyncio.sleep(ROUND_S)
+            pool.share.expire(asyncio.get_running_loop().time())
+            pool.resize()
+            owners = set(pool.share.held)
+            if pool.demand > pool.share.slots and (hosts := self._other_hosts(pool)):
+                owners.update(hosts[next(position) % len(hosts)] for _ in range(ASKED_PER_ROUND))
+            await asyncio.gather(*(self._request(pool, owner) for owner in sorted(owners)))
+
+    def _other_hosts(self, pool: Pool) -> list[NodeId]:
+        node = self._node
+        records = (node.membership.get(host) for host in node.directory.hosts(pool.agent_type) if host != node.node_id)
+        return [record.node_id for record in records if record is not None and LINEAGE in record.features]
+
+    async def _request(self, pool: Pool, owner: NodeId) -> None:
+        wanted, held = pool.share.request(owner, demand=pool.demand, running=pool.running)
+        pool.resize()
+        request = pool.agent_type, self._node.node_id.hex(), wanted, held
+        try:
+            granted = min(await self._operations.ask(owner, LEASE_SLOTS, request, timeout_s=LEASE_TIMEOUT_S), wanted)
+        except (ZmqAgentsError, UndeliverableException, ValueError):
+            granted = 0
+        pool.share.accept(owner, granted)
+        pool.resize()
+
+    async def _grant(self, request: _Request) -> int:
+        agent_type, tenant, wanted, held = request
+        pool, tenant_id = self._turns.shared_pool(agent_type), bytes.fromhex(tenant)
+        if pool is None or self._node.membership.get(tenant_id) is None:
+            return 0
+        granted = pool.share.grant(tenant_id, wanted, held, demand=pool.demand, now_s=asyncio.get_running_loop().time())
+        pool.resize()
+        self._wake(pool)
+        return granted
+
+
+# -- rate ----------------------------------------------------------------------------------------------------------
+# ``per_minute``: each handler start needs a permit from one schedule for the whole cluster (SPEC.md section 8.2).
+#
+# The schedule is a single time, until which permits are taken (the generic cell rate algorithm). A host reserves the
+# next permits only when it has a message and a free slot, so idle hosts waste nothing and busy ones alternate.
+#
+# The schedule is a record in the store, which outlasts restarts and partitions. Without a store it is in the memory of
+# the type's oldest host, the *coordinator*. A successor can't know what was granted, so it begins with a pause.
+#
+# Starts are spaced evenly. A sliding window would let a backlog spend the minute's budget at once, and make every other
+# tenant wait for the rest of that minute; providers also enforce their limits over shorter periods.
+
+SLACK_S = 1.0  # how late a permit may be used, and how long hosts may disagree about the coordinator
+RESERVATION_TIMEOUT_S = 5.0
+RETRY_S = 0.25
+WARN_EVERY_S = 60.0
+PREFIX = "rate/"
+QUEUE = "receipts"  # every release deletes the records of this queue once they are due
+
+_Positive = Annotated[int, msgspec.Meta(ge=1)]
+_Reservation = tuple[str, _Positive, _Positive]
+"""Agent type, ``per_minute``, and the number of permits."""
+
+RESERVE_STARTS = OperationSpec[_Reservation, float](Operation.RESERVE_STARTS, _Reservation, float, background=True)
+
+
+class Rate:
+    """The arithmetic of one limit: no period of 60 s plus ``SLACK_S`` has more than ``per_minute`` permits."""
+
+    def __init__(self, per_minute: int) -> None:
+        self.burst = max(per_minute // 60, 1)
+        """How many handlers may start together after an idle period."""
+        self.batch = math.ceil(self.burst / 4)
+        """The most permits in one reservation."""
+        self.interval_s = (60 + SLACK_S) / (per_minute - self.burst + 1)
+
+    def reserve(self, taken_until_s: float, now_s: float, count: int) -> tuple[float, float]:
+        """Returns the new schedule, and how long to wait before the permits are valid."""
+        taken_until_s = max(taken_until_s, now_s) + count * self.interval_s
+        return taken_until_s, max(taken_until_s - self.burst * self.interval_s - now_s, 0.0)
+
+    def after_takeover(self, now_s: float) -> float:
+        """The schedule if the predecessor has granted all that it could."""
+        return now_s + SLACK_S + self.burst * self.interval_s
+
+
+class RateLimiter:
+    """Obtains the permits for this process's queues. ``store`` is None unless it has records."""
+
+    def __init__(self, node: Node, turns: Turns, operations: Operations, store: GroupCommit | None) -> None:
+        self._node = node
+        self._turns = turns
+        self._operations = operations
+        self._store = store
+        self._loop = asyncio.get_running_loop()
+        self._tasks: dict[Pool, asyncio.Task[None]] = {}
+        self._coordinators: dict[str, NodeId] = {}
+        self._taken_until_s: dict[str, float] = defaultdict(lambda: -math.inf)
+        self._warned_s = -math.inf
+        operations.serve(RESERVE_STARTS, self._serve)
+        turns.on_queued.append(self._wake)
+
+    def close(self) -> None:
+        """Stop reserving."""
+        for task in self._tasks.values():
+            task.cancel()
+
+    def hosts_changed(self) -> None:
+        """Notice new coordinators."""
+        for agent_type, limits in self._turns.limits.items():
+            if limits.concurrency.per_minute is not None and self._store is None:
+                self._coordinator(agent_type, Rate(limits.concurrency.per_minute))
+
+    def _wake(self, pool: Pool) -> None:
+        if pool.limits.per_minute is not None and pool not in self._tasks:
+            self._tasks[pool] = Context().run(create_task, self._run(pool, pool.limits.per_minute))
+
+    async def _run(self, pool: Pool, per_minute: int) -> None:
+        rate, agent_type = Rate(per_minute), pool.agent_type
+        while True:
+            while not (count := min(pool.startable, rate.batch)):
+                pool.needs_permits.clear()
+                await pool.needs_permits.wait()
+            source = self._source(agent_type, rate)
+            try:
+                wait_s = await self._reserve(source, (agent_type, per_minute, count))
+            except (ZmqAgentsError, UndeliverableException, ValueError) as error:
+                self._report(agent_type, error)
+                await asyncio.sleep(RETRY_S)
+                continue
+            expires_s = self._loop.time() + wait_s + SLACK_S
+            await asyncio.sleep(wait_s)
+            if self._loop.time() < expires_s and self._source(agent_type, rate) == source:
+                pool.use_permits(count)
+
+    def _source(self, agent_type: str, rate: Rate) -> NodeId:
+        return self._node.node_id if self._store is not None else self._coordinator(agent_type, rate)
+
+    async def _reserve(self, source: NodeId, reservation: _Reservation) -> float:
+        try:
+            return await self._operations.ask(source, RESERVE_STARTS, reservation, timeout_s=RESERVATION_TIMEOUT_S)
+        except StoreError:  # perhaps only this host has lost it
+            for host in self._hosts(reservation[0])[:2]:
+                if host != source:
+                    with suppress(ZmqAgentsError, UndeliverableException, ValueError):
+                        return await self._operations.ask(
+                            host, RESERVE_STARTS, reservation, timeout_s=RESERVATION_TIMEOUT_S
+                        )
+            raise
+
+    def _report(self, agent_type: str, error: Exception) -> None:
+        is_handover = isinstance(error, UndeliverableException)
+        if not is_handover and self._loop.time() - self._warned_s >= WARN_EVERY_S:
+            self._warned_s = self._loop.time()
+            logger.warning("messages for %r wait, because per_minute can't be enforced: %s", agent_type, error)
+
+    def _hosts(self, agent_type: str) -> list[NodeId]:
+        """Those that grant permits, the oldest first."""
+        records = filter(None, map(self._node.membership.get, self._node.directory.hosts(agent_type)))
+        ranked = sorted((record.started_ms, record.node_id) for record in records if START_PERMITS in record.features)
+        return [node_id for _, node_id in ranked]
+
+    def _coordinator(self, agent_type: str, rate: Rate) -> NodeId:
+        coordinator = next(iter(self._hosts(agent_type)), self._node.node_id)
+        if self._coordinators.get(agent_type, coordinator) != coordinator:
+            self._taken_until_s[agent_type] = rate.after_takeover(self._loop.time())
+        self._coordinators[agent_type] = coordinator
+        return coordinator
+
+    async def _serve(self, reservation: _Reservation) -> float:
+        agent_type, per_minute, count = reservation
+        rate = Rate(per_minute)
+        if self._store is not None:
+            return await _reserve_in(self._store, PREFIX + agent_type, rate, count)
+        if self._coordinator(agent_type, rate) != self._node.node_id:
+            raise UndeliverableException(f"{self._node.record.instance_id} doesn't coordinate {agent_type!r}")
+        self._taken_until_s[agent_type], wait_s = rate.reserve(
+            self._taken_until_s[agent_type], self._loop.time(), count
+        )
+        return wait_s
+
+
+async def _reserve_in(store: GroupCommit, key: str, rate: Rate, count: int) -> float:
+    """A write fails only because another host's has succeeded."""
+    while True:
+        [old] = await store.get_records([key])
+        now_s = store.now_us() / 1e6
+        taken_until_s, wait_s = rate.reserve(msgspec.msgpack.decode(old.header, type=float) if old else 0, now_s, count)
+        version = math.ceil(taken_until_s * 1e6) if old is None else old.version + 1
+        new = StoredRecord(key, version, QUEUE, math.ceil(taken_until_s * 1e3), msgspec.msgpack.encode(taken_until_s))
+        if all(await store.transact([Transaction([Write(key, ABSENT if old is None else old.version, new)])])):
+            return max(now_s + wait_s - store.now_us() / 1e6, 0.0)

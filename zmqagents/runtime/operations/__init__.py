@@ -1,0 +1,1 @@
+"""What runtimes ask of each other, and the back-pressure on what they send."""

@@ -1,0 +1,184 @@
+"""What pydantic's own JSON loses of a model: secrets, unset fields, and the effects of some settings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from datetime import datetime
+from types import NoneType
+from typing import Any, cast
+
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    Json,
+    PlainSerializer,
+    Secret,
+    SecretBytes,
+    SecretStr,
+    WrapSerializer,
+    WrapValidator,
+)
+from pydantic_core import to_jsonable_python
+
+from zmqagents.runtime.serialization.annotations import children, find, is_special, mentions, sent_fields
+
+# -- secret values -------------------------------------------------------------------------------------------------
+# Restores what pydantic replaces when it dumps JSON: the values of secrets, and lone surrogates in keys.
+
+MASK = "**********"
+REPLACED_SURROGATE = "\ufffd" * 3
+
+SECRETS = (SecretStr, SecretBytes, Secret)
+
+
+def declares_secret(annotation: Any) -> bool:
+    """Whether values of this type may contain a secret."""
+    return mentions(annotation, lambda cls: issubclass(cls, SECRETS))
+
+
+def holds_secret(value: Any) -> bool:
+    """Whether the value contains a secret."""
+    return find(value, lambda item: isinstance(item, SECRETS)) is not None
+
+
+def dump_revealed(dump: Callable[..., Any], *, has_secrets: bool) -> Any:
+    """The result of pydantic's ``dump(mode="json")``, with the real values."""
+    data = dump(mode="json")
+    return _reveal(data, dump(mode="python", fallback=None)) if has_secrets or _has_replaced_key(data) else data
+
+
+def _has_replaced_key(data: Any) -> bool:
+    if type(data) is dict:
+        return REPLACED_SURROGATE in "".join(data) or any(map(_has_replaced_key, data.values()))
+    return type(data) is list and any(map(_has_replaced_key, data))
+
+
+def _reveal(data: Any, original: Any) -> Any:
+    """``data`` and ``original`` have one structure, except where a custom serializer has changed it."""
+    if isinstance(original, SECRETS):
+        return to_jsonable_python(original.get_secret_value()) if data in (MASK, str(original)) else data
+    if type(data) is list and hasattr(original, "__len__") and len(data) == len(original):
+        return list(map(_reveal, data, original))
+    if type(data) is not dict or not isinstance(original, dict):
+        return data
+    if any(REPLACED_SURROGATE in name for name in data):
+        return {name: _reveal(_dumped(item), item) for name, item in original.items()}
+    if len(data) != len(original):
+        return data
+    pairs = zip(data.items(), original.values(), strict=True)
+    return {name: _reveal(item, original.get(name, by_position)) for (name, item), by_position in pairs}
+
+
+def _dumped(item: Any) -> Any:
+    """As pydantic dumps it, but with the keys of dictionaries unchanged."""
+    if isinstance(item, dict):
+        return {name: _dumped(inner) for name, inner in item.items()}
+    return list(map(_dumped, item)) if isinstance(item, (list, tuple)) else to_jsonable_python(item)
+
+
+# -- unset ---------------------------------------------------------------------------------------------------------
+# Records which fields of pydantic models were never set, so that ``exclude_unset`` works at the receiver.
+#
+# Their values are still sent: a default may come from a factory, and a peer in another language has no defaults. The
+# *unset tree* mirrors the message: ``{"": [names of unset fields], field or position: tree}``.
+
+_HERE = ""
+# Sets are among them because their order differs at the receiver.
+_LEAVES = frozenset({str, int, float, bool, bytes, NoneType, datetime, set, frozenset})
+
+
+def unset_tree(value: Any) -> dict[str, Any]:
+    """The unset tree; empty if every field was set."""
+    try:
+        return _tree(value)
+    except RecursionError:  # a cycle, which a custom serializer may break
+        return {}
+
+
+def _tree(value: Any) -> dict[str, Any]:
+    tree: dict[str, Any] = {}
+    if isinstance(value, BaseModel):
+        given = value.model_fields_set
+        if unset := [name for name in sent_fields(type(value)) if name not in given]:
+            tree[_HERE] = unset
+    for place, child in _places(value):
+        if type(child) not in _LEAVES and place != _HERE and (subtree := _tree(child)):
+            tree[str(place)] = subtree
+    return tree
+
+
+def restore_unset(value: Any, tree: Any) -> None:
+    """Mark the fields as unset again. Places that the receiver's classes don't have are skipped."""
+    if not tree:
+        return
+    if isinstance(value, BaseModel):
+        value.model_fields_set.difference_update(tree.get(_HERE, ()))
+    if tree.keys() != {_HERE}:
+        for place, child in _places(value):
+            if place != _HERE:
+                restore_unset(child, tree.get(str(place)))
+
+
+def _places(value: Any) -> Iterable[tuple[Any, Any]]:
+    if type(value) is list:
+        return () if _LEAVES.issuperset(map(type, value)) else enumerate(value)
+    if isinstance(value, dict):
+        return enumerate(value.values())
+    return children(value)
+
+
+# -- model fields --------------------------------------------------------------------------------------------------
+# Finds the settings of a pydantic model with which its own JSON doesn't validate to an equal model.
+
+_SERIALIZERS = (PlainSerializer, WrapSerializer)
+
+
+def only_validates(metadata: list[Any]) -> bool:
+    """Whether this ``Annotated`` metadata leaves the field's JSON to its declared type."""
+    return all(isinstance(m, (AfterValidator, BeforeValidator, WrapValidator)) for m in filter(is_special, metadata))
+
+
+def only_serializes(metadata: list[Any]) -> bool:
+    """Whether this ``Annotated`` metadata changes the field's JSON, and nothing in it changes that back."""
+    special = [m for m in metadata if is_special(m) and not isinstance(m, AfterValidator)]
+    return bool(special) and all(isinstance(m, _SERIALIZERS) for m in special)
+
+
+def has_serializer(cls: type[BaseModel], name: str) -> bool:
+    """Whether a custom serializer writes the field."""
+    serializers = cls.__pydantic_decorators__.field_serializers.values()
+    decorated = any({name, "*"} & set(item.info.fields) for item in serializers)
+    return decorated or any(isinstance(m, _SERIALIZERS) for m in cls.model_fields[name].metadata)
+
+
+def has_parser(cls: type[BaseModel], name: str) -> bool:
+    """Whether a validator of the field gets its raw data, and so may undo what a serializer did."""
+    validators = cls.__pydantic_decorators__.field_validators.values()
+    decorated = any(item.info.mode != "after" and {name, "*"} & set(item.info.fields) for item in validators)
+    return decorated or any(isinstance(m, (BeforeValidator, WrapValidator)) for m in cls.model_fields[name].metadata)
+
+
+def has_model_parser(cls: type[BaseModel]) -> bool:
+    """Whether a validator gets the raw data of the whole model."""
+    return any(item.info.mode != "after" for item in cls.__pydantic_decorators__.model_validators.values())
+
+
+def has_shadowing_alias(cls: type[BaseModel]) -> bool:
+    """Whether the alias of one field is the name of another."""
+    for name, info in cls.model_fields.items():
+        aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
+        if any(isinstance(alias, str) and alias != name and alias in cls.model_fields for alias in aliases):
+            return True
+    return False
+
+
+def reads_own_json(cls: type[BaseModel]) -> bool:
+    """Whether ``model_dump_json`` has the members that validation expects."""
+    if cls.model_computed_fields and cls.model_config.get("extra") in {"allow", "forbid"}:
+        return False
+    if cls.model_config.get("serialize_by_alias") and any(
+        info.serialization_alias not in (None, name, info.validation_alias) for name, info in cls.model_fields.items()
+    ):
+        return False
+    return not has_shadowing_alias(cls) and not mentions(cls, lambda found: found is cast("Any", Json))
