@@ -33,7 +33,7 @@ logger = logging.getLogger("zmqagents")
 # that. A class that no host has announced is one that the type ignores, or a mistake. Each announcement is a record of
 # its own, so hosts of different releases never overwrite each other's.
 
-PREFIX, QUEUE = "announced/", "announced"
+ANNOUNCED_PREFIX, ANNOUNCED_QUEUE = "announced/", "announced"
 THE_TYPE = ""  # in place of a class: the type itself had a host
 RENEWALS = 24  # of a record within the retention time
 CACHE_MS = 60_000
@@ -114,7 +114,7 @@ class Announcements:
         names = self._unsaved | (set(_classes_of(hosts)) - self._saved)
         if names and self._store is not None:
             until_ms = now_ms + self.retention_ms + renewal_ms
-            records = [StoredRecord(_key_of(name), 1, QUEUE, until_ms, b"", b"") for name in names]
+            records = [StoredRecord(_key_of(name), 1, ANNOUNCED_QUEUE, until_ms, b"", b"") for name in names]
             await self._store.store.transact([Transaction([Write(one.key, None, one)]) for one in records])
             self._saved |= names
             self._unsaved -= names
@@ -122,7 +122,7 @@ class Announcements:
     async def purge(self) -> None:
         """Delete the records that have expired. Raises StoreError."""
         if self._store is not None:
-            await self._store.purge_queue(QUEUE, self._clock.now_ms())
+            await self._store.purge_queue(ANNOUNCED_QUEUE, self._clock.now_ms())
 
     async def _is_announced(self, name: _Class) -> bool:
         if self._node.directory.handles(*name) or name in self._unsaved:
@@ -164,7 +164,7 @@ def _classes_of(hosts: Iterable[Record]) -> Iterator[_Class]:
 
 
 def _key_of(name: _Class) -> str:
-    return f"{PREFIX}{name[0]}/{name[1]}"
+    return f"{ANNOUNCED_PREFIX}{name[0]}/{name[1]}"
 
 
 # -- subscribers ---------------------------------------------------------------------------------------------------
