@@ -141,7 +141,8 @@ class ZmqAgentRuntime(AgentRuntime):
         Raises:
             RuntimeError: The runtime is already started.
         """
-        starting, self.config = self._lifecycle.start(), self._lifecycle.config
+        starting = self._lifecycle.start()
+        self.config = self._lifecycle.config  # after a fork, start() gives it a new instance id
         return starting
 
     async def stop(self) -> None:
@@ -437,7 +438,9 @@ class ZmqAgentRuntime(AgentRuntime):
         Raises:
             ValueError: An equal subscription was added here before.
         """
-        running, handler = self._lifecycle.running, running_handler()
+        running = self._lifecycle.running
+        handler = running_handler()
+        # Only a handler of this runtime can own the subscription; the process may have other runtimes.
         if running is not None and handler is not None and handler.chains is running.node.agents.chains:
             self._registry.subscriptions.add(subscription, handler.key)
             running.subscriptions.poll()
@@ -452,7 +455,9 @@ class ZmqAgentRuntime(AgentRuntime):
             ValueError: There is no such subscription.
         """
         validation.check("id", id, str, "the id of the subscription")
-        running, subscriptions = self._lifecycle.joined, self._registry.subscriptions
+        running = self._lifecycle.joined
+        subscriptions = self._registry.subscriptions
+        # A subscription that a handler has added moves with its agent, so one that is unknown here may be elsewhere.
         may_migrate = id in subscriptions.owned or id not in subscriptions.entries()
         if running is None or not may_migrate or not await running.subscriptions.remove(id):
             subscriptions.remove(id)
@@ -714,7 +719,7 @@ def create_distributed_runtime(  # type: ignore[misc]  # these two are of Settin
 
 
 def _default_store(config: RuntimeConfig) -> str | None:
-    """The file for the states of this user's agents; None, and a line in the log, if it can't serve all processes."""
+    """The URL of this user's default SQLite file. None, with a warning, if not all processes could share it."""
     advice = (
         "agents' states are held only in memory, and end with their last process: %s. Set ZMQAGENTS_STATE to %s, or to"
         " 'memory' if that is what you want"

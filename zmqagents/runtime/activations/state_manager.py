@@ -54,13 +54,14 @@ class _Request:
     waiters: list[asyncio.Future[None]] = field(default_factory=list)
     """Handlers that respond once it is committed."""
     outcomes: dict[str, bytes] = field(default_factory=dict)
-    """Of calls that may be repeated; they are committed with the state."""
+    """The outcomes of calls that may be retried, by message id. They are committed with the state."""
     writes: dict[str, Write] = field(default_factory=dict)
     """Records that change in the same transaction, by key."""
 
     def add(self, write: Write) -> None:
         """A second write of a record replaces the first, but keeps its condition and, by default, its body."""
-        earlier, record = self.writes.get(write.key, write), write.record
+        earlier = self.writes.get(write.key, write)
+        record = write.record
         if record is not None and record.body is None and earlier.record is not None:
             record = record._replace(body=earlier.record.body)
         self.writes[write.key] = Write(write.key, earlier.expected, record)
@@ -74,7 +75,7 @@ class Activation:
     agent: Agent
     version: int
     digest: int | None
-    """Of the state in the store; None if there is none."""
+    """The hash of the state in the store; None if there is none."""
     every_s: float
     """How long a change may wait to be written; 0 if responses wait for it instead."""
     checked_s: float
@@ -92,9 +93,9 @@ class Activation:
     ended: str = ""
     """Why this instance must not be used any more."""
     replaced: bool = False
-    """Whether that is because another process has the agent."""
+    """Whether it ended because another process has the agent."""
     discarded: bool = False
-    """Whether it is because its changes were rolled back."""
+    """Whether it ended because its changes were rolled back."""
     in_doubt: bool = False
     """Whether its last commit failed, but may have been applied."""
     store_failed: bool = False
@@ -137,14 +138,16 @@ class StateManager:
         self._attached: dict[AgentKey, dict[str, Callable[[], Write]]] = {}
         self._changed: deque[Activation] = deque()
         self._snapshots: list[_Snapshot] = []
-        self._is_closing = self._is_watching = self._is_starting = False
+        self._is_closing = False
+        self._is_watching = False  # whether a call of _resume is scheduled
+        self._is_starting = False  # whether a worker has been created that has not run yet
         self._workers: set[asyncio.Task[None]] = set()
         self._is_failing = False
         self._hosts_read_chunks: Callable[[AgentKey], bool] = lambda _: False
         self._wait_until_free: Callable[[AgentKey], Awaitable[None]]
         self.is_open = False
         self.store_identity = IN_MEMORY
-        """As member records name the store."""
+        """The store's identity, as this process announces it in its member record."""
 
     @property
     def store(self) -> GroupCommit:
@@ -169,7 +172,9 @@ class StateManager:
         if self.has_store:
             self.store_identity = await self.store.start(cluster)
             self._wait_until_free = wait_until_free
-            self._hosts_read_chunks, self._is_closing, self.is_open = hosts_read_chunks, False, True
+            self._hosts_read_chunks = hosts_read_chunks
+            self._is_closing = False
+            self.is_open = True
 
     async def close(self) -> None:
         """Commit what is still pending, and end all activations; their instances stay as they are."""
@@ -182,7 +187,8 @@ class StateManager:
         if lost:
             text = "the last changes of %s agents were not written to the state store: %s"
             logger.error(text, f"{len(lost):,}", lost[0])
-        self.is_open, self.store_identity = False, IN_MEMORY
+        self.is_open = False
+        self.store_identity = IN_MEMORY
         for activation in activations:
             activation.ended = "the runtime has stopped"
             self._release(activation.key)
@@ -284,14 +290,14 @@ class StateManager:
             self._replaced(activation, None)
 
     def used(self, activation: Activation) -> None:
-        """Put the activation behind all others in the order in which they leave memory."""
+        """Mark the activation as the most recently used, and so the last to be evicted."""
         if self._activations.get(activation.key) is activation:
             self._activations[activation.key] = self._activations.pop(activation.key)
 
     def idle(self, idle_s: float) -> Iterator[list[Activation]]:
-        """The activations that have not been used for so long, the longest first, some at a time.
+        """The activations that have been unused for ``idle_s``, in batches, least recently used first.
 
-        Each must be ended, or ``used``, before the next ones are asked for.
+        The caller must end each activation, or pass it to ``used``, before it requests the next batch.
         """
         until_s = asyncio.get_running_loop().time() - idle_s
         for _ in range(0, len(self._activations), SAVES):
@@ -343,7 +349,8 @@ class StateManager:
     async def flush(self, key: AgentKey) -> bool:
         """Commit the agent's state now. Returns whether its next host can rely on the store, and needs no handoff.
 
-        That is also so if the commit fails, but the state has the changes of a message that will be retried.
+        It also must rely on the store if the commit fails and the state has the changes of a message that will be
+        retried: a handoff would apply that message twice.
         """
         activation = self._activations.get(key)
         if activation is None:
@@ -352,7 +359,9 @@ class StateManager:
         try:
             await self.commit(activation, at_once=True)
         except StateError:
+            # One waiter is this flush. Any other is a handler, whose sender is now told that nothing was committed.
             is_shared = sum(len(one.waiters) for one in requests) > 1
+            # With every_s, the outcomes belong to messages that were already acknowledged, and won't be retried.
             has_outcomes = not activation.every_s and any(one.outcomes or one.writes for one in requests)
             return activation.replaced or activation.discarded or is_shared or has_outcomes
         return True
@@ -436,7 +445,9 @@ class StateManager:
             if not self._changed:
                 break
             activation = self._changed.popleft()
-            if (self._changed or self._snapshots) and not self._is_watching:
+            # The agent's save_state() may wait for something. _resume then keeps it from delaying the other agents.
+            has_other_work = self._changed or self._snapshots
+            if has_other_work and not self._is_watching:
                 self._is_watching = True
                 asyncio.get_running_loop().call_soon(self._resume)
             await self._save(activation)
@@ -452,11 +463,13 @@ class StateManager:
         """Take a snapshot. What handlers do from now on needs another one."""
         if activation.in_turn or activation.saving is not None:  # it is queued again afterwards
             return
-        request, activation.request = activation.request, None
+        request = activation.request
+        activation.request = None
         if request is None or activation.ended:
             return
         activation.saving = request
-        deferred, activation.deferred = activation.deferred, None
+        deferred = activation.deferred
+        activation.deferred = None
         if deferred is not None:
             request.outcomes |= deferred.outcomes
             request.writes |= deferred.writes
@@ -476,7 +489,8 @@ class StateManager:
         if activation.ended:  # while save_state() waited
             self._end(activation, activation.ended, request)
             return
-        digest, engine = hash(state), self.store.engine
+        digest = hash(state)
+        engine = self.store.engine
         is_new = digest != activation.digest or (engine is not None and engine.needs_rewrite(activation.key))
         for write in self._attached.get(activation.key, {}).values():
             request.add(write())
@@ -489,7 +503,8 @@ class StateManager:
             self._flush()
 
     def _flush(self) -> None:
-        snapshots, self._snapshots = self._snapshots, []
+        snapshots = self._snapshots
+        self._snapshots = []
         if snapshots:
             self._commit(snapshots)
 
@@ -520,6 +535,7 @@ class StateManager:
                 self._replaced(activation, request)
 
     def _failed(self, snapshots: list[_Snapshot], error: StoreError) -> None:
+        # One bad or locked row has failed the whole group. Committed separately, only its own agent fails.
         if isinstance(error, RejectedError) and len(snapshots) > 1:
             for snapshot in snapshots:
                 self._commit([snapshot])
@@ -546,7 +562,7 @@ class StateManager:
         self._end(activation, reason, request)
 
     def _end(self, activation: Activation, reason: str, request: _Request | None = None) -> None:
-        """The instance must not be used any more; whoever waits for its commit gets a StateError."""
+        """End the activation, so that its instance is not used again. Pending commits raise StateError."""
         is_first = not activation.ended
         activation.ended = activation.ended or reason
         for one in (request, activation.request):

@@ -37,17 +37,15 @@ from zmqagents.runtime.serialization.names import is_class, loaded_by_key, may_h
 ErrorT = TypeVar("ErrorT", bound=BaseException)
 
 
-# -- remote errors -------------------------------------------------------------------------------------------------
-# Subclasses of RemoteCallError that also derive from the known base classes of a remote exception.
-#
-# So ``except ValueError`` catches an unknown subclass of ValueError, as it does in one process, and so does ``except
-# RemoteCallError``.
+# -- classes for unregistered exceptions ---------------------------------------------------------------------------
+# They derive from RemoteCallError and from the known base classes of the remote exception. So both ``except
+# RemoteCallError`` and, as in one process, ``except ValueError`` catch an unknown subclass of ValueError.
 
 Bases = tuple[type[BaseException], ...]
 
 
 def qualified_names(cls: type) -> list[str]:
-    """Its module and name. A class of the running script also has the name under which other processes import it."""
+    """The class's ``module.qualname``. One of the running script also has the name under which others import it."""
     modules = [cls.__module__]
     if cls.__module__ in ("__main__", "__mp_main__"):  # the latter in a child that multiprocessing has spawned
         script = sys.modules.get(cls.__module__)
@@ -80,7 +78,7 @@ def combined_class(bases: tuple[Any, ...], reduce: Callable[[Any], Any]) -> Any:
 
 
 def validation_args(error: ValidationError) -> list[Any]:
-    """Title and errors as JSON, without the input values, which may be secrets."""
+    """The title and errors of a ValidationError as JSON, without the input values, which may be secrets."""
     return [error.title, json.loads(error.json(include_url=False, include_input=False))]
 
 
@@ -98,7 +96,7 @@ def validation_error(cls: type[ValidationError], args: list[Any]) -> ValidationE
     return cls.from_exception_data(title, details)
 
 
-# -- exceptions ----------------------------------------------------------------------------------------------------
+# -- the registry, and decoding ------------------------------------------------------------------------------------
 
 MAX_TEXT_CHARS = 4_000  # of the text in the ERROR frame; the detail's args hold all of it
 MAX_TRACEBACK_CHARS = 64_000  # the last ones, where the error is: a deep recursion prints a thousand frames
@@ -141,7 +139,9 @@ _ORIGIN = "__origin_detail__"  # the attribute of a RemoteCallError that describ
 _CANCELLED = "the handler, or something that it awaited, was cancelled, and not by its caller"
 
 UNAVAILABLE = "zmqagents_unavailable"
-THE_STORE, A_PEER = "@store", "@peer"  # no agent type has such a name
+# The values of that attribute besides agent types, none of which has such a name.
+THE_STORE = "@store"
+A_PEER = "@peer"
 
 
 class AgentNotFound(UndeliverableException, LookupError):  # noqa: N818 - a kind of AutoGen's UndeliverableException
@@ -180,7 +180,7 @@ class ExceptionRegistry:
                 self.add(value)
 
     def _add_tools(self) -> None:
-        """Called when the first one arrives: they bring AutoGen's tools and an HTTP client, 6 MiB and 0.1 s."""
+        """Register the exceptions of tool agents, once the first arrives: their import costs 6 MiB and 0.1 s."""
         import autogen_core.tool_agent  # noqa: PLC0415 - as the docstring says
 
         self._knows_tools = True
@@ -202,7 +202,8 @@ class ExceptionRegistry:
         remote_traceback = printable(trace, lines=True) if isinstance(trace, str) else None
         error = self._rebuild(frame.exception, frame.text, detail)
         if error is None:
-            name, text = printable(frame.exception), printable(frame.text, lines=True)
+            name = printable(frame.exception)
+            text = printable(frame.text, lines=True)
             error = RemoteCallError(name, text, remote_traceback=remote_traceback, peer=peer)
         if type(error) is RemoteCallError:
             error = self._with_bases(error, detail.get("origin", detail), _MAX_GROUP_DEPTH)
@@ -255,7 +256,8 @@ class ExceptionRegistry:
 
     def _member(self, detail: dict[str, Any], peer: str | None, depth: int) -> BaseException:
         """A member of an exception group."""
-        name, text = printable(detail["name"]), printable(detail["text"], lines=True)
+        name = printable(detail["name"])
+        text = printable(detail["text"], lines=True)
         error = self._rebuild(name, text, detail) or RemoteCallError(name, text, peer=peer)
         return self._with_bases(error, detail.get("origin", detail), depth) if type(error) is RemoteCallError else error
 
@@ -281,20 +283,20 @@ def _build(cls: type[BaseException], values: list[Any], detail: dict[str, Any]) 
 
 
 def _build_combined(bases: Any, values: list[Any], detail: dict[str, Any], own: dict[str, Any]) -> BaseException:
-    """``own`` are the attributes of a RemoteCallError."""
+    """An instance of ``combined_class(bases)``. ``own`` holds the attributes that it has as a RemoteCallError."""
     error = _build(combined_class(bases, _reduce_combined), values, detail)
     vars(error).update(own)
     return error
 
 
 def _reduce_combined(error: BaseException) -> tuple[Any, ...]:
-    """For ``copy``, and for process pools, which could not find the class by its name."""
+    """The ``__reduce__`` of a combined class, which ``copy`` and process pools could not find by its name."""
     values = error.args if isinstance(error, _GROUP) else _args_of(error)
     return _build_combined, (type(error).__bases__[1:], list(values), {}, vars(error))
 
 
 def _checked(error: BaseException) -> BaseException:
-    """The exception. Raises whatever printing it would raise."""
+    """Return the exception if it can be printed. Raises whatever printing it raises."""
     repr(error)
     traceback.format_exception_only(type(error), error)
     return error
@@ -306,12 +308,13 @@ def _check_positions(error: BaseException, values: list[Any]) -> None:
     It reads memory at the positions of a UnicodeError, even if they are outside of its object.
     """
     if isinstance(error, (UnicodeDecodeError, UnicodeEncodeError, UnicodeTranslateError)):
-        subject, start, end = values[-4:-1]
+        subject, start, end = values[-4:-1]  # from the end: a UnicodeTranslateError has no encoding before them
         if not 0 <= start <= end <= len(subject):
             raise ValueError("positions outside the object")
     elif isinstance(error, SyntaxError) and len(values) > 1:
         columns = [column for column in (error.offset, getattr(error, "end_offset", None)) if column is not None]
-        if len(values[1]) > _SYNTAX_FIELDS or not all(-1 <= column <= _MAX_COLUMN for column in columns):
+        has_source_to_compile = len(values[1]) > _SYNTAX_FIELDS
+        if has_source_to_compile or not all(-1 <= column <= _MAX_COLUMN for column in columns):
             raise ValueError("invalid source position")
 
 
@@ -331,6 +334,9 @@ def _is_shallow(value: Any, levels: int = _MAX_NESTING) -> bool:
     return levels > 0 and all(_is_shallow(item, levels - 1) for item in items)
 
 
+# -- the errors that end a call ------------------------------------------------------------------------------------
+
+
 def mark_unavailable(error: ErrorT, dependency: str) -> ErrorT:
     """Note what could not be reached, so that a job waits for it. As an attribute, it passes through nested calls.
 
@@ -341,7 +347,7 @@ def mark_unavailable(error: ErrorT, dependency: str) -> ErrorT:
 
 
 def undeliverable(text: str, agent: str, peer: str) -> UndeliverableException:
-    """The agent is not there, as ``text`` explains; the call has certainly not run."""
+    """The error for a call to an agent that the peer doesn't host, as ``text`` explains. The call has not run."""
     error = UndeliverableException(f"{agent} could not be reached: {peer} does not host it. {printable(text)}".rstrip())
     vars(error)["executed"] = False
     return mark_unavailable(error, A_PEER)
@@ -362,7 +368,7 @@ def cancelled_itself(error: asyncio.CancelledError) -> RemoteCallError:
 
 
 def timed_out(agent: str, timeout_s: float) -> CallTimeoutError:
-    """The call's deadline passed."""
+    """The error for a call whose deadline has passed."""
     return CallTimeoutError(f"{agent} did not respond within {timeout_s:g} s; its handler is being cancelled")
 
 
@@ -382,6 +388,9 @@ def from_wire(registry: ExceptionRegistry, frame: Error, agent: str, peer: str) 
     if frame.code in (ErrorCode.UNREADABLE, ErrorCode.UNSERIALIZABLE):
         return SerializationError(f"{text} (on {peer})")
     return registry.decode(frame, peer)
+
+
+# -- class names ---------------------------------------------------------------------------------------------------
 
 
 def _name_of(cls: type[BaseException]) -> str:
@@ -413,13 +422,16 @@ def _is_same_class(name: str, other: str) -> bool:
 
 
 def ancestry_of(error: BaseException, aliases: Iterable[str] = ()) -> set[str]:
-    """The qualified names of its classes. For a RemoteCallError, also those of the original exception.
+    """The qualified names of the exception's classes. For a RemoteCallError, also those of the original exception.
 
     Those of ``aliases`` are included that name one of these classes in another module.
     """
     names = {name for cls in type(error).__mro__ for name in qualified_names(cls)}
     names |= {name for name in vars(error).get(_ORIGIN, {}).get("classes", ()) if isinstance(name, str)}
     return names | {alias for alias in aliases if any(_is_same_class(name, alias) for name in names)}
+
+
+# -- the text and the detail of an ERROR frame ---------------------------------------------------------------------
 
 
 def wire_text(subject: object) -> str:
@@ -445,17 +457,18 @@ def _description_of(error: BaseException, depth: int) -> dict[str, Any]:
     attributes = {name: value for name, value in vars(error).items() if not name.startswith("__") and _is_json(value)}
     if _ORIGIN in vars(error):
         return {"args": [str(error)], "attributes": attributes, "origin": dict(vars(error)[_ORIGIN])}
+    # Without Exception and BaseException: every RemoteCallError derives from them anyway.
     classes = [cls for cls in type(error).__mro__ if issubclass(cls, BaseException) and not issubclass(Exception, cls)]
     detail: dict[str, Any] = {"classes": [name for cls in classes for name in _names_of(cls)], "attributes": attributes}
     args = [_to_json(argument) for argument in _args_of(error)]
     if isinstance(error, _GROUP):
-        args = args[:1]
+        args = args[:1]  # the second argument holds the members, which are described one by one
         members = error.exceptions[:_MAX_MEMBERS] if depth else ()
         detail["members"] = [
             {"name": _name_of(type(member)), "text": wire_text(member), **_description_of(member, depth - 1)}
             for member in members
         ]
-    if all(map(_is_json, args)):
+    if all(map(_is_json, args)):  # otherwise the reader uses the exception's text as the only argument
         detail["args"] = args
     return detail
 
@@ -536,7 +549,7 @@ class RemoteTraceback(Exception):  # noqa: N818 - not an error of its own: the c
 
 
 def _attach(error: BaseException, text: str) -> None:
-    """Attach it as a note to our own exceptions, and as the cause to all others, whose text and notes don't change."""
+    """Attach a remote traceback: as a note to a RemoteCallError, else as the cause, which leaves text and notes."""
     if isinstance(error, RemoteCallError):
         _add_note(error, text)
     else:

@@ -1,4 +1,4 @@
-"""Names of message classes: the type names of AutoGen, and the class keys in type tables.
+"""Names of message classes (AutoGen's type names, and the class keys in type tables), and the classes that they mean.
 
 A *type name* is sent with each payload. It is the bare class name, or the full name of a Protobuf message, as in
 AutoGen. A *class key* (``module:Qualified.Name``) appears in the type table of a tagged document, for a class inside
@@ -27,7 +27,7 @@ from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.shape import UnfitError
 
-# -- names ---------------------------------------------------------------------------------------------------------
+# -- type names and class keys -------------------------------------------------------------------------------------
 
 # Found classes by (declared class, key). Limited, as keys come from peers and several can mean one class.
 _MAX_MEMO_ENTRIES = 4096
@@ -46,7 +46,7 @@ def type_name(cls: type[Any]) -> str:
 
 
 def describe(cls: type[Any]) -> str:
-    """``module.qualname``, for messages to people."""
+    """The class's ``module.qualname``, for error messages."""
     return f"{cls.__module__}.{cls.__qualname__}"
 
 
@@ -145,8 +145,9 @@ def choose(candidates: Iterable[type[Any]], key: str) -> type[Any] | None:
     classes = list(candidates)
     short = short_key(key)
     matching = [c for c in classes if class_key(c) == key]
-    matching = matching or [c for c in classes if short_key(class_key(c)) == short]
-    if len(matching) > 1:
+    if not matching:  # the sender has the class in another module, such as its __main__
+        matching = [c for c in classes if short_key(class_key(c)) == short]
+    if len(matching) > 1:  # a notebook cell that ran twice leaves the old definition loaded
         matching = [c for c in matching if is_current(c)] or matching
     if len(matching) > 1:
         raise UnfitError(f"{key!r} could be any of {', '.join(sorted(map(describe, matching)))}: rename all but one")
@@ -180,8 +181,7 @@ def subclasses(declared: type[Any]) -> Iterator[type[Any]]:
             yield cls
 
 
-# -- lookup --------------------------------------------------------------------------------------------------------
-# Finds a message class by its type name among the classes that are already loaded. No name is ever imported.
+# -- finding a loaded message class by its type name ---------------------------------------------------------------
 
 # No real class name is longer.
 _MAX_NAME_CHARS = 512
@@ -219,7 +219,7 @@ def loaded_class(name: str, modules: Iterable[str]) -> type[Any] | None:
     if not name or len(name) > _MAX_NAME_CHARS:
         return None
     found = {cls for module in modules for cls in _in_module(module, name)}
-    if len(found) > 1:
+    if len(found) > 1:  # a module may still refer to an old definition of a class that was redefined
         found = {cls for cls in found if is_current(cls)} or found
     if len(found) > 1:
         raise SerializationError(namesakes(name, found))
@@ -242,7 +242,7 @@ def how_to_register(name: str, content_type: str = content_types.JSON) -> str:
 
 
 def namesakes(name: str, classes: Iterable[type[Any]]) -> str:
-    """Why several classes with one type name are a problem, and what to do."""
+    """The error message for several classes with one type name."""
     names = sorted(map(describe, classes))
     which = " and ".join(names) if len(set(names)) > 1 else f"two definitions of {names[0]}"
     return (

@@ -44,7 +44,8 @@ from zmqagents.runtime.serialization.shape import UnfitError, bounded, kind_of, 
 _TREE_START = re.compile(r'\{("(?:[^"\\]|\\.)*"): \{"\$types": ')
 _FIRST_NAME = re.compile(rb'\{"(?:[^"\\]|\\.)*": ?')
 _EMPTY_VERSIONED = re.compile(r"\{(\t[ \t]{0,63})\}")
-_TO_BLANKS, _TO_DIGITS = str.maketrans("01", " \t"), str.maketrans(" \t", "01")
+_TO_BLANKS = str.maketrans("01", " \t")
+_TO_DIGITS = str.maketrans(" \t", "01")
 _PLAIN = frozenset({str, int, float, bool, NoneType})
 _ALWAYS_JSON = _PLAIN - {float}
 _ARRAYS: dict[str, Any] = {cls.__name__: cls for cls in (list, tuple, set, frozenset, deque)}
@@ -207,6 +208,7 @@ def _is_json(value: Any) -> bool:
                 return False
         value = value.values()
     elif type(value) is not list:
+        # NaN and the infinities take the slow path, since the compact encoder would write them as null.
         return type(value) is JsonList or (type(value) is float and math.isfinite(value))
     for item in value:  # noqa: SIM110 - a generator for each container would cost more than the check
         if type(item) not in _ALWAYS_JSON and not _is_json(item):
@@ -215,7 +217,7 @@ def _is_json(value: Any) -> bool:
 
 
 def _dump(value: Any) -> tuple[Any, Any]:
-    """Plain data, and the type tree or None. Raises UnfitError."""
+    """The value as plain data, and its type tree or None. Raises UnfitError."""
     if type(value) is dict:
         data, node = _dump_mapping(value)
     elif isinstance(value, enum.Enum):
@@ -227,7 +229,9 @@ def _dump(value: Any) -> tuple[Any, Any]:
         node.update(_mapping_type(value))
     else:
         return _dump_scalar(python_scalar(value))
-    return data, node["type"] if len(node) == 1 and "type" in node else node or None
+    if len(node) == 1 and "type" in node:
+        return data, node["type"]  # abbreviated: "tuple" for {"type": "tuple"}
+    return data, node or None
 
 
 def _dump_scalar(value: Any) -> tuple[Any, str | None]:
@@ -244,7 +248,8 @@ def _dump_scalar(value: Any) -> tuple[Any, str | None]:
 
 def _dump_enum(member: enum.Enum) -> tuple[Any, dict[str, Any]]:
     data, tree = _dump(member.value)
-    key, optional = class_key(type(member)), isinstance(member, (str, int, float))
+    key = class_key(type(member))
+    optional = isinstance(member, (str, int, float))
     if not optional and loaded_by_key(key) is None:
         raise UnfitError(f"{kind_of(member)} can't be found by name; define it at the top level of a module")
     return data, {"type": "enum", "class": key, "value": tree, "optional": optional}
@@ -270,8 +275,8 @@ def _dump_mapping(value: Mapping[Any, Any]) -> tuple[Any, dict[str, Any]]:
 
 
 def _name_keys(value: Mapping[Any, Any]) -> tuple[dict[str, Any], Any]:
-    """The mapping with the names that ``json.dumps`` gives its keys, made unique; and how to get the keys back."""
-    if all(type(key) is int for key in value):
+    """The mapping with unique string keys, as ``json.dumps`` names them, and the node that restores the real keys."""
+    if all(type(key) is int for key in value):  # the common case needs no table of keys
         return {str(key): item for key, item in value.items()}, "int"
     data: dict[str, Any] = {}
     keys: dict[str, Any] = {}
@@ -281,7 +286,7 @@ def _name_keys(value: Mapping[Any, Any]) -> tuple[dict[str, Any], Any]:
         if type(key) is not str:
             plain, tree = _dump(key)
             name = plain if isinstance(plain, str) else json.dumps(plain)
-            while name in taken or name in keys:
+            while name in taken or name in keys:  # 1 and "1" are different keys with the same JSON name
                 name += "'"
             keys[name] = [plain, tree]
         data[name] = item
@@ -289,7 +294,7 @@ def _name_keys(value: Mapping[Any, Any]) -> tuple[dict[str, Any], Any]:
 
 
 def _mapping_type(value: Mapping[Any, Any]) -> dict[str, str]:
-    """Empty for a mapping that is restored as an equal ``dict``."""
+    """The tree's members that name the mapping's class. Empty if it is restored as an equal ``dict``."""
     if isinstance(value, defaultdict) and value.default_factory and value.default_factory in _FACTORIES.values():
         return {"type": "defaultdict", "factory": value.default_factory.__name__}
     return {"type": type(value).__name__} if type(value) in _MAPPINGS.values() else {}
@@ -320,12 +325,14 @@ class _Loader:
     def load(self, data: Any, tree: Any) -> Any:
         if tree is None:
             return data
-        node: Any = {"type": tree} if isinstance(tree, str) else tree
-        kind, trees = node.get("type"), node.get("items", {})
+        node: Any = {"type": tree} if isinstance(tree, str) else tree  # _dump abbreviates a node with only a type
+        kind = node.get("type")
+        trees = node.get("items", {})
         if kind in _SCALARS:
             return _SCALARS[kind].load(data)
         if kind == "enum":
             return self._load_enum(self.load(data, node["value"]), node)
+        # A plain list or dict has no kind: it is in the tree only for the sake of its items or keys.
         if isinstance(data, list):
             items = [self.load(item, trees.get(str(index))) for index, item in enumerate(data)]
             return deque(items, node["maxlen"]) if kind == "deque" else _ARRAYS[kind or "list"](items)
@@ -341,7 +348,7 @@ class _Loader:
         return self.load(*keys[name]) if name in keys else name
 
     def _load_enum(self, value: Any, node: dict[str, Any]) -> Any:
-        """The member. The class is optional if its members equal their values, as those of an IntEnum do."""
+        """The enum's member. The class is optional if its members equal their values, as those of an IntEnum do."""
         try:
             return self._enum_class(node["class"], value)(value)
         except ValueError:
