@@ -15,7 +15,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests import effort
-from tests.compatibility.releases import RELEASES, checkout
+from tests.compatibility.releases import RELEASES, checkout, each_release
 from tests.integration.single_file import built_in
 from tests.timeouts import FACTOR
 
@@ -72,7 +72,7 @@ def source_of(tmp_path_factory):
     return cache(lambda version: checkout(RELEASES[version], tmp_path_factory.mktemp("release")))
 
 
-@pytest.fixture(scope="session", params=RELEASES)
+@pytest.fixture(scope="session", params=each_release())
 def earlier(request, source_of):
     """The source of each release in turn."""
     return source_of(request.param)

@@ -16,13 +16,29 @@ import typer
 
 import zmqagents
 from zmqagents.cli.main import app
-from zmqagents.config import VARIABLES, Placement
+from zmqagents.config import VARIABLES
 from zmqagents.forwarder.main import _parser
 
 PACKAGE = Path(zmqagents.__file__).parent
-MODULES = ["", ".agentchat", ".errors", ".forwarder", ".state", ".state.store", ".testing"]
-if find_spec("agent_framework"):
-    MODULES += [".agent_framework", ".migration"]
+MODULES = [
+    "zmqagents",
+    "zmqagents.agent_framework",
+    "zmqagents.agentchat",
+    "zmqagents.config",
+    "zmqagents.conversations",
+    "zmqagents.errors",
+    "zmqagents.forwarder",
+    "zmqagents.http",
+    "zmqagents.langgraph",
+    "zmqagents.migration",
+    "zmqagents.pydantic_ai",
+    "zmqagents.state",
+    "zmqagents.state.store",
+    "zmqagents.testing",
+]
+DOCUMENTED = {"zmqagents.config": {"Placement", "RuntimeConfig"}}
+"""The public names of the modules that also define internal ones."""
+NEED_AGENT_FRAMEWORK = {"zmqagents.agent_framework", "zmqagents.migration"}
 SPECIAL_METHODS = {"__aenter__", "__aexit__", "__aiter__", "__anext__", "__await__", "__enter__", "__exit__"}
 CREATED_BY_THE_RUNTIME = {"BlockingJob", "BlockingStream", "Job", "Stream"}
 
@@ -67,13 +83,17 @@ def of_class(name, cls):
                 yield from of_function(f"{name}.{member}", value)
 
 
-def of_module(module):
+def public_names(module):
     defined = [
         name
         for name, value in vars(module).items()
         if is_ours(value) and value.__module__.startswith(module.__name__) and not name.startswith("_")
     ]
-    for member in {*getattr(module, "__all__", ()), *defined}:
+    return DOCUMENTED.get(module.__name__) or {*getattr(module, "__all__", ()), *defined}
+
+
+def of_module(module):
+    for member in public_names(module):
         name, value = f"{module.__name__}.{member}", getattr(module, member)
         yield name
         if inspect.isclass(value):
@@ -102,10 +122,28 @@ def literals(folder, pattern):
             yield from (text for text in constants if re.fullmatch(pattern, text))
 
 
+def is_available(module):
+    """Whether this release has the module, and this Python its dependencies."""
+    if module in NEED_AGENT_FRAMEWORK and not find_spec("agent_framework"):
+        return False
+    path = PACKAGE.joinpath(*module.split(".")[1:])  # find_spec would also search an editable install of today's tree
+    return (path / "__init__.py").exists() or path.with_suffix(".py").exists()
+
+
+def http_routes():
+    """Each method and path of ``create_app``, with AG-UI and A2A. The names of path parameters are internal."""
+    runtime = zmqagents.ZmqAgentRuntime(discovery="none")
+    app = import_module("zmqagents.http").create_app(runtime, agents=["agent"], conversations=["chat"])
+    for route in app.routes:
+        path = re.sub(r"\{\w+", "{", route.path)
+        yield from (f"http route {method} {path}" for method in route.methods)
+
+
 def facts():
-    yield from of_class("zmqagents.config.Placement", Placement)
-    for module in MODULES:
-        yield from of_module(import_module(f"zmqagents{module}"))
+    for module in filter(is_available, MODULES):
+        yield from of_module(import_module(module))
+    if is_available("zmqagents.http"):
+        yield from http_routes()
     yield from of_command("zmqagents", typer.main.get_command(app))
     yield from (f"zmqagents-forwarder {flag}" for flag in _parser()._option_string_actions)
     yield from (f"variable {variable} sets {setting}" for setting, variable in VARIABLES.items())

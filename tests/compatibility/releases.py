@@ -4,15 +4,23 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from tests.integration.processes import ROOT
 from tests.requirements import require
 from tests.timeouts import DEADLINE_S
 
-RELEASES = {"0.1.0": "5ab7fc7", "0.2.0": "e8de1f9"}
+RELEASES = {"0.1.0": "5ab7fc7", "0.2.0": "e8de1f9", "0.3.0": "093f5914"}
 """The commit of each version, oldest first."""
 
 LATEST = list(RELEASES)[-1]
 PRERELEASE = "f3eb68a"  # claims wire protocol 1, but encodes frames differently
+
+
+def each_release():
+    """The versions as test parameters. Those between the first and the latest only run in soak tests."""
+    first = next(iter(RELEASES))
+    return [pytest.param(version, marks=() if version in (first, LATEST) else pytest.mark.soak) for version in RELEASES]
 
 
 def checkout(commit, folder, paths=("zmqagents", "tests")):

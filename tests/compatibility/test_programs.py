@@ -1,10 +1,12 @@
 """Programs written against any release work with this tree."""
 
+import re
 from functools import cache
 
 import pytest
 
-from tests.compatibility.releases import RELEASES, checkout, run_python
+from tests.compatibility.interface import MODULES
+from tests.compatibility.releases import RELEASES, checkout, each_release, run_python
 from tests.integration.processes import ROOT
 from tests.timeouts import DEADLINE_S
 
@@ -21,6 +23,15 @@ ONE_OF_EACH_KIND = {
     "dashboard route /looks",
     "forwarder route /healthz",
 }
+SINCE_0_3_0 = {
+    "zmqagents.conversations.Conversation.send takes turn_id=",
+    "zmqagents.http.create_app takes authenticate=",
+    "zmqagents.langgraph.LangGraphAdapter.run_options",
+    "zmqagents.pydantic_ai.PydanticAIAdapter.run_options",
+    "http route PUT /conversations/{}/{}/turns/{}",
+    "http route POST /ag-ui/{}",
+    "http route POST /a2a/{}/message:send",
+}
 
 
 @cache
@@ -28,15 +39,22 @@ def interface_of(source):
     return set(run_python(source, ROOT / "tests/compatibility/interface.py").splitlines())
 
 
-def test_names_arguments_settings_variables_flags_and_routes_remain(earlier):
-    released = interface_of(earlier)
+def test_every_module_of_the_api_page_is_compared():
+    listed = re.findall(r"^\| `(zmqagents[\w.]*)` \|", (ROOT / "docs/api.md").read_text(), re.MULTILINE)
+    assert sorted(listed) == MODULES
+
+
+@pytest.mark.parametrize("version", RELEASES)
+def test_names_arguments_settings_variables_flags_and_routes_remain(source_of, version):
+    released = interface_of(source_of(version))
     assert released >= ONE_OF_EACH_KIND
+    assert version in ("0.1.0", "0.2.0") or released >= SINCE_0_3_0
     lost = sorted(released - interface_of(ROOT))
     assert not lost, "\n".join(lost)
 
 
 @pytest.mark.parametrize("selection", ["subscriber", pytest.param("not subscriber", marks=pytest.mark.soak)])
-@pytest.mark.parametrize("version", RELEASES)
+@pytest.mark.parametrize("version", each_release())
 def test_examples_of_the_release_pass_its_tests_unedited(tmp_path, version, selection):
     checkout(RELEASES[version], tmp_path, ["examples", "tests", "pyproject.toml"])
     (tmp_path / "zmqagents").symlink_to(ROOT / "zmqagents")  # an editable install is shadowed by their state folder

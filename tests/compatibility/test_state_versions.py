@@ -15,13 +15,16 @@ pytestmark = pytest.mark.integration
 STATES = {"full": {"items": ["tea"], "currency": "EUR"}, "empty": {}}
 
 READER = """
-import asyncio, json, sys
+import asyncio, json, sys, zmqagents
 from autogen_core import AgentId, RoutedAgent
 from zmqagents import ZmqAgentRuntime
 
 class Box(RoutedAgent):
     async def save_state(self): return self.state
     async def load_state(self, state): self.state = state
+
+if hasattr(zmqagents, "StateVersionError"):  # releases before 0.3.0 ignore versions
+    Box = zmqagents.persistent(version=2)(Box)
 
 async def main():
     async with ZmqAgentRuntime(cluster=sys.argv[1], state=sys.argv[2], discovery="none", listen="loopback") as runtime:
