@@ -19,7 +19,8 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, event, r
 
 from tests.simulation.jobs import JOBS, Run, now_s
 from tools.chaos_program.pipeline import release_1, stages
-from zmqagents.runtime.durable.store.message import MAX_CRASHES, PREFIX, Kind, decode_body
+from zmqagents.runtime.durable.store.message import MAX_CRASHES, Kind, decode_body
+from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import message_of
 
 FINISH_S = 45
@@ -52,7 +53,7 @@ class PipelineRun(Run):
         return {key: json.loads(row.value)["numbers"] for key, row in self.data.rows.items() if row.value}
 
     def messages(self):
-        return [message_of(record) for key, record in self.data.records.items() if key.startswith(PREFIX)]
+        return [message_of(record) for key, record in self.data.records.items() if key.startswith(MESSAGE.prefix)]
 
     def events(self):
         return [message for message in self.messages() if message.kind is Kind.EVENT]

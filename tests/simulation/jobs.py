@@ -30,7 +30,8 @@ from tests.twins.records import MemoryRecordStore, RecordData
 from tests.twins.transport import MemoryHub
 from zmqagents import JobError, Retry, ZmqAgentsError, concurrency
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable.store.message import MAX_CRASHES, PREFIX, Kind, decode_header, key_of
+from zmqagents.runtime.durable.store.message import MAX_CRASHES, Kind, decode_header
+from zmqagents.runtime.durable.store.schema import MESSAGE, key_of
 
 FAULTS = ("kill", "stop", "cut", "store_down", "lost_response")
 PARTIAL_FAULTS = ("cut", "store_down", "store_full", "lose_store", "lose_store_for_good", "cut_for_good")
@@ -145,7 +146,9 @@ class Run:
             self.violations.append(violation)
 
     def audit(self):
-        for job in (decode_header(one.header) for key, one in self.data.records.items() if key.startswith(PREFIX)):
+        for job in (
+            decode_header(one.header) for key, one in self.data.records.items() if key.startswith(MESSAGE.prefix)
+        ):
             before = self.jobs.get(job.id, job)
             self.check(before.is_pending or before == job, f"{job.id} changed after it had finished")
             self.check(job.state != "failed" or job.crashes == MAX_CRASHES, f"{job.id} was given up: {job.error}")

@@ -30,12 +30,14 @@ FORWARDER = "The forwarder and what it stands on never reach AutoGen"
 STATE = "Stores know nothing of clusters"
 RELAY = "Of the protocol, a forwarder needs only wire and relay"
 PURE = "The protocol is pure"
+SCHEMA = "The schema of stored records imports nothing of the runtime"
 
 # An import that must not be, as "importer -> imported", and the contract that has to say so.
 OFFENCES = [
     ("zmqagents.errors -> zmqagents.protocol", DOWN),
     ("zmqagents.config -> zmqagents.transport", DOWN),
     ("zmqagents.keys -> zmqagents.config", DOWN),
+    ("zmqagents.runtime.durable.store.schema -> zmqagents.runtime.validation", SCHEMA),
     ("zmqagents.protocol.offender1 -> zmqagents.transport", DOWN),
     ("zmqagents.transport.offender2 -> zmqagents.runtime", DOWN),
     ("zmqagents.transport.offender3 -> zmqagents.discovery", DOWN),

@@ -10,19 +10,18 @@ import msgspec
 
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.reminder_rows import ReminderRow
-from zmqagents.runtime.durable.scheduler import reader
-from zmqagents.runtime.durable.store.journal_records import journals_of
-from zmqagents.runtime.durable.store.message import (
-    DEAD_QUEUE,
-    PREFIX,
-    DurableMessage,
-    Kind,
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind
+from zmqagents.runtime.durable.store.schema import (
+    BACKLOG,
+    DEAD,
+    JOURNAL,
+    MESSAGE,
+    NOTICES,
     blocked_queue_of,
-    prefix_of,
     queue_of,
     split_key,
 )
-from zmqagents.runtime.durable.store.storage import NOTICE_QUEUE, MessageStore, message_of, new_version
+from zmqagents.runtime.durable.store.storage import MessageStore, message_of, new_version
 from zmqagents.runtime.inspection.stored import unfinished
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
 
@@ -80,7 +79,7 @@ class MessageFilter:
 
 async def dead_letters(store: RecordStore) -> AsyncIterator[DurableMessage]:
     """All dead letters, without bodies."""
-    async for page in MessageStore(store).in_queue(DEAD_QUEUE):
+    async for page in MessageStore(store).in_queue(DEAD.name):
         for message in page:
             yield message
 
@@ -97,9 +96,9 @@ async def _agent_types(store: RecordStore, prefix: str) -> AsyncIterator[str]:
     """The types that have messages, with one read each: keys are sorted, and "0" follows "/"."""
     after = ""
     while records := await store.list_records(_key_prefix(prefix), after, 1):
-        agent_type = records[0].key.removeprefix(PREFIX).partition("/")[0]
+        agent_type = records[0].key.removeprefix(MESSAGE.prefix).partition("/")[0]
         yield agent_type
-        after = f"{PREFIX}{agent_type}0"
+        after = f"{MESSAGE.prefix}{agent_type}0"
 
 
 async def change(
@@ -133,31 +132,31 @@ async def reminders_of(store: RecordStore, prefix: str) -> AsyncIterator[Reminde
 
 async def has_messages(store: RecordStore, agent: str) -> bool:
     """Whether the store holds any message of the agent."""
-    return bool(await store.list_records(prefix_of(agent), "", 1))
+    return bool(await store.list_records(MESSAGE.of(agent), "", 1))
 
 
 async def forget(store: RecordStore, agent: str) -> None:
     """Delete all messages of an agent, with the steps and signals of its jobs."""
     records = MessageStore(store)
-    async for page in records.with_prefix(prefix_of(agent)):
+    async for page in records.with_prefix(MESSAGE.of(agent)):
         for message in page:
             if message.state == "running":
                 await records.swap_with_notice(message, None)
         await records.delete(message.key for message in page)
-    await records.delete_all(journals_of(agent))
+    await records.delete_all(JOURNAL.of(agent))
 
 
 async def export_records(store: RecordStore, prefix: str) -> AsyncIterator[Any]:
     """Records as JSON values, byte for byte. Pending reminders are left out: they have an export format already."""
-    for keys in (journals_of(prefix)[:-1], _key_prefix(prefix)) if prefix else ("",):
+    for keys in (JOURNAL.of(prefix)[:-1], _key_prefix(prefix)) if prefix else ("",):
         async for one in _records(store, keys, _is_exported):
-            is_in_backlog = one.queue.startswith(reader.PREFIX)  # hosts rebuild backlogs, and 0.2.0 reads none
-            queue = queue_of(agent_type_of(one.queue.removeprefix(reader.PREFIX))) if is_in_backlog else one.queue
+            is_in_backlog = one.queue.startswith(BACKLOG.name)  # hosts rebuild backlogs, and 0.2.0 reads none
+            queue = queue_of(agent_type_of(one.queue.removeprefix(BACKLOG.name))) if is_in_backlog else one.queue
             yield msgspec.to_builtins(_Exported(one.key, queue, one.due_ms, one.header, one.body or b""))
 
 
 def _is_exported(record: StoredRecord) -> bool:
-    return record.queue != NOTICE_QUEUE and not record.key.startswith(reader.PREFIX) and not _is_reminder(record)
+    return record.queue != NOTICES.name and not record.key.startswith(BACKLOG.name) and not _is_reminder(record)
 
 
 def parse_record(exported: Any) -> StoredRecord:
@@ -187,9 +186,9 @@ async def _records(
 
 
 def _key_prefix(prefix: str) -> str:
-    return prefix_of(prefix)[:-1]
+    return MESSAGE.of(prefix)[:-1]
 
 
 def _is_reminder(record: StoredRecord) -> bool:
-    is_pending = record.key.startswith(PREFIX) and record.queue.startswith((queue_of(""), blocked_queue_of("")))
+    is_pending = record.key.startswith(MESSAGE.prefix) and record.queue.startswith((queue_of(""), blocked_queue_of("")))
     return is_pending and split_key(record.key)[1] == Kind.REMINDER.value

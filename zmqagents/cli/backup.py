@@ -30,6 +30,7 @@ from zmqagents.cli.state_actions import agents_of, reminders_of
 from zmqagents.cli.store import StoreTarget
 from zmqagents.errors import StoreError
 from zmqagents.runtime.durable import reminder_rows as reminders
+from zmqagents.runtime.durable.store.schema import reminder_row_of
 from zmqagents.runtime.serialization.state import join_state, split_state
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord
@@ -165,7 +166,7 @@ def _row(document: Any) -> tuple[str, bytes | StoredRecord]:
         given = document["reminder"]
         fields = [given[name] for name in reminders.ReminderRow.__struct_fields__]
         row = msgspec.convert(fields, reminders.ReminderRow)
-        return reminders.key_of(str(parse_agent(row.agent)), row.name), reminders.encode(row)
+        return reminder_row_of(str(parse_agent(row.agent)), row.name), reminders.encode(row)
     if not isinstance(document["state"], dict):
         raise TypeError("a state is an object")
     return str(parse_agent(str(document["agent"]))), join_state(document["state"], document.get("types"))

@@ -23,7 +23,8 @@ from zmqagents.cli.output import format_duration, format_time, print_json, print
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.runtime.durable.store.journal_records import Signal, store_signal
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind, key_of
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind
+from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.inspection.reports import TimelineEntry
 from zmqagents.runtime.inspection.stored import details_of, iso_time, readable, summary_of

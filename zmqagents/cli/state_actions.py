@@ -16,6 +16,7 @@ from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.runtime.durable import reminder_rows as reminders
+from zmqagents.runtime.durable.store.schema import REMINDER_ROWS, reminder_row_of
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.store import Store
 
@@ -48,14 +49,14 @@ async def reminders_of(
 ) -> AsyncIterator[reminders.ReminderRow]:
     """The reminders of agents whose ids have this prefix. ``damaged`` is called with the key of each unreadable one."""
     rows = set()
-    async for key, value in rows_of(store, reminders.PREFIX + prefix):
+    async for key, value in rows_of(store, REMINDER_ROWS + prefix):
         rows.add(key)
         try:
             yield reminders.decode(value)
         except (ValueError, msgspec.DecodeError):
             damaged(key)
     async for row in durable.reminders_of(store, prefix):
-        if reminders.key_of(row.agent, row.name) not in rows:  # an imported row replaces the record when it is migrated
+        if reminder_row_of(row.agent, row.name) not in rows:  # an imported row replaces the record when it is migrated
             yield row
 
 
@@ -133,7 +134,7 @@ async def forget_agents(target: StoreTarget, agents: Sequence[str], *, as_json: 
         for key in keys:
             # Also if nothing has been persisted yet: an agent that is active claims its row first.
             found = [row.key for row in await store.rows(key, "", 1) if row.key == key]
-            found += [one async for one, _ in rows_of(store, reminders.key_of(key, ""))]
+            found += [one async for one, _ in rows_of(store, reminder_row_of(key, ""))]
             rows += found
             if not found and not await durable.has_messages(store, key):
                 unknown.append(key)

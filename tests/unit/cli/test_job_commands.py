@@ -16,7 +16,8 @@ from zmqagents import JobFailedError
 from zmqagents.cli.main import app
 from zmqagents.runtime.durable.scheduler.reader import Backlogs
 from zmqagents.runtime.durable.store import storage
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind, key_of
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind
+from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.telemetry.stats import Asked
 from zmqagents.state import open_store
 

@@ -11,7 +11,8 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from tools.bench_program.serving import Command
 from zmqagents import ZmqAgentRuntime
 from zmqagents.runtime.durable.scheduler.reader import Backlogs
-from zmqagents.runtime.durable.store.message import PREFIX, Body, DurableMessage, Kind, encode
+from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, encode
+from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.state import open_store
 from zmqagents.state.group_commit import GroupCommit
@@ -76,7 +77,7 @@ class BacklogServer(ZmqServer):
     def _counting(self, read: Callable[..., Awaitable[Sequence[StoredRecord | None]]]) -> Callable[..., Any]:
         async def counted(*arguments: Any) -> Sequence[StoredRecord | None]:
             records = await read(*arguments)
-            self._reads += sum(record is not None and record.key.startswith(PREFIX) for record in records)
+            self._reads += sum(record is not None and record.key.startswith(MESSAGE.prefix) for record in records)
             return records
 
         return counted

@@ -20,7 +20,8 @@ from tools.chaos_program.pipeline.worker import Setup, Worker
 from tools.chaos_program.site import ChaosError
 from tools.netlab_program.lab import Lab
 from zmqagents import ZmqAgentRuntime
-from zmqagents.runtime.durable.store.message import PREFIX, DurableMessage
+from zmqagents.runtime.durable.store.message import DurableMessage
+from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.state import open_store
 
@@ -130,7 +131,7 @@ class Conductor:
         return {row.key: list(_numbers_in(row.value)) for row in rows if row.value}
 
     async def _unfinished(self) -> list[DurableMessage]:
-        pages = MessageStore(self._auditor).with_prefix(PREFIX)
+        pages = MessageStore(self._auditor).with_prefix(MESSAGE.prefix)
         return [one async for page in pages for one in page if one.state != "succeeded"]
 
 

@@ -17,6 +17,7 @@ from zmqagents._text import abridged
 from zmqagents.config import check_number, takes_arguments
 from zmqagents.errors import ConfigError, StateVersionError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.runtime.durable.store.schema import LAST_USES, USAGE
 from zmqagents.runtime.serialization.state import decode_state, encode_state, version_of
 from zmqagents.state.clock import host_now_us
 from zmqagents.state.group_commit import GroupCommit
@@ -170,13 +171,10 @@ def _version_error(text: str, key: AgentKey, stored: int, version: int) -> State
 # A use is recorded as a time that lies a tenth of ``expire_s`` ahead, so uses until then cost no write, and no agent
 # expires early. The times are those of the store's clock, because they outlive processes.
 
-PREFIX = "@expire/"
-"""Followed by an agent's key, names its record; followed by a type, names the queue of these records."""
-
 
 def usage_record(key: AgentKey, used_ms: int) -> StoredRecord:
     """The record that says when an agent was last used, at the latest."""
-    return StoredRecord(PREFIX + key, used_ms, PREFIX + agent_type_of(key), used_ms, b"")
+    return StoredRecord(USAGE.of(key), used_ms, LAST_USES.name + agent_type_of(key), used_ms, b"")
 
 
 class Usage:
@@ -220,5 +218,5 @@ class Usage:
         """Nobody waits for it. If it fails, the next use writes again."""
         if self.store is not None:
             with suppress(StoreError):  # the runtime is not started
-                written = self.store.submit([Transaction([Write(PREFIX + key, None, record)])])
+                written = self.store.submit([Transaction([Write(USAGE.of(key), None, record)])])
                 written.add_done_callback(lambda _: self.remove(key) if written.exception() else None)

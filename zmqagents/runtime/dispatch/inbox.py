@@ -37,6 +37,7 @@ from zmqagents.runtime.activations.persistence import state_of
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
 from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.dispatch.delivery import Outcome, Status
+from zmqagents.runtime.durable.store.schema import RECEIPT, RECEIPTS
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.state.records import StoredRecord, Write
 
@@ -57,7 +58,6 @@ MAX_BROKEN = 10_000
 DURABLE = "!"
 """Ends the base of the token of an event that was published with ``durable=True``."""
 
-RECEIPT_QUEUE = "receipts"
 _HANDLED = b"\x01"
 
 
@@ -100,11 +100,6 @@ def digest_of(*fields: str | int | None, payload: bytes = b"") -> str:
     return digest.hexdigest()
 
 
-def receipt_prefix(key: AgentKey) -> str:
-    """The prefix of the keys of this agent's receipts, and of no others."""
-    return f"receipt/{len(key)}/{key}/"
-
-
 class Receipts:
     """Writes and looks up receipts."""
 
@@ -115,8 +110,8 @@ class Receipts:
     async def commit(self, activation: Activation, event: EventIdentity) -> None:
         """Commit the agent's state with a receipt. Raises StateError."""
         if self._is_record(event):
-            key, due_ms = receipt_prefix(activation.key) + event.name, self._states.store.now_ms() + self._retention_ms
-            write = Write(key, None, StoredRecord(key, 1, RECEIPT_QUEUE, due_ms, _HANDLED, b""))
+            key, due_ms = RECEIPT.of(activation.key) + event.name, self._states.store.now_ms() + self._retention_ms
+            write = Write(key, None, StoredRecord(key, 1, RECEIPTS.name, due_ms, _HANDLED, b""))
             await self._states.commit(activation, writes=[write])
         elif activation.every_s:  # it is redelivered only after a crash, which loses the receipt with its effect
             await self._states.commit(activation)
@@ -125,7 +120,7 @@ class Receipts:
 
     async def find(self, activation: Activation, events: Sequence[EventIdentity]) -> set[str]:
         """The names of those that the agent has handled. Raises StoreError."""
-        key, prefix, store = activation.key, receipt_prefix(activation.key), self._states.store
+        key, prefix, store = activation.key, RECEIPT.of(activation.key), self._states.store
         records = [event.name for event in events if self._is_record(event)]
         outcomes = [event.name for event in events if not self._is_record(event)]
         deferred = {name for name in records if activation.every_s and activation.has_uncommitted_record(prefix + name)}

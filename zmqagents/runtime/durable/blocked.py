@@ -12,7 +12,8 @@ from collections.abc import Awaitable, Callable, Collection
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import NodeId, agent_type_of
 from zmqagents.protocol.wire.records import HostedType
-from zmqagents.runtime.durable.store.message import DurableMessage, blocked_queue_of
+from zmqagents.runtime.durable.store.message import DurableMessage
+from zmqagents.runtime.durable.store.schema import blocked_queue_of
 from zmqagents.runtime.durable.store.storage import PAGE, MessageStore
 from zmqagents.state.records import MAX_NUMBER
 

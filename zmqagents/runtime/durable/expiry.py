@@ -16,9 +16,9 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.activations.catalog import Catalog
-from zmqagents.runtime.activations.persistence import PREFIX, usage_record
+from zmqagents.runtime.activations.persistence import usage_record
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.message import prefix_of
+from zmqagents.runtime.durable.store.schema import LAST_USES, MESSAGE, USAGE, USAGE_SCAN, USAGE_SCANS
 from zmqagents.runtime.durable.store.storage import START, MessageStore, clock_of
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit
@@ -30,7 +30,6 @@ logger = logging.getLogger("zmqagents")
 MAX_PAUSE_S = 60.0
 PAGE = 32  # rows are read with their states, which may be large
 MIN_RESCAN_MS = 3_600_000
-_SCANS = "@expire-scan/"
 
 
 class Expiry:
@@ -89,17 +88,19 @@ class Expiry:
 
     async def _delete_unused(self, store: GroupCommit, agent_type: str, until_ms: int) -> None:
         after = START
-        while due := [r for r in await store.queued_records(PREFIX + agent_type, after, PAGE) if r.due_ms < until_ms]:
+        while due := [
+            r for r in await store.queued_records(LAST_USES.name + agent_type, after, PAGE) if r.due_ms < until_ms
+        ]:
             for record in due:
-                if self._scheduler.is_home(record.key.removeprefix(PREFIX)):
+                if self._scheduler.is_home(record.key.removeprefix(USAGE.prefix)):
                     await self._expire(store, record, until_ms)
             after = due[-1].due_ms, due[-1].key
 
     async def _expire(self, store: GroupCommit, record: StoredRecord, until_ms: int) -> None:
-        key = record.key.removeprefix(PREFIX)
+        key = record.key.removeprefix(USAGE.prefix)
         # A row's version is the time of its last load, also by a process that records no usage.
         used_ms = next((row.version // 1_000 for row in await store.rows(key, "", 1) if row.key == key), 0)
-        async for page in MessageStore(store).with_prefix(prefix_of(key)):
+        async for page in MessageStore(store).with_prefix(MESSAGE.of(key)):
             if any(message.is_pending for message in page):
                 used_ms = self._clock.now_ms()
                 break
@@ -117,7 +118,7 @@ class Expiry:
 
     async def _adopt_rows(self, store: GroupCommit, agent_type: str, expire_ms: int) -> None:
         """Now and then, one host starts the clock for rows that were imported, or written without ``expire_s``."""
-        name, prefix, after = _SCANS + agent_type, f"{agent_type}/", ""
+        name, prefix, after = USAGE_SCAN.prefix + agent_type, f"{agent_type}/", ""
         if not self._scheduler.is_home(prefix):
             return
         [scan] = await store.get_records([name])
@@ -127,7 +128,7 @@ class Expiry:
             await store.transact([_adoption(row.key, row.version, store.now_ms()) for row in rows])
             after = rows[-1].key
         await store.transact(
-            [Transaction([Write(name, None, StoredRecord(name, 1, _SCANS, self._clock.now_ms(), b""))])]
+            [Transaction([Write(name, None, StoredRecord(name, 1, USAGE_SCANS.name, self._clock.now_ms(), b""))])]
         )
 
 

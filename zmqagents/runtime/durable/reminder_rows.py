@@ -14,15 +14,8 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
-from zmqagents.runtime.durable.store.message import (
-    Body,
-    DurableMessage,
-    Kind,
-    Payload,
-    RetryPolicy,
-    decode_body,
-    split_key,
-)
+from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, Payload, RetryPolicy, decode_body
+from zmqagents.runtime.durable.store.schema import reminder_row_of, split_key
 from zmqagents.runtime.durable.store.storage import (
     PAGE,
     MessageStore,
@@ -38,7 +31,6 @@ from zmqagents.state.records import Transaction, Write
 
 logger = logging.getLogger("zmqagents")
 
-PREFIX = "@reminder/"
 LATEST_MS = 2 * 10**14  # the year 8307: release 0.1.0 stored any time, also one that no record can hold
 RETRY = RetryPolicy(attempts=8)  # the last attempt comes about two minutes after the first
 
@@ -179,14 +171,9 @@ class ReminderRows:
         return [key for key in keys if not applied.get(key)]
 
 
-def key_of(agent: AgentKey, name: str) -> str:
-    """The key of a row; with an empty name, the prefix of the agent's rows."""
-    return f"{PREFIX}{agent}\x1f{name}"
-
-
 def _row_key(key: str) -> str:
     agent, _, name = split_key(key)
-    return key_of(agent, name)
+    return reminder_row_of(agent, name)
 
 
 def _read(row: Row) -> DurableMessage | None:

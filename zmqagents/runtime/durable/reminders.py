@@ -19,11 +19,11 @@ from zmqagents.errors import StateError, StateStoreError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime import validation
-from zmqagents.runtime.durable import reminder_rows
 from zmqagents.runtime.durable.hosts.homes import Homes
 from zmqagents.runtime.durable.reminder_rows import ReminderRow, ReminderRows
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, encode, key_of
+from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, encode
+from zmqagents.runtime.durable.store.schema import key_of, reminder_row_of
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.operations.flow_control import check_size
 from zmqagents.runtime.operations.requests import Operations, OperationSpec
@@ -194,7 +194,7 @@ class ReminderService:
         return [_Listed(name, one.due_ms, one.every_ms, one.type_name) for name, one in sorted(found.items())]
 
     async def _rows_of(self, agent: AgentKey) -> list[DurableMessage]:
-        pages = self._rows.with_prefix(reminder_rows.key_of(agent, ""))
+        pages = self._rows.with_prefix(reminder_row_of(agent, ""))
         return [one async for page in pages for one in page if one.agent == agent]
 
     async def forget_rows(self, agent: AgentKey) -> None:

@@ -10,9 +10,9 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
-from zmqagents.runtime.dispatch.inbox import RECEIPT_QUEUE
-from zmqagents.runtime.durable.store.journal_records import JOURNAL_PREFIX, MAILBOX, PIN_PREFIX, Ownership
-from zmqagents.runtime.durable.store.message import OWNED_QUEUE, DurableMessage, JobReference
+from zmqagents.runtime.durable.store.journal_records import Ownership
+from zmqagents.runtime.durable.store.message import DurableMessage, JobReference
+from zmqagents.runtime.durable.store.schema import JOURNAL, MAILBOX, OWNED, PIN, RECEIPTS
 from zmqagents.runtime.durable.store.storage import PAGE, START, MessageStore, message_of
 from zmqagents.runtime.events.storage import DURABLE
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
@@ -25,13 +25,13 @@ _decode_ownership = msgspec.msgpack.Decoder(Ownership).decode
 async def purge_owned(records: MessageStore, now_ms: int) -> None:
     """Delete or postpone the owned records that are due. Raises StoreError."""
     store = records.store
-    async for due in _due_pages(records, OWNED_QUEUE, now_ms):
+    async for due in _due_pages(records, OWNED.name, now_ms):
         owned = [(record, owner) for record in due if (owner := _owner_of(record)) is not None]
         jobs = await store.get_records([owner.key for _, owner in owned])
         writes = []
         for (record, owner), stored in zip(owned, jobs, strict=True):
             job = None if stored is None else message_of(stored)
-            is_journal = record.key.startswith(JOURNAL_PREFIX)
+            is_journal = record.key.startswith(JOURNAL.prefix)
             if job is not None and (is_journal or (job.is_pending and owner.matches(job))):
                 writes.append(Write(record.key, record.version, record._replace(due_ms=_next_check_ms(job, now_ms))))
             elif not is_journal:
@@ -43,9 +43,9 @@ async def purge_owned(records: MessageStore, now_ms: int) -> None:
 
 async def purge_receipts(records: MessageStore, now_ms: int) -> None:
     """Delete the receipts that have expired, unless a job may publish their events again. Raises StoreError."""
-    async for due in _due_pages(records, RECEIPT_QUEUE, now_ms):
+    async for due in _due_pages(records, RECEIPTS.name, now_ms):
         tokens = [receipt.key.rpartition("/")[2].removesuffix(DURABLE) for receipt in due]
-        pins = await records.store.get_records([PIN_PREFIX + token for token in tokens])
+        pins = await records.store.get_records([PIN.prefix + token for token in tokens])
         writes = [
             Write(receipt.key, receipt.version, pin and receipt._replace(due_ms=max(pin.due_ms, now_ms + 1)))
             for receipt, pin in zip(due, pins, strict=True)

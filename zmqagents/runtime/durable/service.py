@@ -10,7 +10,6 @@ from zmqagents.errors import StateError, StoreError, ZmqAgentsError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import Phase
-from zmqagents.runtime.dispatch.inbox import receipt_prefix
 from zmqagents.runtime.durable.events.publisher import DurableEvents
 from zmqagents.runtime.durable.events.upkeep import EventUpkeep
 from zmqagents.runtime.durable.execution.attempt import current_attempt
@@ -21,6 +20,7 @@ from zmqagents.runtime.durable.jobs.server import JobServer
 from zmqagents.runtime.durable.reminders import ReminderFormats, ReminderService
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.scheduler.sweeper import Sweeper
+from zmqagents.runtime.durable.store.schema import RECEIPT
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.operations.requests import UNREACHABLE, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
@@ -96,7 +96,7 @@ class DurableService:
             await self.reminders.forget_rows(agent)
             if self.records is not None:
                 await self._server.forget(agent, spared)
-                await self.records.delete_all(receipt_prefix(agent))
+                await self.records.delete_all(RECEIPT.of(agent))
         except StoreError as error:
             raise StateError(f"the state of {agent} was not deleted: {error}") from error
 

@@ -19,18 +19,14 @@ from msgspec.structs import asdict
 
 from zmqagents._text import abridged, printable
 from zmqagents.runtime.durable import reminder_rows
-from zmqagents.runtime.durable.scheduler.reader import markers_of
 from zmqagents.runtime.durable.store.journal_records import Entry, JobHistory, read_history
-from zmqagents.runtime.durable.store.message import (
-    NEVER_MS,
-    DurableMessage,
-    Kind,
-    Payload,
-    Wait,
+from zmqagents.runtime.durable.store.message import NEVER_MS, DurableMessage, Kind, Payload, Wait, decode_body
+from zmqagents.runtime.durable.store.schema import (
     blocked_queue_of,
-    decode_body,
     key_of,
+    markers_of,
     queue_of,
+    reminder_row_of,
     split_key,
 )
 from zmqagents.runtime.durable.store.storage import PAGE, START, MessageStore
@@ -176,7 +172,7 @@ async def _read_agent(store: GroupCommit, agent: str, formatted: PayloadFormat) 
             report.state_bytes, report.state_version = len(row.value), version_of(row.value)
             report.state = formatted(("", JSON, row.value))
     messages: list[DurableMessage] = []
-    for row in await store.rows(reminder_rows.key_of(agent, ""), "", MAX_LISTED):
+    for row in await store.rows(reminder_row_of(agent, ""), "", MAX_LISTED):
         with suppress(msgspec.DecodeError):  # deleted or damaged
             messages.append(reminder_rows.decode(row.value or b"").reminder())
     for kind in Kind if store.has_records else ():

@@ -13,10 +13,11 @@ from zmqagents.runtime.calls.client import Call, RpcClient
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
 from zmqagents.runtime.durable.hosts.homes import Homes
-from zmqagents.runtime.durable.reminder_rows import PREFIX, ReminderRows
+from zmqagents.runtime.durable.reminder_rows import ReminderRows
 from zmqagents.runtime.durable.reminders import REMIND, RemindRequest
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind, decode_body, queue_of
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind, decode_body
+from zmqagents.runtime.durable.store.schema import REMINDER_ROWS, queue_of
 from zmqagents.runtime.durable.store.storage import Codec, MessageStore
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.operations.requests import Operations
@@ -79,7 +80,7 @@ class ReminderMigration:
         """The type's hosts have changed: migrate the rows whose home is this process, or else schedule them."""
         self._migrated.discard(agent_type)
         rows, records, has_rows = self._rows, self._records_for(agent_type), False
-        async for page in rows.with_prefix(f"{PREFIX}{agent_type}/"):
+        async for page in rows.with_prefix(f"{REMINDER_ROWS}{agent_type}/"):
             ours = {one.key: one for one in page if self._scheduler.is_home(one.agent)}
             for key in list(ours) if records is None else await rows.migrate(list(ours), records):
                 rows.observe(key, ours[key])

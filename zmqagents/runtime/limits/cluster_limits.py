@@ -20,6 +20,7 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import LINEAGE, START_PERMITS
+from zmqagents.runtime.durable.store.schema import RATE, RECEIPTS
 from zmqagents.runtime.limits.pool import Pool
 from zmqagents.runtime.limits.turns import Turns
 from zmqagents.runtime.operations.requests import Operations, OperationSpec
@@ -116,8 +117,6 @@ SLACK_S = 1.0  # how late a permit may be used, and how long hosts may disagree 
 RESERVATION_TIMEOUT_S = 5.0
 RETRY_S = 0.25
 WARN_EVERY_S = 60.0
-PREFIX = "rate/"
-QUEUE = "receipts"  # every release deletes the records of this queue once they are due
 
 _Positive = Annotated[int, msgspec.Meta(ge=1)]
 _Reservation = tuple[str, _Positive, _Positive]
@@ -233,7 +232,7 @@ class RateLimiter:
         agent_type, per_minute, count = reservation
         rate = Rate(per_minute)
         if self._store is not None:
-            return await _reserve_in(self._store, PREFIX + agent_type, rate, count)
+            return await _reserve_in(self._store, RATE.prefix + agent_type, rate, count)
         if self._coordinator(agent_type, rate) != self._node.node_id:
             raise UndeliverableException(f"{self._node.record.instance_id} doesn't coordinate {agent_type!r}")
         self._taken_until_s[agent_type], wait_s = rate.reserve(
@@ -249,6 +248,8 @@ async def _reserve_in(store: GroupCommit, key: str, rate: Rate, count: int) -> f
         now_s = store.now_us() / 1e6
         taken_until_s, wait_s = rate.reserve(msgspec.msgpack.decode(old.header, type=float) if old else 0, now_s, count)
         version = math.ceil(taken_until_s * 1e6) if old is None else old.version + 1
-        new = StoredRecord(key, version, QUEUE, math.ceil(taken_until_s * 1e3), msgspec.msgpack.encode(taken_until_s))
+        new = StoredRecord(
+            key, version, RECEIPTS.name, math.ceil(taken_until_s * 1e3), msgspec.msgpack.encode(taken_until_s)
+        )
         if all(await store.transact([Transaction([Write(key, ABSENT if old is None else old.version, new)])])):
             return max(now_s + wait_s - store.now_us() / 1e6, 0.0)

@@ -15,7 +15,8 @@ from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Wor
 from zmqagents import JobCancelledError, JobNotFoundError, concurrency
 from zmqagents.runtime.durable.scheduler import due_queue, reader, scheduler, sweeper
 from zmqagents.runtime.durable.store import storage
-from zmqagents.runtime.durable.store.message import Kind, key_of
+from zmqagents.runtime.durable.store.message import Kind
+from zmqagents.runtime.durable.store.schema import key_of
 
 NAMES = [f"{number:03}" for number in range(120)]
 

@@ -13,7 +13,7 @@ from tests.unit.runtime.durable.test_events import booked, stored
 from tests.unit.runtime.durable.workers import started
 from zmqagents import ZmqAgentRuntime, persistent
 from zmqagents.admin.durable import export_records, import_records, parse_record, reminders_of
-from zmqagents.runtime.durable.store.message import queue_of
+from zmqagents.runtime.durable.store.schema import queue_of
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 KINDS = ["event", "job", "reminder"]

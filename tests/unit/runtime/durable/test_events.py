@@ -13,7 +13,7 @@ from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.books import BOOK, DESK, NOTES, Book, Desk, Mailer, Note, SerialBook
 from tests.unit.runtime.durable.workers import gates, started
 from zmqagents import SerializationError, StateError
-from zmqagents.runtime.durable.store.message import PREFIX
+from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore, message_of
 
 SUBSCRIBER_RECORDS = ["announced/book/", "announced/book/Note", "subscriptions/book"]
@@ -25,7 +25,7 @@ def booked(data, agent=BOOK):
 
 
 def stored(data):
-    return [message_of(record) for key, record in data.records.items() if key.startswith(PREFIX)]
+    return [message_of(record) for key, record in data.records.items() if key.startswith(MESSAGE.prefix)]
 
 
 def is_settled(data, *runtimes):

@@ -14,6 +14,7 @@ from tests.unit.runtime.durable.workers import SERIAL, WORKER, Work, Worker, don
 from zmqagents import JobCancelledError, JobFailedError, Placement
 from zmqagents.runtime.durable.scheduler import due_queue, sweeper
 from zmqagents.runtime.durable.store import message, storage
+from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.telemetry.metrics import metrics_of
 
 AGENTS = [AgentId("worker", str(number)) for number in range(16)]
@@ -112,7 +113,7 @@ async def test_backlog_is_measured_and_expired_jobs_are_purged(host, data):
     metrics = {metric.name: metric.values for metric in metrics_of(await host.stats())}
     assert metrics["zmqagents.jobs.depth"][(("zmqagents.agent.type", "worker"),)] == 1
     gates["g"].set()
-    await eventually(lambda: not [key for key in data.records if key.startswith(message.PREFIX)])
+    await eventually(lambda: not [key for key in data.records if key.startswith(MESSAGE.prefix)])
 
 
 async def test_handler_is_stopped_when_an_operator_cancels_its_job_in_the_store(host, data):

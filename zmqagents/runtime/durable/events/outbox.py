@@ -28,10 +28,11 @@ from zmqagents.protocol.wire.frames import Event, Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import STORES_EVENTS, Phase, Record
 from zmqagents.runtime.activations.state_manager import StateManager
-from zmqagents.runtime.dispatch.inbox import base_of, is_stored, receipt_prefix
+from zmqagents.runtime.dispatch.inbox import base_of, is_stored
 from zmqagents.runtime.dispatch.ordering import Lanes
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness, RunnerStatus
 from zmqagents.runtime.durable.store.message import Body, DurableMessage, EventHeader, Kind, decode_body, encode
+from zmqagents.runtime.durable.store.schema import RECEIPT
 from zmqagents.runtime.durable.store.storage import Clock, MessageStore, Swap, record_of, versioned
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.storage import OUTBOX
@@ -389,9 +390,7 @@ class EventRelay:
             return await self.dead_letter(message, f"its record can't be read: {error}")
         is_orphan = message.runner not in (b"", self._node.node_id)
         if message.crashes >= MAX_CRASHES or message.failures >= MAX_REPORTED_LOSSES:
-            [receipt] = await self._store.store.get_records(
-                [receipt_prefix(message.agent) + base_of(event.token or "")]
-            )
+            [receipt] = await self._store.store.get_records([RECEIPT.of(message.agent) + base_of(event.token or "")])
             return await (self.dead_letter(message, POISON) if receipt is None else self._store.swap(message, None))
         counted = replace(message, crashes=max(message.crashes, int(is_orphan)), failures=message.failures + is_orphan)
         return await self._store.swap(message, replace(counted, runner=self._node.node_id, starts=message.starts + 1))

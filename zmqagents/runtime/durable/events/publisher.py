@@ -45,7 +45,8 @@ from zmqagents.runtime.durable.hosts.absent_types import (
     is_outage,
     unavailable_in,
 )
-from zmqagents.runtime.durable.store.message import MAX_ERROR_CHARS, PREFIX, DurableMessage
+from zmqagents.runtime.durable.store.message import MAX_ERROR_CHARS, DurableMessage
+from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.storage import Accepted, EventHistory, new_token, revived
 from zmqagents.runtime.identities import is_agent_key
@@ -260,7 +261,7 @@ class DurableEvents:
         earlier, now_us = EventHistory.of(event.token), self._records.next_us()
         failures, age_ms = earlier.failures, (now_us - (earlier.first_us or now_us)) // 1_000
         with suppress(*UNAVAILABLE):  # any failure during an outage of the store may be due to that
-            await self._records.ask(event.recipients[0], EventRequest(is_parked=PREFIX))
+            await self._records.ask(event.recipients[0], EventRequest(is_parked=MESSAGE.prefix))
             # A lost peer counts, since the event's own call may have killed it.
             is_excused = unavailable_in(error) != LOST_PEER and await is_outage(error, self._announcements)
             failures += not is_excused or age_ms > self._announcements.retention_ms

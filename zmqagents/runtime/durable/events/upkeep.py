@@ -26,7 +26,8 @@ from zmqagents.runtime.durable.events.outbox import (
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers, hosted_types
 from zmqagents.runtime.durable.retention import purge_receipts
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind, queue_of
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind
+from zmqagents.runtime.durable.store.schema import queue_of
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.operations.requests import Operations
 from zmqagents.state.records import Transaction, Write

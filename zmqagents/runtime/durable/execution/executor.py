@@ -23,7 +23,8 @@ from zmqagents.runtime.durable.execution.attempt import Attempt, AttemptServices
 from zmqagents.runtime.durable.execution.parts import JOB_PARTS
 from zmqagents.runtime.durable.hosts.heartbeats import POLL_S, RunnerStatus
 from zmqagents.runtime.durable.hosts.homes import Homes
-from zmqagents.runtime.durable.store.message import DurableMessage, split_key
+from zmqagents.runtime.durable.store.message import DurableMessage
+from zmqagents.runtime.durable.store.schema import split_key
 from zmqagents.runtime.durable.store.storage import Storage, Swap
 from zmqagents.runtime.operations.requests import Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks

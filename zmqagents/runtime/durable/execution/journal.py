@@ -15,19 +15,17 @@ from msgspec.structs import replace
 from zmqagents._tasks import create_task
 from zmqagents.errors import StoreError
 from zmqagents.runtime.durable.store.journal_records import (
-    MAILBOX,
-    PIN_PREFIX,
     Entry,
     EntryKind,
     Mailbox,
     Path,
     entry_write,
-    journal_of,
     mailbox_of,
     owned_write,
     read_journal,
 )
 from zmqagents.runtime.durable.store.message import DurableMessage, Wait
+from zmqagents.runtime.durable.store.schema import MAILBOX, PIN, journal_of
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap, replacement
 from zmqagents.state.records import Transaction, Write
 
@@ -148,7 +146,7 @@ class Journal:
     def writes_for(self, after: DurableMessage, *more: Write) -> tuple[list[Write], DurableMessage | None]:
         """What replaces the job's record and adds the unwritten entries, and the job as it then is."""
         now_ms, tokens = self._records.clock.now_ms(), self._tokens if after.is_pending else ()
-        pins = [owned_write(PIN_PREFIX + token, after, now_ms, None) for token in tokens]
+        pins = [owned_write(PIN.prefix + token, after, now_ms, None) for token in tokens]
         writes = {write.key: write for write in (*more, *pins)}
         if self._unwritten and not after.entries:
             mailbox = owned_write(self._prefix + MAILBOX, after, now_ms, None)

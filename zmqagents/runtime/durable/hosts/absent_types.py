@@ -17,6 +17,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import ANY_MESSAGE, STORES_EVENTS, Record, SubscriptionEntry, SubscriptionKind
 from zmqagents.runtime.durable.store.message import DurableMessage, encode
+from zmqagents.runtime.durable.store.schema import ANNOUNCED, ANNOUNCEMENT, SUBSCRIBED, SUBSCRIPTIONS
 from zmqagents.runtime.durable.store.storage import PAGE, Clock, MessageStore, clock_of, new_version
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.operations.requests import Operations, OperationSpec
@@ -33,7 +34,6 @@ logger = logging.getLogger("zmqagents")
 # that. A class that no host has announced is one that the type ignores, or a mistake. Each announcement is a record of
 # its own, so hosts of different releases never overwrite each other's.
 
-ANNOUNCED_PREFIX, ANNOUNCED_QUEUE = "announced/", "announced"
 THE_TYPE = ""  # in place of a class: the type itself had a host
 RENEWALS = 24  # of a record within the retention time
 CACHE_MS = 60_000
@@ -114,7 +114,7 @@ class Announcements:
         names = self._unsaved | (set(_classes_of(hosts)) - self._saved)
         if names and self._store is not None:
             until_ms = now_ms + self.retention_ms + renewal_ms
-            records = [StoredRecord(_key_of(name), 1, ANNOUNCED_QUEUE, until_ms, b"", b"") for name in names]
+            records = [StoredRecord(_key_of(name), 1, ANNOUNCED.name, until_ms, b"", b"") for name in names]
             await self._store.store.transact([Transaction([Write(one.key, None, one)]) for one in records])
             self._saved |= names
             self._unsaved -= names
@@ -122,7 +122,7 @@ class Announcements:
     async def purge(self) -> None:
         """Delete the records that have expired. Raises StoreError."""
         if self._store is not None:
-            await self._store.purge_queue(ANNOUNCED_QUEUE, self._clock.now_ms())
+            await self._store.purge_queue(ANNOUNCED.name, self._clock.now_ms())
 
     async def _is_announced(self, name: _Class) -> bool:
         if self._node.directory.handles(*name) or name in self._unsaved:
@@ -164,7 +164,7 @@ def _classes_of(hosts: Iterable[Record]) -> Iterator[_Class]:
 
 
 def _key_of(name: _Class) -> str:
-    return f"{ANNOUNCED_PREFIX}{name[0]}/{name[1]}"
+    return f"{ANNOUNCEMENT.prefix}{name[0]}/{name[1]}"
 
 
 # -- subscribers ---------------------------------------------------------------------------------------------------
@@ -174,7 +174,6 @@ def _key_of(name: _Class) -> str:
 # a subscription that a new version of the program has dropped is gone with its first start. It counts only while the
 # type has no host: otherwise the members' own subscriptions do.
 
-PREFIX, QUEUE = "subscriptions/", "subscriptions"
 MAX_CACHED_TOPICS = 10_000
 
 Entries: TypeAlias = frozenset[SubscriptionEntry]
@@ -262,8 +261,8 @@ class Subscribers:
         found: dict[str, StoredRecord] = {}
         after: str | None = ""
         while after is not None:
-            records = await store.list_records(PREFIX, after, PAGE)
-            found.update((record.key.removeprefix(PREFIX), record) for record in records)
+            records = await store.list_records(SUBSCRIPTIONS.prefix, after, PAGE)
+            found.update((record.key.removeprefix(SUBSCRIPTIONS.prefix), record) for record in records)
             after = records[-1].key if len(records) == PAGE else None
         for name, record in found.items():
             with suppress(msgspec.DecodeError):  # of a later release
@@ -284,7 +283,9 @@ class Subscribers:
         transactions = []
         for name, entries in (changed | others).items():
             until_ms = self._clock.now_ms() + self._retention_ms + renewal_ms
-            record = StoredRecord(PREFIX + name, new_version(), QUEUE, until_ms, encode(entries), b"")
+            record = StoredRecord(
+                SUBSCRIPTIONS.prefix + name, new_version(), SUBSCRIBED.name, until_ms, encode(entries), b""
+            )
             if name in others:
                 transactions.append(Transaction([Write(record.key, ABSENT, record)]))
             elif entries or name in self.known or name in self._saved:

@@ -36,6 +36,7 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, short
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.durable.store.message import DurableMessage, encode
+from zmqagents.runtime.durable.store.schema import HEARTBEAT, HEARTBEATS
 from zmqagents.runtime.serialization.exceptions import A_PEER, mark_unavailable
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit
@@ -43,7 +44,6 @@ from zmqagents.state.records import StoredRecord, Transaction, Write
 
 logger = logging.getLogger("zmqagents")
 
-QUEUE, PREFIX = "heartbeats", "heartbeat/"
 
 BEAT_S = 3.0
 LEASE_S = 10.0  # two beats may be lost
@@ -238,7 +238,7 @@ class Liveness:
     def close(self) -> None:
         """Delete the heartbeat; closing the store waits for that. If it fails, the heartbeat expires."""
         if self._store is not None:
-            deletion = Transaction([Write(PREFIX + self._node.node_id.hex(), None, None)])
+            deletion = Transaction([Write(HEARTBEAT.prefix + self._node.node_id.hex(), None, None)])
             self._store.submit([deletion]).add_done_callback(lambda done: done.cancelled() or done.exception())
 
     async def _write(self, *, max_age_s: float) -> None:
@@ -260,7 +260,9 @@ class Liveness:
                 own.phase is Phase.LEAVING,
             )
             expires_ms = now_ms + int(self._lease_s * 1_000)
-            record = StoredRecord(PREFIX + own.node_id.hex(), expires_ms, QUEUE, expires_ms, encode(heartbeat))
+            record = StoredRecord(
+                HEARTBEAT.prefix + own.node_id.hex(), expires_ms, HEARTBEATS.name, expires_ms, encode(heartbeat)
+            )
             await store.transact([Transaction([Write(record.key, None, record)])])
             self._detect_outage(store.now_ms())
             self._written_s, self._written_ms = started_s, now_ms
@@ -286,7 +288,7 @@ class Liveness:
             self._scanned_s = started_s
             self._report()
             self._legacy_waits_s = {key: s for key, s in self._legacy_waits_s.items() if s > started_s - MAX_LEASE_S}
-            stopping = {PREFIX + node_id.hex() for node_id in self._stopping}
+            stopping = {HEARTBEAT.prefix + node_id.hex() for node_id in self._stopping}
             obsolete = [
                 record
                 for record in records
@@ -296,9 +298,9 @@ class Liveness:
 
     @staticmethod
     async def _read_all(store: GroupCommit) -> list[StoredRecord]:
-        records = page = await store.list_records(PREFIX, "", _PAGE)
+        records = page = await store.list_records(HEARTBEAT.prefix, "", _PAGE)
         while len(page) == _PAGE:
-            page = await store.list_records(PREFIX, page[-1].key, _PAGE)
+            page = await store.list_records(HEARTBEAT.prefix, page[-1].key, _PAGE)
             records = records + page
         return records
 

@@ -31,7 +31,8 @@ from zmqagents.runtime.durable.jobs.server import (
     SignalRequest,
     Submission,
 )
-from zmqagents.runtime.durable.store.message import Body, DurableMessage, JobReference, Kind, RetryPolicy, key_of
+from zmqagents.runtime.durable.store.message import Body, DurableMessage, JobReference, Kind, RetryPolicy
+from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.limits.turns import Turns
 from zmqagents.runtime.operations.requests import UNREACHABLE, LongPolls, Operations, OperationSpec

@@ -38,17 +38,8 @@ from zmqagents.runtime.durable.jobs.server import (
 )
 from zmqagents.runtime.durable.jobs.steps import check_name
 from zmqagents.runtime.durable.store.journal_records import Signal
-from zmqagents.runtime.durable.store.message import (
-    NEVER_MS,
-    DurableMessage,
-    JobState,
-    Kind,
-    Payload,
-    Wait,
-    WaitKind,
-    key_of,
-    split_key,
-)
+from zmqagents.runtime.durable.store.message import NEVER_MS, DurableMessage, JobState, Kind, Payload, Wait, WaitKind
+from zmqagents.runtime.durable.store.schema import key_of, split_key
 from zmqagents.runtime.identities import agent_id, agent_key
 from zmqagents.runtime.limits.turns import job_marker
 from zmqagents.runtime.operations.requests import UNREACHABLE, OperationSpec

@@ -19,7 +19,7 @@ from zmqagents.runtime.durable.execution.executor import CANCEL_S, CHECK_SIGNALS
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
 from zmqagents.runtime.durable.hosts.homes import Homes
 from zmqagents.runtime.durable.scheduler.scheduler import MESSAGE_STORED, Scheduler
-from zmqagents.runtime.durable.store.journal_records import Signal, journals_of, not_found, read_history, store_signal
+from zmqagents.runtime.durable.store.journal_records import Signal, not_found, read_history, store_signal
 from zmqagents.runtime.durable.store.message import (
     Body,
     DurableMessage,
@@ -30,9 +30,8 @@ from zmqagents.runtime.durable.store.message import (
     RetryPolicy,
     decode_body,
     encode,
-    key_of,
-    prefix_of,
 )
+from zmqagents.runtime.durable.store.schema import JOURNAL, MESSAGE, key_of
 from zmqagents.runtime.durable.store.storage import Codec, MessageStore
 from zmqagents.runtime.operations.requests import UNREACHABLE, Operations, OperationSpec
 
@@ -150,7 +149,7 @@ class JobQueries:
         """Reads the headers of all of the agent's jobs: an index by time would cost every job another write."""
         limit, states, before = min(request.limit, MAX_LISTED), request.states, request.before
         newest: list[DurableMessage] = []
-        start = prefix_of(request.agent)[:-1] if request.prefix else key_of(request.agent, Kind.JOB, "")
+        start = MESSAGE.of(request.agent)[:-1] if request.prefix else key_of(request.agent, Kind.JOB, "")
         async for page in self._records().with_prefix(start):
             newest += (
                 job
@@ -366,12 +365,12 @@ class JobServer:
     async def forget(self, agent: AgentKey, spared: str) -> None:
         """Delete all records of an agent, and stop their handlers, except that of the key ``spared``."""
         running: list[DurableMessage] = []
-        async for page in self._records.with_prefix(prefix_of(agent)):
+        async for page in self._records.with_prefix(MESSAGE.of(agent)):
             await self._records.delete(message.key for message in page)
             running += (message for message in page if message.state == "running" and message.key != spared)
             for message in page:
                 self._scheduler.invalidate(self._records, message)
-        await self._records.delete_all(journals_of(agent))
+        await self._records.delete_all(JOURNAL.of(agent))
         await asyncio.gather(*map(self._interrupt, running))
 
 

@@ -24,7 +24,8 @@ from typing import NamedTuple, Protocol
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.durable.scheduler.reader import LOOKAHEAD_MS, Backlogs, DueBatch, QueueReader
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind, prefix_of
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind
+from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import START, MessageStore, Position, Storage
 from zmqagents.runtime.tasks import Tasks
 
@@ -300,7 +301,7 @@ class DueQueue:
         try:
             while self._lookups[key]:
                 self._lookups[key], found = False, list[DurableMessage]()
-                async for page in records.with_prefix(prefix_of(key)):
+                async for page in records.with_prefix(MESSAGE.of(key)):
                     found += page
                     if len(found) > MAX_LOOKUP_RECORDS:
                         return

@@ -22,6 +22,7 @@ from msgspec import Struct
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.durable.store.message import DurableMessage
+from zmqagents.runtime.durable.store.schema import MARKER, backlog_of, markers_of
 from zmqagents.runtime.durable.store.storage import (
     PAGE,
     START,
@@ -225,15 +226,8 @@ class QueueReader:
 # recently renewed the marker, and the marker of an empty queue is deleted only after a longer time. No job is therefore
 # left without one, and a submission needs no second write.
 
-PREFIX = "backlog/"
-"""Followed by an agent's key, names its queue and its marker."""
 RENEW_MS = 30_000
 MARKER_LIFETIME_MS = 300_000  # without renewal; far beyond the time that a write can take
-
-
-def markers_of(agent_type: str) -> str:
-    """The queue of a type's markers."""
-    return f"backlogs/{agent_type}"
 
 
 class Backlogs:
@@ -246,17 +240,17 @@ class Backlogs:
     def queue_for(self, agent: AgentKey) -> str | None:
         """The agent's queue, if a new job may be inserted there without renewing the marker."""
         is_fresh = self._records.clock.now_ms() - self._renewed_ms.get(agent, 0) < RENEW_MS
-        return PREFIX + agent if is_fresh else None
+        return backlog_of(agent) if is_fresh else None
 
     async def add(self, agent: AgentKey, jobs: Sequence[DurableMessage]) -> None:
         """Move jobs to their agent's queue, unless they have changed."""
         if self.queue_for(agent) is None:
-            now_ms, key = self._records.clock.now_ms(), PREFIX + agent
+            now_ms, key = self._records.clock.now_ms(), backlog_of(agent)
             marker = StoredRecord(key, new_version(), markers_of(agent_type_of(agent)), now_ms, b"", b"")
             await self._records.store.transact([Transaction([Write(key, None, marker)])])
             self._renewed_ms = {one: at_ms for one, at_ms in self._renewed_ms.items() if now_ms - at_ms < RENEW_MS}
             self._renewed_ms[agent] = now_ms
-        await self._move(jobs, PREFIX + agent)
+        await self._move(jobs, backlog_of(agent))
 
     async def _move(self, jobs: Sequence[DurableMessage], queue: str | None) -> bool:
         """To ``queue``, or else to where each belongs. Returns whether any was unchanged."""
@@ -267,7 +261,7 @@ class Backlogs:
 
     async def read(self, agent: AgentKey, after: Position) -> Page:
         """The next jobs of a backlog."""
-        return await self._records.page(PREFIX + agent, after)
+        return await self._records.page(backlog_of(agent), after)
 
     async def heads(self, agent_type: str) -> AsyncIterator[tuple[AgentKey, int]]:
         """The agents that have a backlog, each with the due time of its first job. Expired markers are deleted."""
@@ -277,7 +271,7 @@ class Backlogs:
             oldest = await self._records.oldest([marker.key for marker in markers], MAX_NUMBER)
             for marker, due_ms in zip(markers, oldest, strict=True):
                 if due_ms is not None:
-                    yield marker.key.removeprefix(PREFIX), due_ms
+                    yield marker.key.removeprefix(MARKER.prefix), due_ms
                 elif marker.due_ms < expired_ms:
                     await store.transact([Transaction([Write(marker.key, marker.version, None)])])
             if len(markers) < PAGE:

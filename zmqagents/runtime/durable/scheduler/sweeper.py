@@ -14,10 +14,20 @@ from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.execution.executor import Executor
 from zmqagents.runtime.durable.retention import purge_owned
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
-from zmqagents.runtime.durable.scheduler.reader import LOOKAHEAD_MS, PREFIX, Backlogs, markers_of
+from zmqagents.runtime.durable.scheduler.reader import LOOKAHEAD_MS, Backlogs
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.message import DEAD_QUEUE, FINISHED_QUEUE, OWNED_QUEUE, blocked_queue_of, queue_of
-from zmqagents.runtime.durable.store.storage import NOTICE_MS, NOTICE_QUEUE, MessageStore
+from zmqagents.runtime.durable.store.schema import (
+    DEAD,
+    FINISHED,
+    NOTICE_MS,
+    NOTICES,
+    OWNED,
+    backlog_of,
+    blocked_queue_of,
+    markers_of,
+    queue_of,
+)
+from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.telemetry.stats import Backlog
@@ -90,7 +100,7 @@ class Sweeper:
         names = [name(queue.agent_type) for queue in queues for name in (queue_of, markers_of)]
         horizon_ms = now_ms + LOOKAHEAD_MS
         finished, dead, notice, owned, *oldest = await records.oldest(
-            [FINISHED_QUEUE, DEAD_QUEUE, NOTICE_QUEUE, OWNED_QUEUE, *names], horizon_ms
+            [FINISHED.name, DEAD.name, NOTICES.name, OWNED.name, *names], horizon_ms
         )
         for queue, pending, marker in zip(queues, oldest[::2], oldest[1::2], strict=True):
             empty_until_ms, is_leader = horizon_ms if pending is None else None, scheduler.is_leader(queue.agent_type)
@@ -111,7 +121,7 @@ class Sweeper:
     async def _read_notices(self, records: MessageStore, queues: list[DueQueue]) -> None:
         """A tool has changed these messages. One that it has retried or woken became due just before its notice."""
         changed_ms: dict[str, int] = {}
-        async for page in records.in_queue(NOTICE_QUEUE):
+        async for page in records.in_queue(NOTICES.name):
             for outdated in page:
                 self._executor.cancel_outdated(outdated)
                 self._scheduler.invalidate(records, outdated)
@@ -127,7 +137,7 @@ class Sweeper:
         names = [queue_of(agent_type)]
         if backlogs is not None:
             async for agent, due_ms in backlogs.heads(agent_type):
-                names.append(PREFIX + agent)
+                names.append(backlog_of(agent))
                 if scheduler.may_use_backlogs(agent_type):
                     queue.adopt_backlog(agent, due_ms)
                 elif scheduler.is_leader(agent_type):

@@ -2,7 +2,7 @@
 
 The *journal* is a sequence of records that only grows; the job's header has its length. A later entry replaces an
 earlier one with the same kind and path. The *mailbox* is one record with all of the job's signals. It also stands for
-the journal in ``OWNED_QUEUE``, so that a waiting job has one record to check for expiry, however many steps it has.
+the journal in the queue ``OWNED``, so that a waiting job has one record to check for expiry, however many steps it has.
 
 A signal doesn't write the record of a running job, whose attempt must be able to commit. Instead, suspending rewrites
 the mailbox, so of a signal and a suspension that race, one fails its condition and sees the other.
@@ -10,7 +10,6 @@ the mailbox, so of a signal and a suspension that race, one fails its condition 
 
 from __future__ import annotations
 
-import hashlib
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -18,25 +17,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmqagents.errors import JobError, JobFinishedError, JobNotFoundError
-from zmqagents.protocol.wire.ids import AgentKey
-from zmqagents.runtime.durable.store.message import (
-    NEVER_MS,
-    OWNED_QUEUE,
-    PREFIX,
-    DurableMessage,
-    JobReference,
-    Payload,
-    encode,
-    prefix_of,
-    split_key,
-)
+from zmqagents.runtime.durable.store.message import NEVER_MS, DurableMessage, JobReference, Payload, encode
+from zmqagents.runtime.durable.store.schema import ENTRIES, MAILBOX, OWNED, journal_of, split_key
 from zmqagents.runtime.durable.store.storage import PAGE, MessageStore, message_of, new_version, replacement
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
 
-JOURNAL_PREFIX, ENTRY_QUEUE = "journal/", "journal"
-MAILBOX = "mailbox"
-PIN_PREFIX = "pin/"
-"""Followed by the token of an event that a job has published, whose receipts don't expire while this record exists."""
 MAX_SIGNALS = 1_000  # of one job
 MAX_SIGNAL_BYTES = 16 << 20  # of all of them together: each signal rewrites the mailbox
 
@@ -97,7 +82,7 @@ class Mailbox(NamedTuple):
 
 
 class Ownership(Struct):
-    """What the header of every record in ``OWNED_QUEUE`` has."""
+    """What the header of every record in the queue ``OWNED`` has."""
 
     parent: JobReference
 
@@ -115,26 +100,15 @@ _decode_entry = msgspec.msgpack.Decoder(Entry).decode
 _decode_mailbox = msgspec.msgpack.Decoder(tuple[int, int, list[Signal]]).decode
 
 
-def journals_of(agent: AgentKey) -> str:
-    """What the keys of the journals and mailboxes of this agent's jobs start with."""
-    return JOURNAL_PREFIX + prefix_of(agent).removeprefix(PREFIX)
-
-
-def journal_of(key: str) -> str:
-    """The same for the job with this key."""
-    agent, _, job_id = split_key(key)
-    return f"{journals_of(agent)}{hashlib.blake2b(job_id.encode(), digest_size=16).hexdigest()}/"
-
-
 def entry_write(key: str, entry: Entry, body: bytes) -> Write:
     """Unconditional: it shares a transaction with the job's record."""
-    return Write(key, None, StoredRecord(key, 1, ENTRY_QUEUE, 0, encode(entry), body))
+    return Write(key, None, StoredRecord(key, 1, ENTRIES.name, 0, encode(entry), body))
 
 
 def owned_write(key: str, job: DurableMessage, now_ms: int, expected: int | None, body: bytes | None = None) -> Write:
     """A record that is first checked for expiry when the job could have expired."""
     header = encode(Ownership(job.reference))
-    return Write(key, expected, StoredRecord(key, new_version(), OWNED_QUEUE, now_ms + job.retention_ms, header, body))
+    return Write(key, expected, StoredRecord(key, new_version(), OWNED.name, now_ms + job.retention_ms, header, body))
 
 
 def mailbox_of(job: DurableMessage, record: StoredRecord | None) -> Mailbox:

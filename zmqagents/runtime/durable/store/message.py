@@ -19,7 +19,6 @@ import math
 from collections.abc import Sequence
 from datetime import datetime, timezone
 from enum import Enum
-from functools import lru_cache
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -30,6 +29,7 @@ from zmqagents._text import abridged
 from zmqagents.errors import StateVersionError
 from zmqagents.protocol.agents.event_order import MAX_CRASHES, POISON
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.runtime.durable.store.schema import DEAD, FINISHED, OWNED, blocked_queue_of, key_of, queue_of
 
 MAX_LOST_COMMITS = 8  # although the store works; then the agent's state can't be saved at all
 MAX_FAILED_ACTIVATIONS = 8  # which span about two minutes
@@ -44,10 +44,6 @@ DAY_MS = 86_400_000
 DEAD_LETTER_RETENTION_MS = 30 * DAY_MS
 NEVER_MS = 253_370_764_800_000  # the year 9999, which a datetime can hold
 
-PREFIX = "message/"
-FINISHED_QUEUE, DEAD_QUEUE = "finished", "dead"
-OWNED_QUEUE = "owned"
-"""Records that are retained until the job that owns them has ended; see ``retention.py``."""
 
 State: TypeAlias = Literal["queued", "running", "succeeded", "failed", "cancelled"]
 JobState: TypeAlias = Literal["queued", "running", "waiting", "succeeded", "failed", "cancelled"]
@@ -217,8 +213,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         if self.is_pending:
             return queue_of(agent_type_of(self.agent))
         if self.dead:
-            return DEAD_QUEUE
-        return FINISHED_QUEUE if self.parent is None else OWNED_QUEUE
+            return DEAD.name
+        return FINISHED.name if self.parent is None else OWNED.name
 
     @property
     def is_pending(self) -> bool:
@@ -433,30 +429,3 @@ def encode_header(message: DurableMessage) -> bytes:
 def decode_header(header: bytes) -> DurableMessage:
     """Raises msgspec.DecodeError."""
     return _decode_plain(header.removeprefix(_WRAPPER))
-
-
-def prefix_of(agent: AgentKey) -> str:
-    """What the keys of this agent's messages begin with, and no others."""
-    return PREFIX + agent.replace("\x1e", "\x1e0").replace("\x1f", "\x1e1") + "\x1f"
-
-
-@lru_cache(maxsize=1_024)  # a job's key is needed a dozen times within moments
-def key_of(agent: AgentKey, kind: Kind, message_id: str) -> str:
-    """The key of a message's record."""
-    return f"{prefix_of(agent)}{kind.value}\x1f{message_id}"
-
-
-def split_key(key: str) -> tuple[AgentKey, str, str]:
-    """The agent, the name of the kind, and the id."""
-    agent, kind, message_id = key.removeprefix(PREFIX).split("\x1f", 2)
-    return agent.replace("\x1e1", "\x1f").replace("\x1e0", "\x1e"), kind, message_id
-
-
-def queue_of(agent_type: str) -> str:
-    """The queue of a type's pending messages."""
-    return f"pending/{agent_type}"
-
-
-def blocked_queue_of(agent_type: str) -> str:
-    """The queue of those that are blocked. Release 0.2.0 doesn't read it, and so can't give them up."""
-    return f"blocked/{agent_type}"

@@ -16,16 +16,8 @@ from msgspec.structs import replace
 from zmqagents.errors import MessageTooLargeError, SerializationError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.protocol.wire.records import Record
-from zmqagents.runtime.durable.store.message import (
-    DEAD_QUEUE,
-    FINISHED_QUEUE,
-    DurableMessage,
-    Payload,
-    decode_header,
-    encode,
-    encode_header,
-    queue_of,
-)
+from zmqagents.runtime.durable.store.message import DurableMessage, Payload, decode_header, encode, encode_header
+from zmqagents.runtime.durable.store.schema import DEAD, FINISHED, NOTICE, NOTICE_MS, NOTICES, queue_of
 from zmqagents.runtime.operations.flow_control import limit_bytes
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.names import loaded_class
@@ -42,8 +34,6 @@ logger = logging.getLogger("zmqagents")
 
 PAGE = 256  # records read at a time: about a millisecond of decoding
 
-NOTICE_QUEUE, NOTICE_PREFIX = "notices", "notice/"
-NOTICE_MS = 15_000  # three sweeps
 
 Position: TypeAlias = tuple[int, str]
 """Due time and key."""
@@ -186,7 +176,7 @@ class MessageStore:
     async def swap_with_notice(self, old: DurableMessage, new: DurableMessage | None) -> bool:
         """As ``swap``, for a tool outside the cluster: hosts learn of the change with their next sweep."""
         notice = StoredRecord(
-            NOTICE_PREFIX + old.key, old.version, NOTICE_QUEUE, self.clock.now_ms(), encode(old.header())
+            NOTICE.prefix + old.key, old.version, NOTICES.name, self.clock.now_ms(), encode(old.header())
         )
         return all(
             await self.store.transact([Transaction([replacement(old, new)[0], Write(notice.key, None, notice)])])
@@ -194,7 +184,7 @@ class MessageStore:
 
     async def purge(self, at_ms: int) -> None:
         """Delete the finished messages, dead letters and notices that have expired by then."""
-        for queue, until_ms in ((FINISHED_QUEUE, at_ms), (DEAD_QUEUE, at_ms), (NOTICE_QUEUE, at_ms - NOTICE_MS)):
+        for queue, until_ms in ((FINISHED.name, at_ms), (DEAD.name, at_ms), (NOTICES.name, at_ms - NOTICE_MS)):
             await self.purge_queue(queue, until_ms)
 
     async def purge_queue(self, queue: str, until_ms: int) -> None:

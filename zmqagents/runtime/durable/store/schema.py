@@ -1,0 +1,242 @@
+"""What the runtime stores: for each kind of record its key, its queues, its owner, its expiry and its export.
+
+Deletion, purging and export read ``KINDS``, so a new kind of record needs only a row there. Earlier releases read the
+same keys and queues, and none of them may change. This module imports nothing of the runtime, so every layer uses it.
+
+Rows have a key space of their own, and only two kinds: an agent's state, under the agent's key, and ``REMINDER_ROWS``.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import lru_cache
+from typing import NamedTuple
+
+from zmqagents.protocol.wire.ids import AgentKey
+
+# -- queues --------------------------------------------------------------------------------------------------------
+
+
+class Expiry(Enum):
+    """What deletes the records of a queue."""
+
+    NEVER = auto()
+    """Nothing: they are work that is still to be done."""
+    WHEN_DUE = auto()
+    """A purge, once ``Queue.grace_ms`` has passed since their due time."""
+    UNLESS_PINNED = auto()
+    """A purge when they are due, unless a job may still publish their event again."""
+    WITH_JOB = auto()
+    """A purge when they are due and their job has ended; until then it postpones them."""
+    WITH_MAILBOX = auto()
+    """The purge of their job's mailbox."""
+    WITH_AGENT = auto()
+    """The deletion of an agent that was unused for its ``expire_s``, in one transaction with its state."""
+    BY_READER = auto()
+    """The module that reads them, which alone knows whether an old one is still needed."""
+
+
+class Queue(NamedTuple):
+    """A queue or, if its name ends with a slash, one for each agent type or agent."""
+
+    name: str
+    expiry: Expiry
+    grace_ms: int = 0
+
+    def matches(self, name: str) -> bool:
+        """Whether the store's queue of this name is one of these."""
+        return name.startswith(self.name) if self.name.endswith("/") else name == self.name
+
+
+NOTICE_MS = 15_000  # three sweeps
+
+PENDING = Queue("pending/", Expiry.NEVER)
+BLOCKED = Queue("blocked/", Expiry.NEVER)
+BACKLOG = Queue("backlog/", Expiry.NEVER)
+FINISHED = Queue("finished", Expiry.WHEN_DUE)
+DEAD = Queue("dead", Expiry.WHEN_DUE)
+OWNED = Queue("owned", Expiry.WITH_JOB)
+ENTRIES = Queue("journal", Expiry.WITH_MAILBOX)
+RECEIPTS = Queue("receipts", Expiry.UNLESS_PINNED)
+NOTICES = Queue("notices", Expiry.WHEN_DUE, NOTICE_MS)
+MARKERS = Queue("backlogs/", Expiry.BY_READER)
+LAST_USES = Queue("@expire/", Expiry.WITH_AGENT)
+USAGE_SCANS = Queue("@expire-scan/", Expiry.NEVER)
+HEARTBEATS = Queue("heartbeats", Expiry.BY_READER)
+ANNOUNCED = Queue("announced", Expiry.WHEN_DUE)
+SUBSCRIBED = Queue("subscriptions", Expiry.BY_READER)
+
+
+def queue_of(agent_type: str) -> str:
+    """The queue of a type's pending messages."""
+    return PENDING.name + agent_type
+
+
+def blocked_queue_of(agent_type: str) -> str:
+    """The queue of a type's blocked messages. Release 0.2.0 doesn't read it, and so can't give them up."""
+    return BLOCKED.name + agent_type
+
+
+def backlog_of(agent: AgentKey) -> str:
+    """The queue of an agent's backlog, and the key of its marker."""
+    return BACKLOG.name + agent
+
+
+def markers_of(agent_type: str) -> str:
+    """The queue of the markers of a type's backlogs."""
+    return MARKERS.name + agent_type
+
+
+# -- kinds of records ----------------------------------------------------------------------------------------------
+
+
+class Owner(Enum):
+    """What a record belongs to."""
+
+    AGENT = auto()
+    """Forgetting the agent deletes the record. Its key names the agent."""
+    JOB = auto()
+    """Only its header names the job. It holds no data of the application, and is purged after the job."""
+    TYPE = auto()
+    PROCESS = auto()
+
+
+class AgentInKey(Enum):
+    """How an agent's key follows the prefix of a record's key."""
+
+    ESCAPED = auto()
+    """With U+001E and U+001F escaped, and ended by U+001F."""
+    COUNTED = auto()
+    """After its length and a slash, and ended by a slash."""
+    ALONE = auto()
+    """As it is. Nothing follows, so an agent has one such record."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecordKind:
+    """The records whose keys have one prefix."""
+
+    prefix: str
+    queues: tuple[Queue, ...]
+    """Those that such a record may stand in. They determine its expiry."""
+    owner: Owner
+    agent_in_key: AgentInKey | None = None
+    """Set if the owner is an agent."""
+    is_exported: bool = True
+
+    def of(self, agent: AgentKey) -> str:
+        """The prefix of the keys of this agent's records and of no others; for ``ALONE``, the whole key."""
+        if self.agent_in_key is AgentInKey.ESCAPED:
+            return f"{self.prefix}{_escaped(agent)}\x1f"
+        if self.agent_in_key is AgentInKey.COUNTED:
+            return f"{self.prefix}{len(agent)}/{agent}/"
+        return self.prefix + agent
+
+    def of_agents(self, start: str) -> str:
+        """A prefix of the keys of all agents whose ids have this start. For ``COUNTED``, it covers all others too."""
+        if self.agent_in_key is AgentInKey.COUNTED:
+            return self.prefix
+        return self.prefix + (_escaped(start) if self.agent_in_key is AgentInKey.ESCAPED else start)
+
+    def agent_in(self, key: str) -> AgentKey:
+        """The agent that owns the record with this key."""
+        rest = key.removeprefix(self.prefix)
+        if self.agent_in_key is AgentInKey.ESCAPED:
+            return _unescaped(rest.partition("\x1f")[0])
+        if self.agent_in_key is AgentInKey.COUNTED:
+            length, _, rest = rest.partition("/")
+            return rest[: int(length)]
+        return rest
+
+
+MESSAGE = RecordKind("message/", (PENDING, BLOCKED, BACKLOG, FINISHED, DEAD, OWNED), Owner.AGENT, AgentInKey.ESCAPED)
+"""A job, a reminder or a stored event; see ``key_of``."""
+JOURNAL = RecordKind("journal/", (ENTRIES, OWNED), Owner.AGENT, AgentInKey.ESCAPED)
+"""An entry of a job's journal, or the job's mailbox; see ``journal_of``."""
+RECEIPT = RecordKind("receipt/", (RECEIPTS,), Owner.AGENT, AgentInKey.COUNTED)
+"""Shows that the agent has handled an event. The key ends with the event's token."""
+USAGE = RecordKind("@expire/", (LAST_USES,), Owner.AGENT, AgentInKey.ALONE)
+"""When an agent with ``expire_s`` was last used."""
+PIN = RecordKind("pin/", (OWNED,), Owner.JOB)
+"""Retains the receipts of an event that a job has published. The key ends with the event's token."""
+MARKER = RecordKind("backlog/", (MARKERS,), Owner.TYPE, is_exported=False)
+"""Lists an agent's backlog for its type. It outlasts a forgotten agent, since a home may still add jobs behind it."""
+USAGE_SCAN = RecordKind("@expire-scan/", (USAGE_SCANS,), Owner.TYPE)
+"""When a type's states were last checked for a missing ``USAGE``."""
+RATE = RecordKind("rate/", (RECEIPTS,), Owner.TYPE)
+"""The schedule of a type's ``per_minute``. It shares the queue of receipts, which every release purges."""
+ANNOUNCEMENT = RecordKind("announced/", (ANNOUNCED,), Owner.TYPE)
+"""A message class that a host of the type has handled."""
+SUBSCRIPTIONS = RecordKind("subscriptions/", (SUBSCRIBED,), Owner.TYPE)
+"""A type's subscriptions, for the time without a host."""
+HEARTBEAT = RecordKind("heartbeat/", (HEARTBEATS,), Owner.PROCESS)
+"""Shows that a process is alive, also beyond a split."""
+NOTICE = RecordKind("notice/", (NOTICES,), Owner.PROCESS, is_exported=False)
+"""Tells the hosts that a tool has changed a message. The key ends with that of the message."""
+
+KINDS = (
+    MESSAGE,
+    JOURNAL,
+    RECEIPT,
+    USAGE,
+    PIN,
+    MARKER,
+    USAGE_SCAN,
+    RATE,
+    ANNOUNCEMENT,
+    SUBSCRIPTIONS,
+    HEARTBEAT,
+    NOTICE,
+)
+"""An agent's records are deleted in this order: its messages first, since their attempts write the others."""
+
+
+def kind_of(key: str) -> RecordKind | None:
+    """The kind of the record with this key; None if it is one of a later release."""
+    return next((kind for kind in KINDS if key.startswith(kind.prefix)), None)
+
+
+def owned_by_agents() -> list[RecordKind]:
+    """The kinds of records that belong to an agent."""
+    return [kind for kind in KINDS if kind.owner is Owner.AGENT]
+
+
+# -- keys ----------------------------------------------------------------------------------------------------------
+
+MAILBOX = "mailbox"
+"""Follows ``journal_of`` in the key of a job's mailbox. An entry has its index there."""
+REMINDER_ROWS = "@reminder/"
+"""The prefix of the rows that hold reminders; see ``legacy/reminders.py``."""
+
+
+@lru_cache(maxsize=1_024)  # a job's key is needed a dozen times within moments
+def key_of(agent: AgentKey, kind: Enum, message_id: str) -> str:
+    """The key of a message's record. ``kind`` is a ``message.Kind``."""
+    return f"{MESSAGE.prefix}{_escaped(agent)}\x1f{kind.value}\x1f{message_id}"
+
+
+def split_key(key: str) -> tuple[AgentKey, str, str]:
+    """The agent, the name of the kind, and the id in the key of a message's record."""
+    agent, kind, message_id = key.removeprefix(MESSAGE.prefix).split("\x1f", 2)
+    return _unescaped(agent), kind, message_id
+
+
+def journal_of(key: str) -> str:
+    """The prefix of the keys of the journal and the mailbox of the job with this key."""
+    agent, _, job_id = split_key(key)
+    return f"{JOURNAL.of(agent)}{hashlib.blake2b(job_id.encode(), digest_size=16).hexdigest()}/"
+
+
+def reminder_row_of(agent: AgentKey, name: str) -> str:
+    """The key of a reminder's row; with an empty name, a prefix of the agent's rows. Nothing is escaped."""
+    return f"{REMINDER_ROWS}{agent}\x1f{name}"
+
+
+def _escaped(agent: AgentKey) -> str:
+    return agent.replace("\x1e", "\x1e0").replace("\x1f", "\x1e1")
+
+
+def _unescaped(text: str) -> AgentKey:
+    return text.replace("\x1e1", "\x1f").replace("\x1e0", "\x1e")
