@@ -22,6 +22,7 @@ from __future__ import annotations
 import ipaddress
 import socket
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import NamedTuple
 
 from zmqagents._platform.threads import resolve_tcp
@@ -41,11 +42,14 @@ _NO_PORT = 1  # placeholder while a text without a port is parsed as an endpoint
 
 
 class HostNetwork(NamedTuple):
-    """What the choice depends on: ``usable`` addresses can be bound, ``uplinks`` have a default route."""
+    """What the choice of addresses depends on."""
 
     adapters: Sequence[NetworkInterface]
     usable: Callable[[str], bool]
-    uplinks: Sequence[str]
+    """Whether an address can be bound now."""
+    uplinks: Callable[[], Sequence[str]]
+    """The addresses that have a default route. Only "all" and wildcards need them: the lookup names an outside address,
+    which a sandbox or firewall may report as an attempt to connect."""
 
 
 def to_bind(listen: Sequence[str], host: HostNetwork) -> tuple[str, ...]:
@@ -150,9 +154,7 @@ def _format(address: str, port: int | None) -> str:
 
 def this_host(adapters: Sequence[NetworkInterface]) -> HostNetwork:
     """The current state of this host."""
-    return HostNetwork(
-        adapters, _can_bind, [address for family in _EXTERNAL if (address := _uplink(family)) is not None]
-    )
+    return HostNetwork(adapters, _can_bind, cache(_uplinks))
 
 
 def _can_bind(address: str) -> bool:
@@ -162,6 +164,10 @@ def _can_bind(address: str) -> bool:
         except OSError:
             return False
     return True
+
+
+def _uplinks() -> list[str]:
+    return [address for family in _EXTERNAL if (address := _uplink(family)) is not None]
 
 
 def _uplink(family: socket.AddressFamily) -> str | None:
@@ -179,7 +185,8 @@ def _suitable(host: HostNetwork) -> list[str]:
     real: list[list[str]] = []
     virtual: list[list[str]] = []
     last: list[list[str]] = []
-    for adapter in sorted(host.adapters, key=lambda one: not any(uplink in one.addresses for uplink in host.uplinks)):
+    uplinks = set(host.uplinks())
+    for adapter in sorted(host.adapters, key=lambda one: uplinks.isdisjoint(one.addresses)):  # default route first
         addresses = [ipaddress.ip_address(address) for address in adapter.addresses]
         beyond = [one for one in addresses if not one.is_loopback and host.usable(str(one))]
         routed = [str(one) for one in beyond if not one.is_link_local]

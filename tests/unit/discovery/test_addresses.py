@@ -20,7 +20,7 @@ BARE = NetworkInterface("eth1", 5, ("169.254.3.4", "fe80::8"))
 
 
 def host(*adapters: NetworkInterface, uplinks: Sequence[str] = (), unusable: Sequence[str] = ()) -> HostNetwork:
-    return HostNetwork(adapters, lambda address: address not in unusable, uplinks)
+    return HostNetwork(adapters, lambda address: address not in unusable, lambda: uplinks)
 
 
 class TestAll:
@@ -132,7 +132,7 @@ async def test_undiallable_address_is_a_config_error(text: str, reason: str) -> 
 
 
 def test_this_host_can_bind_its_own_addresses_and_no_others() -> None:
-    there = this_host(list_adapters())
+    there = this_host(list_adapters())._replace(uplinks=list)
     assert there.usable("127.0.0.1")
     assert not there.usable("203.0.113.77")
     assert "127.0.0.1" in to_bind(("all",), there)
