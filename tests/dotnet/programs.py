@@ -36,7 +36,7 @@ def built(project: Path, folder: Path, runtime: str = "dotnet") -> list[str]:
 def _build_for_mono(project: Path, folder: Path) -> list[str]:
     program = folder / f"{project.stem}.exe"
     if not program.exists():
-        sources = [f"-recurse:{ROOT}/examples/dotnet/ZmqAgents/*.cs", *map(str, project.parent.glob("*.cs"))]
+        sources = [f"-recurse:{ROOT}/dotnet/*.cs", *map(str, project.parent.glob("*.cs"))]
         subprocess.run(["mcs", "-debug", "-warnaserror", f"-out:{program}", *sources], check=True, timeout=BUILD_S)
     return ["mono", "--debug", str(program)]
 

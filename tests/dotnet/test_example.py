@@ -39,7 +39,8 @@ def command(text: str) -> str:
 def compile_for_mono(folder: Path) -> Path:
     """The folder, in which the guide's command has left the program."""
     require_tool("mcs")
-    (folder / "examples").symlink_to(ROOT / "examples")
+    for name in ("dotnet", "examples"):
+        (folder / name).symlink_to(ROOT / name)
     subprocess.run(command("mcs "), shell=True, cwd=folder, check=True, timeout=dotnet.BUILD_S)
     return folder
 

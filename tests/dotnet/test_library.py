@@ -1,13 +1,16 @@
-"""Runs the unit tests of the .NET library."""
+"""The .NET library's unit tests, and its project paths."""
 
 from __future__ import annotations
 
 import asyncio
 import re
+import shutil
+from pathlib import Path
 from subprocess import PIPE, STDOUT
 
 import pytest
 
+from tests.compatibility.releases import RELEASES, checkout
 from tests.dotnet.programs import HERE, MARKS, RUNTIMES, built, shared
 from tests.integration.clusters import within
 from tests.integration.forwarders import clean_environment
@@ -29,3 +32,12 @@ async def test_dotnet_unit_tests_pass(runtime: str, tmp_path_factory: pytest.Tem
             tests.kill()
     assert tests.returncode == 0, output.decode()
     assert re.search(r"^[1-9]\d* passed, 0 failed$", output.decode(), flags=re.MULTILINE)
+
+
+def test_project_of_release_0_3_0_builds_with_its_reference_unchanged(tmp_path: Path) -> None:
+    checkout(RELEASES["0.3.0"], tmp_path, ["examples/dotnet/Analytics"])
+    for folder in ("dotnet", "examples/dotnet/ZmqAgents"):
+        shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("bin", "obj"))
+    (tmp_path / "built").mkdir()
+    _, program = built(tmp_path / "examples/dotnet/Analytics/Analytics.csproj", tmp_path / "built")
+    assert Path(program).with_name("ZmqAgents.dll").exists()

@@ -34,7 +34,7 @@ class Order:
 @pytest.fixture
 def shop(tmp_path):
     require_tool("dotnet")
-    library = "examples/dotnet/ZmqAgents"
+    library = "dotnet"
     shutil.copytree(ROOT / library, tmp_path / library, ignore=shutil.ignore_patterns("bin", "obj"))
     (tmp_path / "nuget.config").write_text(NO_FEEDS)
     own = {"NUGET_PACKAGES": str(tmp_path / "cache"), "DOTNET_CLI_HOME": str(tmp_path), "RunAnalyzers": "false"}
@@ -45,7 +45,7 @@ def shop(tmp_path):
 
     run(command("dotnet pack"))
     assert (tmp_path / f"packages/ZmqAgents.{__version__}.nupkg").exists()
-    shutil.rmtree(tmp_path / "examples")
+    shutil.rmtree(tmp_path / library)
     run(command("dotnet new") + " --no-restore --no-update-check")
     run(command("dotnet add"))
     shutil.copy(HERE / "shop/Program.cs", tmp_path / "Shop")

@@ -15,17 +15,17 @@ import psutil
 import pytest
 from rich.console import Console
 
-from tools.bench_program import chart, load, main, processes, profile, scale
-from tools.bench_program.conductor import Conductor
-from tools.bench_program.contenders import CONTENDERS, INSTALL_EXTRA, NO_CLUSTER_KEYS, Contender
-from tools.bench_program.measures import QUICK, Bench, Sample, Settings
-from tools.bench_program.processes import Workers
-from tools.bench_program.progress import Progress
-from tools.bench_program.results import Better, Goal, Result, RowResult, Verdict
-from tools.bench_program.rows import ROWS, Row
-from tools.bench_program.stages import new_address
-from tools.bench_program.table import make_table, number
-from tools.bench_program.wire import BenchError
+from benchmarks import chart, load, main, processes, profile, scale
+from benchmarks.conductor import Conductor
+from benchmarks.contenders import CONTENDERS, INSTALL_EXTRA, NO_CLUSTER_KEYS, Contender
+from benchmarks.measures import QUICK, Bench, Sample, Settings
+from benchmarks.processes import Workers
+from benchmarks.progress import Progress
+from benchmarks.results import Better, Goal, Result, RowResult, Verdict
+from benchmarks.rows import ROWS, Row
+from benchmarks.stages import new_address
+from benchmarks.table import make_table, number
+from benchmarks.wire import BenchError
 from zmqagents.config import RuntimeConfig
 from zmqagents.protocol.members.overlay import FULL_MESH_MAX
 

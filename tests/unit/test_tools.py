@@ -263,7 +263,7 @@ def test_import_that_fails_in_the_projects_environment_too_is_an_error(tree: Pat
 
     ran = run([sys.executable, "-X", "own_python", str(tree / "tools/bench")], tree)
 
-    assert "ModuleNotFoundError: No module named 'tools.bench_program'" in ran.stderr
+    assert "ModuleNotFoundError: No module named 'benchmarks'" in ran.stderr
 
 
 def test_clean_environment_drops_overrides_and_keeps_the_index_settings(tmp_path: Path) -> None:

@@ -14,10 +14,10 @@ from typing import Any
 import psutil
 import pytest
 
+from benchmarks.contenders import CONTENDERS
+from benchmarks.rows import ROWS
 from tests.effort import soak
 from tests.timeouts import DEADLINE_S
-from tools.bench_program.contenders import CONTENDERS
-from tools.bench_program.rows import ROWS
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -49,7 +49,7 @@ def listing(folder: Path) -> set[Path]:
 @pytest.mark.timeout(QUICK_DEADLINE_S + 20)
 @pytest.mark.soak
 def test_quick_run_measures_every_row_and_writes_only_the_named_files(tmp_path: Path) -> None:
-    before = listing(ROOT / "tools")
+    before = listing(ROOT / "benchmarks")
 
     shown = bench("--quick", "--json", str(tmp_path / "run.json"), deadline_s=QUICK_DEADLINE_S)
 
@@ -65,7 +65,7 @@ def test_quick_run_measures_every_row_and_writes_only_the_named_files(tmp_path: 
     assert all(row.unit in shown for row in ROWS.values())
     words = set(shown.split())
     assert all(words >= set(contender.absent().split()) for contender in CONTENDERS.values())
-    assert listing(ROOT / "tools") == before
+    assert listing(ROOT / "benchmarks") == before
     assert listing(tmp_path) == {tmp_path / "run.json"}
 
 

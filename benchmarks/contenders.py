@@ -1,0 +1,232 @@
+"""The contenders: a peer's module with options, and its prerequisites."""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib
+import importlib.util
+import shutil
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from zmqagents import RuntimeConfig
+
+from .peers.base import Adapter
+
+INSTALL_EXTRA = "not installed: pip install 'zmqagents[bench]'"
+MODEL_LIMIT = 8  # concurrent requests that a provider accepts
+RELEASES = {"0.1.0": "5ab7fc7", "0.2.0": "e8de1f9"}  # their commits
+NO_CLUSTER_KEYS = "needs cluster keys, not in this version"
+
+
+@dataclass(frozen=True)
+class Contender:
+    """One peer in one configuration."""
+
+    name: str
+    title: str
+    module: str
+    """A module of ``benchmarks.peers``."""
+    options: Mapping[str, Any] = field(default_factory=dict)
+    roles: tuple[str, ...] = ("server", "caller")
+    """Its processes, in start order."""
+    finds_by_itself: bool = False
+    """Whether all may start at once, because none needs another's address."""
+    imports: tuple[str, ...] = ()
+    """Modules beyond those that zmqagents itself needs."""
+    program: str = ""
+    """An executable that has to be on the PATH."""
+    package: str = ""
+    """The Debian package that has it."""
+    setting: str = ""
+    """A setting of the runtime that this version must have."""
+    release: str = ""
+    """An earlier release to run, from the clone's history, instead of this tree."""
+    is_new: bool = False
+    """Whether earlier releases lack it, so that they run it from this tree's bench."""
+
+    def in_release(self, release: str) -> Contender:
+        """The same contender on an earlier release."""
+        title = f"{self.title}, release {release}"
+        return dataclasses.replace(self, name=f"{self.name}-{release}", title=title, release=release)
+
+    def absent(self) -> str:
+        """Why it can't run here; empty if it can."""
+        if self.setting and self.setting not in {item.name for item in dataclasses.fields(RuntimeConfig)}:
+            return NO_CLUSTER_KEYS
+        if any(importlib.util.find_spec(name) is None for name in self.imports):
+            return INSTALL_EXTRA
+        if self.program and shutil.which(self.program) is None:
+            return f"not installed: apt install {self.package}"
+        return ""
+
+
+_GRPC = ("grpc", "autogen_ext")
+_TABLES = "agent_tables"
+_KEPT = "kept_agents"
+_JOBS = "zmqagents_jobs"
+_STEPS = "zmqagents_steps"
+_CHAT = "zmqagents_chat"
+_CONVERSATIONS = "zmqagents_conversations"
+_AGENTCHAT = ("autogen_agentchat", "autogen_ext")
+_OWN = "zmqagents_runtime"
+
+_ALONE = ("caller",)
+_WITH_HOST = ("host", "server", "caller")
+
+
+def _on_server(name: str, title: str, module: str, engine: str, *imports: str, **options: object) -> Contender:
+    program, package = ("redis-server", "redis-server") if engine == "redis" else ("pg_ctlcluster", "postgresql")
+    imports += ("psycopg", "pytest", "redis")
+    return Contender(
+        name,
+        title,
+        module,
+        {"engine": engine, **options},
+        _WITH_HOST,
+        imports=imports,
+        program=program,
+        package=package,
+    )
+
+
+def _limited(agent_type: str, **limits: int) -> dict[str, Any]:
+    return {"settings": {"concurrency": {agent_type: limits}}}
+
+
+_STORES: dict[str, dict[str, Any]] = {
+    "sqlite": {},
+    "redis": {"imports": ("redis", "psycopg", "pytest"), "program": "redis-server", "package": "redis-server"},
+    "postgresql": {"imports": ("redis", "psycopg", "pytest"), "program": "pg_ctlcluster", "package": "postgresql"},
+}
+STORES = tuple(f"store-{engine}" for engine in _STORES)
+STEPS = 10
+JOB_QUEUES = ("zmqagents-postgresql", "zmqagents-redis")
+
+_ALL = (
+    Contender("zmqagents", "zmqagents", _OWN, finds_by_itself=True),
+    Contender("zmqagents-msgpack", "zmqagents, msgpack", _OWN, {"msgpack": True}),
+    Contender("zmqagents-curve", "zmqagents, CURVE", _OWN, {"curve": True}, setting="cluster_key"),
+    Contender("zmqagents-uvloop", "zmqagents, uvloop", _OWN, {"uvloop": True}, imports=("uvloop",)),
+    Contender("zmqagents-at-once", "zmqagents, all at once", _OWN, {"at_a_time": 16_000}),
+    Contender("zmqagents-500", "zmqagents, 500 at a time", _OWN, {"at_a_time": 500}),
+    Contender("zmqagents-relayed", "zmqagents, by a forwarder", "zmqagents_relayed", {}, _WITH_HOST),
+    Contender(
+        "zmqagents-dotnet",
+        "zmqagents, answered by C#",
+        "zmqagents_dotnet",
+        program="dotnet",
+        package="dotnet-sdk-10.0",
+    ),
+    Contender("zmqagents-beside", "zmqagents, beside 10,000 subscriptions", "zmqagents_subscriber", {}, _WITH_HOST),
+    Contender("zmqagents-large", "zmqagents, beside 100 MiB", "zmqagents_large", {}, _WITH_HOST),
+    Contender("zmqagents-streamed", "zmqagents, in parts", "zmqagents_streamed", {"in_parts": True}),
+    Contender("zmqagents-100-streams", "zmqagents, 100 streams", _CHAT, {"streams": 100}),
+    Contender("zmqagents-1000-streams", "zmqagents, 1,000 streams", _CHAT, {"streams": 1_000}),
+    Contender("zmqagents-limited", "zmqagents, with limits", _OWN, _limited("echo", per_agent=100, per_process=100)),
+    Contender("zmqagents-per-process", "one worker", _CHAT, _limited("chat", per_agent=1, per_process=MODEL_LIMIT)),
+    Contender(
+        "zmqagents-per-cluster",
+        "three workers",
+        _CHAT,
+        _limited("chat", per_agent=1, per_cluster=MODEL_LIMIT),
+        ("server", "server", "server", "caller"),
+    ),
+    Contender("zmqagents-causal", "zmqagents, with causality", "zmqagents_causality", {"causality": True}),
+    Contender("zmqagents-acausal", "zmqagents, causality patched out", "zmqagents_causality", {"causality": False}),
+    Contender("zmqagents-turns", "zmqagents, RemoteAgent", "zmqagents_turns", imports=("autogen_agentchat",)),
+    Contender(
+        "zmqagents-hosted",
+        "zmqagents, hosted",
+        _CONVERSATIONS,
+        {"hosted": True},
+        _ALONE,
+        imports=_AGENTCHAT,
+        is_new=True,
+    ),
+    Contender("agentchat", "AgentChat alone, with save_state", _CONVERSATIONS, {}, _ALONE, imports=_AGENTCHAT),
+    Contender("zmqagents-local", "zmqagents, in one process", "local_runtimes", {"runtime": "zmqagents"}, _ALONE),
+    Contender("zmqagents-10-subscriptions", "zmqagents, 10 others", _TABLES, {"others": 10}, _ALONE),
+    Contender("zmqagents-10k-subscriptions", "zmqagents, 10,000 others", _TABLES, {"others": 10_000}, _ALONE),
+    Contender("zmqagents-agents", "zmqagents", _TABLES, {}, _ALONE),
+    Contender("zmqagents-leaving", "zmqagents", "leaving_agents"),
+    Contender("zmqagents-kept", "zmqagents, states in SQLite", _KEPT, {"store": True, "type": "kept"}),
+    Contender("zmqagents-forgetful", "zmqagents, states in memory", _KEPT, {"store": False, "type": "forgetful"}),
+    Contender("zmqagents-store-unused", "zmqagents, a store and no states", _KEPT, {"store": True, "type": "echo"}),
+    Contender("zmqagents-no-store", "zmqagents, no store", _KEPT, {"store": False, "type": "echo"}),
+    Contender("zmqagents-saves", "SQLite, 64 callers", _KEPT, {"store": True, "at_once": 64}),
+    Contender("sqlite-saves", "SQLite, sequential", _KEPT, {"store": True, "at_once": 1}),
+    Contender("zmqagents-idle-agents", "zmqagents", _KEPT, {"store": True, "idle_s": 1.0}),
+    Contender("zmqagents-job", "zmqagents, a job", _JOBS, {"engine": "sqlite", "type": "kept"}, _WITH_HOST),
+    Contender("zmqagents-backlog", "zmqagents on SQLite", "zmqagents_backlog", {"engine": "sqlite"}, _WITH_HOST),
+    Contender("zmqagents-due", "zmqagents, 1,000 agents", _JOBS, {"engine": "sqlite", "agents": 1_000}, _WITH_HOST),
+    Contender(
+        "zmqagents-due-each", "zmqagents, an agent each, idle_s=1", _JOBS, {"engine": "sqlite", "idle_s": 1}, _WITH_HOST
+    ),
+    _on_server("zmqagents-postgresql", "zmqagents on PostgreSQL", _JOBS, "postgresql"),
+    _on_server("zmqagents-redis", "zmqagents on Redis", _JOBS, "redis"),
+    _on_server("dbos", "DBOS on PostgreSQL", "dbos_queue", "postgresql", "dbos"),
+    _on_server("zmqagents-steps", "zmqagents on PostgreSQL", _STEPS, "postgresql", type="planner", steps=STEPS),
+    _on_server("dbos-steps", "DBOS on PostgreSQL", "dbos_queue", "postgresql", "dbos", steps=STEPS),
+    *(
+        Contender(name, title, _STEPS, {"engine": "sqlite", "type": "planner", "steps": steps}, _WITH_HOST)
+        for name, title, steps in (
+            ("zmqagents-waits", "zmqagents, with a wait", 1),
+            ("zmqagents-100-steps", "zmqagents, 100 steps", 100),
+            ("zmqagents-1000-steps", "zmqagents, 1,000 steps", 1_000),
+        )
+    ),
+    _on_server("celery", "Celery on Redis", "celery_queue", "redis", "celery"),
+    *(Contender(f"store-{engine}", engine, _KEPT, {"engine": engine}, **needs) for engine, needs in _STORES.items()),
+    Contender("plain-agents", "the same agents in a dict", _TABLES, {"plain": True}, _ALONE),
+    Contender("autogen-grpc", "AutoGen gRPC runtime", "autogen_grpc", {}, _WITH_HOST, imports=_GRPC),
+    Contender("autogen-gateway", "the same workers on a gateway", "zmqagents_gateway", {}, _WITH_HOST, imports=_GRPC),
+    Contender("gateway-mixed", "zmqagents calls such a worker", "gateway_mixed", {}, _WITH_HOST, imports=_GRPC),
+    Contender("autogen-local", "AutoGen SingleThreadedAgentRuntime", "local_runtimes", {"runtime": "autogen"}, _ALONE),
+    Contender("pyzmq", "bare pyzmq", "bare_pyzmq"),
+    Contender("pyzmq-copying", "bare pyzmq, copying", "bare_pyzmq", {"copying": True}),
+    Contender("pyzmq-json", "bare pyzmq, typed JSON messages", "bare_pyzmq", {"json": True}),
+    Contender("pyzmq-curve", "bare pyzmq, CURVE", "bare_pyzmq", {"curve": True}),
+    Contender("pyzmq-uvloop", "bare pyzmq, uvloop", "bare_pyzmq", {"uvloop": True}, imports=("uvloop",)),
+    Contender("grpc", "grpc.aio, unary", "grpc_unary", imports=("grpc",)),
+    Contender(
+        "nats",
+        "NATS, request and reply",
+        "nats_broker",
+        {},
+        _WITH_HOST,
+        imports=("nats",),
+        program="nats-server",
+        package="nats-server",
+    ),
+    Contender("a2a", "A2A over HTTP", "a2a_turns", imports=("a2a", "autogen_agentchat", "sse_starlette", "uvicorn")),
+    *(
+        Contender(
+            name, title, "zmqagents_http", {"http": True, **options}, _WITH_HOST, imports=("a2a", "jsonschema_rs")
+        )
+        for name, title, options in (
+            ("zmqagents-a2a", "zmqagents, server and worker", {}),
+            ("http-100-streams", "zmqagents, 100 streams", {"streams": 100}),
+            ("http-1000-streams", "zmqagents, 1,000 streams", {"streams": 1_000}),
+        )
+    ),
+    Contender("a2a-sqlite", "A2A SDK, SQLite store", "a2a_streams", {"http": True}, imports=("a2a", "aiosqlite")),
+    Contender("xoscar", "xoscar", "xoscar_actors", imports=("xoscar",)),
+)
+
+_IN_RELEASES = {"0.1.0": STORES, "0.2.0": ("store-sqlite", "zmqagents-hosted", *JOB_QUEUES)}
+
+CONTENDERS: dict[str, Contender] = {contender.name: contender for contender in _ALL}
+CONTENDERS |= {
+    f"{name}-{release}": CONTENDERS[name].in_release(release)
+    for release, names in _IN_RELEASES.items()
+    for name in names
+}
+
+
+def adapter_of(contender: Contender) -> Adapter:
+    """Imports the peer's module, and with it the peer."""
+    module = importlib.import_module(f"benchmarks.peers.{contender.module}")
+    adapter: Adapter = module.ADAPTER
+    return adapter
