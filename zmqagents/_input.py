@@ -44,8 +44,12 @@ def read_text(file: BinaryIO, max_bytes: int) -> str | None:
 def strip_quotes(text: str) -> str:
     """Without the spaces and the pair of quotes that ``docker --env-file`` and ``set`` in cmd.exe pass on."""
     text = text.lstrip(BOM).strip()
-    is_quoted = len(text) > 1 and text[0] == text[-1] and text[0] in _QUOTES
-    return text[1:-1].strip() if is_quoted else text
+    return text[1:-1].strip() if is_quoted(text) else text
+
+
+def is_quoted(text: str) -> bool:
+    """Whether the text starts and ends with the same kind of quote."""
+    return len(text) > 1 and text[0] == text[-1] and text[0] in _QUOTES
 
 
 def parse_flag(text: str) -> bool | None:

@@ -13,8 +13,9 @@ from dataclasses import dataclass, field, fields, replace
 from functools import cache
 from typing import Any, TypedDict
 
-from zmqagents._input import decode_text, listen_address, parse_flag, split_endpoints, split_list, strip_quotes
+from zmqagents._input import BOM, listen_address, parse_flag, split_endpoints, split_list, strip_quotes
 from zmqagents._logging import get_logger
+from zmqagents._secret_files import FileTooLargeError, SecretFile, explain
 from zmqagents._secrets import masked, may_be_secret, quoted
 from zmqagents._text import has_control
 from zmqagents.endpoints import ip_or_none, parse_endpoint
@@ -503,17 +504,20 @@ def keys_from_file(path: str, setting: str) -> dict[str, str]:
     """
     hint = "; it takes the path of a file, not the key itself" if may_be_secret(path) else ""
     setting = f"{setting}={quoted(path)}"
+    wrong_file = f"{setting} is not a file with one key, or with two on separate lines for key rotation"
     try:
-        with key_file_path(path).open("rb") as file:
-            content = file.read(_MAX_KEY_FILE_BYTES + 1)
-        text = decode_text(content) if len(content) <= _MAX_KEY_FILE_BYTES else ""
+        text = SecretFile.read(key_file_path(path), _MAX_KEY_FILE_BYTES).text()
+    except FileTooLargeError:
+        raise ConfigError(wrong_file) from None
     except OSError as error:
-        raise ConfigError(f"{setting} can't be read: {error.strerror}{hint}") from None
+        raise ConfigError(f"{setting} can't be read: {explain(error)}{hint}") from None
     except ValueError as error:
         raise ConfigError(f"{setting} can't be read: {error}") from None
-    keys = [strip_quotes(word) for line in text.splitlines() if line.split()[:1] != ["#"] for word in line.split()]
+    lines = [line.lstrip(BOM).split() for line in text.splitlines()]
+    # A key has one reading only: processes that disagreed about its quotes would derive different secrets.
+    keys = [strip_quotes(word) for words in lines if words[:1] != ["#"] for word in words]
     if not 1 <= len(keys) <= len(_KEYS):
-        raise ConfigError(f"{setting} is not a file with one key, or with two on separate lines for key rotation")
+        raise ConfigError(wrong_file)
     return dict(zip(_KEYS, keys, strict=False))
 
 

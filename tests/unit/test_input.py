@@ -87,7 +87,9 @@ def test_cluster_name_stays_literal_with_a_warning_because_it_names_the_default_
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_key_file_is_read_in_any_unicode_encoding(encoding, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
-    (tmp_path / "key").write_bytes(f'# the new key\r\n"{KEY}"\r\n\ufeff{OTHER}\r\n'.encode(encoding))
+    (tmp_path / "key").write_bytes(
+        f'# the new key\r\n"{KEY}" \r\n\ufeff# the old key\r\n\ufeff{OTHER}\r\n'.encode(encoding)
+    )
     config = make_config({}, {"ZMQAGENTS_CLUSTER_KEY_FILE": '"~/key"'})
     assert (config.cluster_key, config.other_cluster_key) == (KEY, OTHER)
 

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import math
 import re
-from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 
-from zmqagents._input import decode_text
+from zmqagents._secret_files import SecretFile, explain
 from zmqagents._secrets import masked
 from zmqagents.config import check_number
 from zmqagents.endpoints import is_loopback, split_bind
@@ -19,7 +17,6 @@ TOKEN_VARIABLE = "ZMQAGENTS_GATEWAY_TOKEN"  # noqa: S105 - its name
 
 _MIN_TOKEN_CHARS = 16  # too many combinations to guess
 _TOKEN = re.compile("[!-~]+")  # ASCII without spaces and control characters
-_MAX_PEM_BYTES = 16 << 20  # thousands of certificates; a device or pipe may never end
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,12 +71,9 @@ class GatewaySettings:
 
 def _read(option: str, path: str) -> bytes:
     try:
-        with Path(path).open("rb") as file:
-            content = file.read(_MAX_PEM_BYTES)
-    except OSError as error:
-        raise ConfigError(f"{option} {masked(path)} can't be read: {error.strerror}") from None
-    with suppress(ValueError):  # OpenSSL skips whatever surrounds the PEM blocks
-        content = decode_text(content).encode()
+        content = SecretFile.read(path).as_utf8()  # OpenSSL skips whatever surrounds the PEM blocks
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{option} {masked(path)} can't be read: {explain(error)}") from None
     if b"-----BEGIN " not in content:
         raise ConfigError(f"{option} {masked(path)} is not a PEM file: it has no line that starts with -----BEGIN")
     return content

@@ -9,7 +9,7 @@ import asyncio
 import os
 import selectors
 from asyncio.proactor_events import BaseProactorEventLoop
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -19,6 +19,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from zmqagents._platform.readiness import SocketWatch
 from zmqagents._platform.threads import in_daemon_thread
+from zmqagents.state.postgresql_passfile import Passfile
 from zmqagents.state.server import resolve_addresses
 
 T = TypeVar("T")
@@ -27,8 +28,33 @@ _RETRY_S = 0.5  # Windows need not report a socket as readable after the store h
 
 
 async def connect(conninfo: str, **options: Any) -> AsyncConnection[Any]:
-    """As ``AsyncConnection.connect``."""
+    """As ``AsyncConnection.connect``. If a server refuses the login, the password file's other readings are tried."""
     conninfo = await _with_addresses(conninfo)
+    given = conninfo_to_dict(conninfo)
+    passfile = Passfile(given)  # read for each connection, as libpq does, so that a password can be rotated
+    if not passfile.may_be_misread:
+        return await _connect(conninfo, options)
+    # One server at a time: each may have its own password, and psycopg reports only the last one's refusal.
+    failures: list[OperationalError] = []
+    for server in _servers(given):
+        attempt = make_conninfo(conninfo, **server)
+        try:
+            return await _connect(attempt, options)
+        except OperationalError as error:
+            failures.append(error)
+            refused = error.pgconn
+        if refused is None or not (refused.needs_password or refused.used_password):
+            continue  # the server is down, or the failure came before the password
+        for password in passfile.other_passwords(refused):
+            try:
+                return await _connect(make_conninfo(attempt, password=password), options)
+            except OperationalError as error:
+                failures.append(error)
+    # A connection error has no SQLSTATE to tell a wrong reading from a real fault, such as a missing database.
+    raise OperationalError("; ".join(dict.fromkeys(map(str, failures))))
+
+
+async def _connect(conninfo: str, options: dict[str, Any]) -> AsyncConnection[Any]:
     if not isinstance(asyncio.get_running_loop(), BaseProactorEventLoop):
         return await AsyncConnection.connect(conninfo, **options)
 
@@ -42,18 +68,18 @@ async def connect(conninfo: str, **options: Any) -> AsyncConnection[Any]:
 async def _with_addresses(conninfo: str) -> str:
     """Add ``hostaddr``, with one attempt for each address. ``host`` stays, for TLS and the password file."""
     given = conninfo_to_dict(conninfo)
-    hosts, ports, addresses = (
-        str(given.get(name, os.environ.get(f"PG{name.upper()}", ""))).split(",")
-        for name in ("host", "port", "hostaddr")
-    )
-    if any(addresses) or len(ports) not in (1, len(hosts)) or all(map(_is_local_socket, hosts)):
+    hosts = _listed(given, "host")
+    ports = _listed(given, "port")
+    has_addresses = any(_listed(given, "hostaddr"))
+    is_malformed = len(ports) not in (1, len(hosts))  # psycopg reports that
+    if has_addresses or is_malformed or all(map(_is_local_socket, hosts)):
         return conninfo
     attempts: list[tuple[str, str, str]] = []
     failure = ""
     for host, port in zip(hosts, ports if len(ports) > 1 else ports * len(hosts), strict=True):
         try:
             addresses = [""] if _is_local_socket(host) else await resolve_addresses(host)
-        except OSError as error:
+        except OSError as error:  # the other hosts may still be reachable
             failure = f"failed to resolve host {host!r}: {error}"
         else:
             attempts += ((host, port, address) for address in addresses)
@@ -61,6 +87,19 @@ async def _with_addresses(conninfo: str) -> str:
         raise OperationalError(failure)
     host, port, hostaddr = map(",".join, zip(*attempts, strict=True))
     return make_conninfo(conninfo, host=host, hostaddr=hostaddr, port=port if any(ports) else None)
+
+
+def _listed(given: Mapping[str, object], name: str) -> list[str]:
+    """The values of a parameter that has one for each host, from the URL or else from the environment."""
+    return str(given.get(name, os.environ.get(f"PG{name.upper()}", ""))).split(",")
+
+
+def _servers(given: Mapping[str, object]) -> list[dict[str, str]]:
+    """The parameters that select each single server of a list. Without a valid list, one that changes nothing."""
+    lists = {name: values for name in ("host", "hostaddr", "port") if len(values := _listed(given, name)) > 1}
+    if len(set(map(len, lists.values()))) != 1 or list(lists) == ["port"]:
+        return [{}]
+    return [dict(zip(lists, values, strict=True)) for values in zip(*lists.values(), strict=True)]
 
 
 def _is_local_socket(host: str) -> bool:

@@ -232,8 +232,11 @@ class RedisStore(ServerEngine):
             raise _as_store_error(error) from None
 
     async def _connect_to(self, address: Address | None) -> str:
+        return await self._topology.connect(address, self._open)
+
+    async def _open(self, connection: Any) -> str:
         await self._disconnect()
-        self._connection = self._topology.connection(address)
+        self._connection = connection
         if not self._identity:  # the first connection may take longer
             return await self._prepare()
         return await self._within(

@@ -8,21 +8,26 @@ from __future__ import annotations
 
 import inspect
 import re
+from collections.abc import Awaitable, Callable
 from functools import partial
-from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 from urllib.parse import unquote, urlsplit
 
 from redis.asyncio.cluster import ClusterNode, RedisCluster
 from redis.asyncio.connection import parse_url
 from redis.asyncio.retry import Retry
-from redis.asyncio.sentinel import Sentinel
+from redis.asyncio.sentinel import MasterNotFoundError, Sentinel
 from redis.backoff import NoBackoff
+from redis.exceptions import AuthenticationError, RedisClusterException
+from redis.exceptions import ConnectionError as RedisConnectionError
 
+from zmqagents._secret_files import SecretFile, explain
+from zmqagents._secrets import masked
 from zmqagents.state.redis_connection import TcpConnection, TlsConnection, on_private_loop
 from zmqagents.state.redis_scripts import TAG
 from zmqagents.state.urls import replica_count
 
+T = TypeVar("T")
 Address: TypeAlias = tuple[str, int]
 
 _LOGIN = ("username", "password", "password_file")
@@ -68,13 +73,17 @@ class Topology:
         """Whether there are sentinels or cluster nodes to ask."""
         return bool(self._seeds or self._nodes)
 
-    def connection(self, address: Address | None) -> Any:
-        """An unopened connection to that server, or to the URL's own. Raises OSError for a missing password file."""
+    async def connect(self, address: Address | None, open_connection: Callable[[Any], Awaitable[T]]) -> T:
+        """Pass ``open_connection`` an unopened connection to that server, or to the URL's own.
+
+        It is called again while the server refuses a reading of the password file. Raises OSError if that is missing.
+        """
         # A socket timeout would also expire while a handler blocks the event loop.
-        options = {"socket_timeout": None, "socket_connect_timeout": None, **_with_password(self._options)}
+        options = {"socket_timeout": None, "socket_connect_timeout": None, **self._options}
+        options.update(retry=Retry(NoBackoff(), 0), decode_responses=False)
         if address is not None:
             options["host"], options["port"] = address
-        return self._connection_class(**{**options, "retry": Retry(NoBackoff(), 0), "decode_responses": False})
+        return await _log_in(options, lambda login: open_connection(self._connection_class(**login)))
 
     def learn(self, nodes: str) -> None:
         """Remember the nodes in a response to CLUSTER NODES: the one in the URL may die."""
@@ -88,13 +97,21 @@ class Topology:
         options = {name: value for name, value in self._options.items() if name.startswith("ssl_")}
         options.update(ssl=self._is_tls, socket_timeout=_DISCOVERY_S, socket_connect_timeout=_DISCOVERY_S)
         options.update(retry=Retry(NoBackoff(), 0))
-        return await on_private_loop(partial(self._ask_sentinels if self._service else self._ask_cluster, options))
+        if self._service:
+            return await on_private_loop(partial(_log_in, options | self._sentinel_login, self._ask_sentinels))
+        return await on_private_loop(partial(_log_in, self._options | options, self._ask_cluster))
 
     async def _ask_sentinels(self, options: dict[str, Any]) -> Address:
-        sentinel = Sentinel(self._seeds, sentinel_kwargs=options | _with_password(self._sentinel_login))
+        sentinel = Sentinel(self._seeds, sentinel_kwargs=options)
         try:
             host, port = await sentinel.discover_master(self._service)
             return host, port
+        except MasterNotFoundError as error:
+            # Its text has the repr of each client, where some releases of redis-py include the password.
+            text = str(error)
+            for client, (host, port) in zip(sentinel.sentinels, self._seeds, strict=True):
+                text = text.replace(repr(client), f"{host}:{port}")
+            raise MasterNotFoundError(text) from None
         finally:
             for client in sentinel.sentinels:
                 await client.aclose()
@@ -104,7 +121,7 @@ class Topology:
         cluster = RedisCluster(
             startup_nodes=[ClusterNode(*address) for address in dict.fromkeys(self._nodes + self._seeds)],
             require_full_coverage=False,
-            **{name: value for name, value in (_with_password(self._options) | options).items() if name in known},
+            **{name: value for name, value in options.items() if name in known},
         )
         try:
             await cluster.initialize()
@@ -114,12 +131,28 @@ class Topology:
             await cluster.aclose()
 
 
-def _with_password(options: dict[str, Any]) -> dict[str, Any]:
-    """The file is read for each connection, so that a password can be rotated without a restart."""
+async def _log_in(options: dict[str, Any], attempt: Callable[[dict[str, Any]], Awaitable[T]]) -> T:
+    """Call ``attempt`` with the options, and each reading of their ``password_file`` until one is not refused.
+
+    The file is read each time, so that a password can be rotated without a restart.
+    """
     options = dict(options)
-    if path := options.pop("password_file", None):
-        options["password"] = Path(path).read_bytes().rstrip(b"\r\n")
-    return options
+    path = options.pop("password_file", None)
+    if not path:
+        return await attempt(options)
+    label = f"the password file {masked(path)}"
+    try:
+        passwords = SecretFile.read(path).passwords()
+    except (OSError, ValueError) as error:
+        raise OSError(f"{label} can't be read: {explain(error)}") from None
+    failures: list[Exception] = []
+    for password in passwords:
+        try:
+            return await attempt({**options, "password": password})
+        except (AuthenticationError, MasterNotFoundError, RedisClusterException) as error:
+            # Any failed discovery may be a refusal: a cluster client reports only the last node's error.
+            failures.append(error)
+    raise RedisConnectionError(f"with {label}: {'; '.join(dict.fromkeys(map(str, failures)))}")
 
 
 def _address(text: str, default_port: int) -> Address:
