@@ -4,26 +4,30 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
 
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.reminder_rows import ReminderRow
+from zmqagents.runtime.durable.retention import delete_agent
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import (
     BACKLOG,
+    BLOCKED,
     DEAD,
-    JOURNAL,
     MESSAGE,
-    NOTICES,
-    blocked_queue_of,
+    PENDING,
+    kind_of,
+    owned_by_agents,
     queue_of,
     split_key,
 )
-from zmqagents.runtime.durable.store.storage import MessageStore, message_of, new_version
+from zmqagents.runtime.durable.store.storage import MessageStore, by_prefix, message_of, new_version
 from zmqagents.runtime.inspection.stored import unfinished
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
+from zmqagents.state.store import Store
 
 PAGE = 100  # records read at a time; each may have megabytes
 
@@ -52,7 +56,7 @@ class MessageFilter:
     """Selects the messages that meet all conditions which are set."""
 
     prefix: str = ""
-    """Of ``type/key``."""
+    """The start of the agents' ids, ``type/key``."""
     agent: str | None = None
     kind: Kind | None = None
     state: str | None = None
@@ -95,7 +99,7 @@ async def pending_messages(store: RecordStore, prefix: str) -> AsyncIterator[Dur
 async def _agent_types(store: RecordStore, prefix: str) -> AsyncIterator[str]:
     """The types that have messages, with one read each: keys are sorted, and "0" follows "/"."""
     after = ""
-    while records := await store.list_records(_key_prefix(prefix), after, 1):
+    while records := await store.list_records(MESSAGE.of_agents(prefix), after, 1):
         agent_type = records[0].key.removeprefix(MESSAGE.prefix).partition("/")[0]
         yield agent_type
         after = f"{MESSAGE.prefix}{agent_type}0"
@@ -118,45 +122,44 @@ async def change(
 
 async def messages_of(store: RecordStore, prefix: str) -> AsyncIterator[DurableMessage]:
     """The messages of the agents whose ids have this prefix, without bodies."""
-    async for page in MessageStore(store).with_prefix(_key_prefix(prefix)):
+    async for page in MessageStore(store).with_prefix(MESSAGE.of_agents(prefix)):
         for message in page:
             yield message
 
 
 async def reminders_of(store: RecordStore, prefix: str) -> AsyncIterator[ReminderRow]:
     """The pending reminders among them."""
-    async for record in _records(store, _key_prefix(prefix), _is_reminder):
+    async for record in _records(store, MESSAGE.of_agents(prefix), _is_reminder):
         if (reminder := message_of(record)) is not None:
             yield ReminderRow.of(reminder)
 
 
-async def has_messages(store: RecordStore, agent: str) -> bool:
-    """Whether the store holds any message of the agent."""
-    return bool(await store.list_records(MESSAGE.of(agent), "", 1))
+async def forget(store: Store, records: MessageStore, agent: str) -> None:
+    """Delete all that an agent owns. Hosts cancel its running handlers with their next sweep."""
 
+    async def on_deleted(messages: list[DurableMessage]) -> None:
+        await records.notify_hosts(message for message in messages if message.state == "running")
 
-async def forget(store: RecordStore, agent: str) -> None:
-    """Delete all messages of an agent, with the steps and signals of its jobs."""
-    records = MessageStore(store)
-    async for page in records.with_prefix(MESSAGE.of(agent)):
-        for message in page:
-            if message.state == "running":
-                await records.swap_with_notice(message, None)
-        await records.delete(message.key for message in page)
-    await records.delete_all(JOURNAL.of(agent))
+    await delete_agent(store, records, agent, with_state=True, on_deleted=on_deleted)
 
 
 async def export_records(store: RecordStore, prefix: str) -> AsyncIterator[Any]:
-    """Records as JSON values, byte for byte. Pending reminders are left out: they have an export format already."""
-    for keys in (JOURNAL.of(prefix)[:-1], _key_prefix(prefix)) if prefix else ("",):
-        async for one in _records(store, keys, _is_exported):
-            is_in_backlog = one.queue.startswith(BACKLOG.name)  # hosts rebuild backlogs, and 0.2.0 reads none
-            queue = queue_of(agent_type_of(one.queue.removeprefix(BACKLOG.name))) if is_in_backlog else one.queue
-            yield msgspec.to_builtins(_Exported(one.key, queue, one.due_ms, one.header, one.body or b""))
+    """Records as JSON values, byte for byte: all of them, or those of the agents whose ids have this prefix."""
+    for start in [kind.of_agents(prefix) for kind in owned_by_agents()] if prefix else [""]:
+        async for record in _records(store, start, partial(_is_exported, prefix)):
+            queue = record.queue
+            if BACKLOG.matches(queue):  # hosts rebuild backlogs, and 0.2.0 reads none
+                queue = queue_of(agent_type_of(queue.removeprefix(BACKLOG.name)))
+            yield msgspec.to_builtins(_Exported(record.key, queue, record.due_ms, record.header, record.body or b""))
 
 
-def _is_exported(record: StoredRecord) -> bool:
-    return record.queue != NOTICES.name and not record.key.startswith(BACKLOG.name) and not _is_reminder(record)
+def _is_exported(prefix: str, record: StoredRecord) -> bool:
+    kind = kind_of(record.key)
+    if kind is None:  # a backup must not lose what a later release has written
+        return True
+    if prefix and not kind.agent_in(record.key).startswith(prefix):
+        return False
+    return kind.is_exported and not _is_reminder(record)  # pending reminders have an export format of their own
 
 
 def parse_record(exported: Any) -> StoredRecord:
@@ -178,17 +181,12 @@ async def import_records(store: RecordStore, records: Iterable[StoredRecord]) ->
 async def _records(
     store: RecordStore, prefix: str, is_wanted: Callable[[StoredRecord], bool]
 ) -> AsyncIterator[StoredRecord]:
-    after = ""
-    while page := await store.list_records(prefix, after, PAGE):
+    """The wanted records whose keys have this prefix, with their bodies."""
+    async for page in by_prefix(store.list_records, prefix, PAGE):
         for record in filter(None, await store.get_records([one.key for one in page if is_wanted(one)])):
             yield record
-        after = page[-1].key
-
-
-def _key_prefix(prefix: str) -> str:
-    return MESSAGE.of(prefix)[:-1]
 
 
 def _is_reminder(record: StoredRecord) -> bool:
-    is_pending = record.key.startswith(MESSAGE.prefix) and record.queue.startswith((queue_of(""), blocked_queue_of("")))
-    return is_pending and split_key(record.key)[1] == Kind.REMINDER.value
+    is_pending = PENDING.matches(record.queue) or BLOCKED.matches(record.queue)
+    return record.key.startswith(MESSAGE.prefix) and is_pending and split_key(record.key)[1] == Kind.REMINDER.value

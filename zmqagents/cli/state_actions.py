@@ -16,7 +16,9 @@ from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.runtime.durable import reminder_rows as reminders
+from zmqagents.runtime.durable.retention import owns_anything
 from zmqagents.runtime.durable.store.schema import REMINDER_ROWS, reminder_row_of
+from zmqagents.runtime.durable.store.storage import MessageStore, by_prefix
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.store import Store
 
@@ -25,12 +27,10 @@ PAGE = 100  # rows read at a time; each may have megabytes
 
 async def rows_of(store: Store, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
     """The rows whose keys have this prefix, if they have a value."""
-    after = ""
-    while page := await store.rows(prefix, after, PAGE):
+    async for page in by_prefix(store.rows, prefix, PAGE):
         for row in page:
             if row.value:
                 yield row.key, row.value
-        after = page[-1].key
 
 
 async def agents_of(store: Store, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
@@ -125,24 +125,15 @@ async def show_agent(target: StoreTarget, agent: str, *, as_json: bool) -> None:
 
 
 async def forget_agents(target: StoreTarget, agents: Sequence[str], *, as_json: bool) -> None:
-    """Delete states and messages. Raises typer.Exit if one is unknown, typer.BadParameter if it is no agent id."""
+    """Delete all that the agents own. Raises typer.Exit for an unknown one, typer.BadParameter for a bad id."""
     keys = list(dict.fromkeys(str(read_id(parse_agent, agent, "AGENT")) for agent in agents))
 
     async with target.opened() as (store, name):
-        rows: list[str] = []
-        unknown = []
-        for key in keys:
-            # Also if nothing has been persisted yet: an agent that is active claims its row first.
-            found = [row.key for row in await store.rows(key, "", 1) if row.key == key]
-            found += [one async for one, _ in rows_of(store, reminder_row_of(key, ""))]
-            rows += found
-            if not found and not await durable.has_messages(store, key):
-                unknown.append(key)
+        unknown = [key for key in keys if not await owns_anything(store, key)]
         if unknown:
             raise CommandError(f"{name} has no state of {', '.join(unknown)}; nothing was forgotten")
         for key in keys:
-            await durable.forget(store, key)
-        await store.forget(rows)
+            await durable.forget(store, MessageStore(store), key)
     if as_json:
         print_json({"forgotten": keys})
     else:

@@ -328,6 +328,7 @@ class Services:
             homes,
             operations,
             self.background,
+            store=store,
             records=records,
             scheduler=scheduler,
             executor=executor,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 from unittest import mock
 
@@ -15,6 +15,8 @@ from tests.integration.clusters import Cluster, node_of
 from tests.twins.transport import MemoryHub
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.wire.codec import decode_envelope
+from zmqagents.runtime.durable.store.schema import kind_of
+from zmqagents.state.group_commit import GroupCommit
 
 QUICK = {"zmtp_heartbeat_s": 0.02, "heartbeat_s": 0.05, "drain_timeout_s": 0.5}
 """So that what takes seconds in a cluster takes tenths of one here."""
@@ -26,6 +28,7 @@ class WiredCluster(Cluster):
     def __init__(self) -> None:
         super().__init__()
         self.hub = MemoryHub()
+        self.written: set[tuple[str, str]] = set()
 
     def make(self, **settings: Any) -> ZmqAgentRuntime:
         """See ``Cluster``."""
@@ -61,15 +64,39 @@ def delay(source: ZmqAgentRuntime, destination: ZmqAgentRuntime, delay_s: float)
     driver.node.receive = receive_later
 
 
+@contextmanager
+def written_records() -> Iterator[set[tuple[str, str]]]:
+    """Collects the key and the queue of each record that a runtime of this process writes."""
+    written: set[tuple[str, str]] = set()
+    submit = GroupCommit.submit
+
+    def collecting(store, transactions, **options):
+        written.update((write.key, write.record.queue) for one in transactions for write in one.writes if write.record)
+        return submit(store, transactions, **options)
+
+    with mock.patch.object(GroupCommit, "submit", collecting):
+        yield written
+
+
+def is_in_schema(key: str, queue: str) -> bool:
+    kind = kind_of(key)
+    return kind is not None and any(listed.matches(queue) for listed in kind.queues)
+
+
 @asynccontextmanager
 async def wired_cluster() -> AsyncIterator[WiredCluster]:
-    """A cluster on a memory network."""
+    """A cluster on a memory network. It fails a test in which a runtime writes a record that the schema lacks."""
     cluster = WiredCluster()
-    with mock.patch("zmqagents.runtime.cluster.membership.ZeroMqTransport", cluster.hub.transport):
+    with (
+        mock.patch("zmqagents.runtime.cluster.membership.ZeroMqTransport", cluster.hub.transport),
+        written_records() as cluster.written,
+    ):
         try:
             yield cluster
         finally:
             await cluster.close()
+    unlisted = [(key, queue) for key, queue in cluster.written if not is_in_schema(key, queue)]
+    assert not unlisted, "add this kind of record to durable/store/schema.py"
 
 
 @pytest.fixture

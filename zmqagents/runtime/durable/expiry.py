@@ -17,9 +17,10 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.persistence import usage_record
+from zmqagents.runtime.durable.retention import delete_unused_agent
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.store.schema import LAST_USES, MESSAGE, USAGE, USAGE_SCAN, USAGE_SCANS
-from zmqagents.runtime.durable.store.storage import START, MessageStore, clock_of
+from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time, by_prefix, clock_of
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
@@ -87,14 +88,10 @@ class Expiry:
                     self._drop(key)
 
     async def _delete_unused(self, store: GroupCommit, agent_type: str, until_ms: int) -> None:
-        after = START
-        while due := [
-            r for r in await store.queued_records(LAST_USES.name + agent_type, after, PAGE) if r.due_ms < until_ms
-        ]:
+        async for due in by_due_time(store, LAST_USES.name + agent_type, until_ms - 1, PAGE):
             for record in due:
-                if self._scheduler.is_home(record.key.removeprefix(USAGE.prefix)):
+                if self._scheduler.is_home(USAGE.agent_in(record.key)):
                     await self._expire(store, record, until_ms)
-            after = due[-1].due_ms, due[-1].key
 
     async def _expire(self, store: GroupCommit, record: StoredRecord, until_ms: int) -> None:
         key = record.key.removeprefix(USAGE.prefix)
@@ -109,24 +106,22 @@ class Expiry:
         elif key not in self._catalog.instances and not self._is_busy(key):
             deleted = self._usage.deleting[key] = asyncio.Event()
             try:
-                [row] = await store.claim([key])
-                deletion = Transaction([Write(record.key, record.version, None)], [Change(key, row.version, b"")])
-                await store.transact([deletion])
+                await delete_unused_agent(store, record)
             finally:
                 del self._usage.deleting[key]
                 deleted.set()
 
     async def _adopt_rows(self, store: GroupCommit, agent_type: str, expire_ms: int) -> None:
         """Now and then, one host starts the clock for rows that were imported, or written without ``expire_s``."""
-        name, prefix, after = USAGE_SCAN.prefix + agent_type, f"{agent_type}/", ""
+        name = USAGE_SCAN.prefix + agent_type
+        prefix = f"{agent_type}/"
         if not self._scheduler.is_home(prefix):
             return
         [scan] = await store.get_records([name])
         if scan is not None and scan.due_ms > self._clock.now_ms() - max(expire_ms, MIN_RESCAN_MS):
             return
-        while rows := await store.rows(prefix, after, PAGE):
+        async for rows in by_prefix(store.rows, prefix, PAGE):
             await store.transact([_adoption(row.key, row.version, store.now_ms()) for row in rows])
-            after = rows[-1].key
         await store.transact(
             [Transaction([Write(name, None, StoredRecord(name, 1, USAGE_SCANS.name, self._clock.now_ms(), b""))])]
         )

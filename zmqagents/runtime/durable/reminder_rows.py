@@ -22,6 +22,7 @@ from zmqagents.runtime.durable.store.storage import (
     Page,
     Position,
     Swap,
+    by_prefix,
     clock_of,
     record_of,
     versioned,
@@ -152,10 +153,8 @@ class ReminderRows:
 
     async def with_prefix(self, prefix: str) -> AsyncIterator[list[DurableMessage]]:
         """The reminders whose rows' keys have this prefix, a page at a time."""
-        after = ""
-        while rows := await self._store.rows(prefix, after, PAGE):
+        async for rows in by_prefix(self._store.rows, prefix):
             yield [message for message in map(_read, rows) if message is not None]
-            after = rows[-1].key
 
     async def migrate(self, keys: list[str], records: MessageStore) -> list[str]:
         """Move reminders to records, each in one transaction. Returns the keys of those that were in use."""

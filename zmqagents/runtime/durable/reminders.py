@@ -197,7 +197,7 @@ class ReminderService:
         pages = self._rows.with_prefix(reminder_row_of(agent, ""))
         return [one async for page in pages for one in page if one.agent == agent]
 
-    async def forget_rows(self, agent: AgentKey) -> None:
-        """Delete those of the agent's reminders that are rows."""
-        if self._optional_rows is not None:
-            await self._rows.delete([one.key for one in await self._rows_of(agent)])
+    def rows_deleted(self, agent: AgentKey, names: list[str]) -> None:
+        """The rows of these reminders have been deleted."""
+        for name in names:
+            self._rows.observe(key_of(agent, Kind.REMINDER, name), None)

@@ -1,63 +1,192 @@
-"""Expires the records that a job owns: its journal, its finished children, and the pins of its events' receipts.
+"""Deletes stored records, as ``store/schema.py`` prescribes: all that an agent owns, and those that have expired.
 
-Nothing is written when a job ends, which may happen in any process or release. Instead each such record is checked when
-its owner could have expired at the earliest, and is then deleted or postponed.
+Nothing is written when a job ends, which may happen in any process or release. Instead each record that a job owns is
+checked when the job could have expired at the earliest, and is then deleted or postponed.
+
+Every function raises StoreError if the store fails.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 import msgspec
 
+from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.durable.store.journal_records import Ownership
 from zmqagents.runtime.durable.store.message import DurableMessage, JobReference
-from zmqagents.runtime.durable.store.schema import JOURNAL, MAILBOX, OWNED, PIN, RECEIPTS
-from zmqagents.runtime.durable.store.storage import PAGE, START, MessageStore, message_of
+from zmqagents.runtime.durable.store.schema import (
+    JOURNAL,
+    MAILBOX,
+    MESSAGE,
+    PIN,
+    USAGE,
+    AgentInKey,
+    Expiry,
+    Queue,
+    RecordKind,
+    owned_by_agents,
+    reminder_row_of,
+)
+from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time, by_prefix, message_of, messages_in
 from zmqagents.runtime.events.storage import DURABLE
-from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
+from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
+from zmqagents.state.store import Change, Row, Store
+
+# -- what an agent owns --------------------------------------------------------------------------------------------
+
+
+async def delete_agent(
+    store: Store,
+    records: MessageStore | None,
+    agent: AgentKey,
+    *,
+    with_state: bool,
+    on_deleted: Callable[[list[DurableMessage]], Awaitable[None]],
+) -> list[str]:
+    """Delete all that an agent owns. It is safe to repeat, also after an interruption.
+
+    Args:
+        store: Has the rows.
+        records: Its records; None if it has none.
+        agent: The agent's key.
+        with_state: False if the agent's host deletes the state, together with the instance that could write it again.
+        on_deleted: Gets each page of deleted messages, since some of them may be scheduled or running.
+
+    Returns:
+        The names of the reminders that were rows.
+    """
+    # Rows come first: a reminder that migrates meanwhile becomes a record.
+    rows = [row.key async for row in _reminder_rows(store, agent)]
+    await store.forget(rows)
+    if records is not None:
+        for kind in owned_by_agents():
+            async for page in _records_of(records.store, kind, agent):
+                await records.delete(record.key for record in page)
+                if kind is MESSAGE:
+                    await on_deleted(messages_in(page))
+    if with_state:
+        await store.forget([agent])
+    return [key.removeprefix(reminder_row_of(agent, "")) for key in rows]
+
+
+async def owns_anything(store: GroupCommit, agent: AgentKey) -> bool:
+    """Whether ``delete_agent`` would find anything. An active agent has a row before its first state is written."""
+    if any(row.key == agent for row in await store.rows(agent, "", 1)):
+        return True
+    pages = [_records_of(store, kind, agent) for kind in owned_by_agents()]
+    for found in (_reminder_rows(store, agent), *pages):
+        if await anext(found, None) is not None:
+            return True
+    return False
+
+
+async def delete_unused_agent(store: GroupCommit, usage: StoredRecord) -> None:
+    """Delete an agent's state and what expires with it, unless it has been used since its ``usage`` was read.
+
+    Its other records have a retention of their own, which ``expire_s`` doesn't shorten.
+    """
+    agent = USAGE.agent_in(usage.key)
+    kinds = [kind for kind in owned_by_agents() if any(queue.expiry is Expiry.WITH_AGENT for queue in kind.queues)]
+    keys = [record.key for kind in kinds async for page in _records_of(store, kind, agent) for record in page]
+    writes = [Write(usage.key, usage.version, None), *(Write(key, None, None) for key in keys if key != usage.key)]
+    [row] = await store.claim([agent])
+    await store.transact([Transaction(writes, [Change(agent, row.version, b"")])])
+
+
+async def _records_of(store: RecordStore, kind: RecordKind, agent: AgentKey) -> AsyncIterator[list[StoredRecord]]:
+    if kind.agent_in_key is not AgentInKey.ALONE:
+        async for page in by_prefix(store.list_records, kind.of(agent)):
+            yield page
+        return
+    [record] = await store.get_records([kind.of(agent)])  # as a prefix, the key would match other agents
+    if record is not None:
+        yield [record]
+
+
+class _RowOwner(msgspec.Struct, array_like=True):
+    """The start of a reminder's row."""
+
+    agent: AgentKey
+
+
+async def _reminder_rows(store: Store, agent: AgentKey) -> AsyncIterator[Row]:
+    async for page in by_prefix(store.rows, reminder_row_of(agent, "")):
+        for row in page:
+            if row.value and not _is_foreign(row.value, agent):
+                yield row
+
+
+def _is_foreign(value: bytes, agent: AgentKey) -> bool:
+    """The keys of rows are not escaped, so an agent's prefix also matches agents whose keys continue with U+001F."""
+    try:
+        return msgspec.msgpack.decode(value, type=_RowOwner).agent != agent
+    except msgspec.DecodeError:  # forgetting its agent is the only way to remove a damaged row
+        return False
+
+
+# -- what has expired ----------------------------------------------------------------------------------------------
 
 MAX_PAUSE_MS = 3_600_000  # that the age of a job with a short retention adds between two checks
 
 _decode_ownership = msgspec.msgpack.Decoder(Ownership).decode
 
 
-async def purge_owned(records: MessageStore, now_ms: int) -> None:
-    """Delete or postpone the owned records that are due. Raises StoreError."""
-    store = records.store
-    async for due in _due_pages(records, OWNED.name, now_ms):
-        owned = [(record, owner) for record in due if (owner := _owner_of(record)) is not None]
-        jobs = await store.get_records([owner.key for _, owner in owned])
-        writes = []
-        for (record, owner), stored in zip(owned, jobs, strict=True):
-            job = None if stored is None else message_of(stored)
-            is_journal = record.key.startswith(JOURNAL.prefix)
-            if job is not None and (is_journal or (job.is_pending and owner.matches(job))):
-                writes.append(Write(record.key, record.version, record._replace(due_ms=_next_check_ms(job, now_ms))))
-            elif not is_journal:
-                writes.append(Write(record.key, record.version, None))
-            elif stored is None:
-                await _delete_journal(records, record.key.removesuffix(MAILBOX), owner.key)
-        await store.transact([Transaction([write]) for write in writes])
+async def purge(store: RecordStore, queue: Queue, now_ms: int) -> None:
+    """Delete the records of a queue that have expired, and postpone those that are due but still needed."""
+    decide = _PURGES[queue.expiry]
+    async for due in by_due_time(store, queue.name, now_ms - queue.grace_ms):
+        writes = await decide(store, due, now_ms)
+        applied = await store.transact([Transaction([write]) for write in writes])
+        if queue.expiry is Expiry.WHEN_DUE and not any(applied):  # another process is ahead of this one
+            return
 
 
-async def purge_receipts(records: MessageStore, now_ms: int) -> None:
-    """Delete the receipts that have expired, unless a job may publish their events again. Raises StoreError."""
-    async for due in _due_pages(records, RECEIPTS.name, now_ms):
-        tokens = [receipt.key.rpartition("/")[2].removesuffix(DURABLE) for receipt in due]
-        pins = await records.store.get_records([PIN.prefix + token for token in tokens])
-        writes = [
-            Write(receipt.key, receipt.version, pin and receipt._replace(due_ms=max(pin.due_ms, now_ms + 1)))
-            for receipt, pin in zip(due, pins, strict=True)
-        ]
-        await records.store.transact([Transaction([write]) for write in writes])
+async def _when_due(_store: RecordStore, due: list[StoredRecord], _now_ms: int) -> list[Write]:
+    return [_deletion(record) for record in due]
 
 
-async def _due_pages(records: MessageStore, queue: str, now_ms: int) -> AsyncIterator[list[StoredRecord]]:
-    after = START
-    while due := [one for one in await records.store.queued_records(queue, after, PAGE) if one.due_ms <= now_ms]:
-        after = due[-1].due_ms, due[-1].key
-        yield due
+async def _unless_pinned(store: RecordStore, receipts: list[StoredRecord], now_ms: int) -> list[Write]:
+    tokens = [receipt.key.rpartition("/")[2].removesuffix(DURABLE) for receipt in receipts]
+    pins = await store.get_records([PIN.prefix + token for token in tokens])
+    return [
+        _deletion(receipt) if pin is None else _postponement(receipt, max(pin.due_ms, now_ms + 1))
+        for receipt, pin in zip(receipts, pins, strict=True)
+    ]
+
+
+async def _with_job(store: RecordStore, due: list[StoredRecord], now_ms: int) -> list[Write]:
+    """A journal lasts as long as its job's record. A finished child or a pin lasts only while the job is pending."""
+    owned = [(record, owner) for record in due if (owner := _owner_of(record)) is not None]
+    jobs = await store.get_records([owner.key for _, owner in owned])
+    writes = []
+    for (record, owner), stored in zip(owned, jobs, strict=True):
+        job = None if stored is None else message_of(stored)
+        is_mailbox = record.key.startswith(JOURNAL.prefix)
+        is_needed = job is not None and (is_mailbox or (job.is_pending and owner.matches(job)))
+        if job is not None and is_needed:
+            writes.append(_postponement(record, _next_check_ms(job, now_ms)))
+        elif not is_mailbox:
+            writes.append(_deletion(record))
+        elif stored is None:  # else the job is one of a later release, which this one can't read
+            await _delete_journal(store, record.key.removesuffix(MAILBOX), owner.key)
+    return writes
+
+
+_PURGES: dict[Expiry, Callable[[RecordStore, list[StoredRecord], int], Awaitable[list[Write]]]] = {
+    Expiry.WHEN_DUE: _when_due,
+    Expiry.UNLESS_PINNED: _unless_pinned,
+    Expiry.WITH_JOB: _with_job,
+}
+
+
+def _deletion(record: StoredRecord) -> Write:
+    return Write(record.key, record.version, None)
+
+
+def _postponement(record: StoredRecord, due_ms: int) -> Write:
+    return Write(record.key, record.version, record._replace(due_ms=due_ms))
 
 
 def _owner_of(record: StoredRecord) -> JobReference | None:
@@ -70,12 +199,13 @@ def _owner_of(record: StoredRecord) -> JobReference | None:
 def _next_check_ms(job: DurableMessage, now_ms: int) -> int:
     if not job.is_pending:
         return max(job.due_ms, now_ms + 1)
-    return now_ms + max(job.retention_ms, min(now_ms - job.created_us // 1_000, MAX_PAUSE_MS))
+    age_ms = now_ms - job.created_us // 1_000
+    return now_ms + max(job.retention_ms, min(age_ms, MAX_PAUSE_MS))
 
 
-async def _delete_journal(records: MessageStore, prefix: str, job_key: str) -> None:
-    """Stops if the id is submitted again. The mailbox sorts last, so an interrupted deletion is resumed."""
-    while page := await records.store.list_records(prefix, "", PAGE):
+async def _delete_journal(store: RecordStore, prefix: str, job_key: str) -> None:
+    """The mailbox sorts last, so an interrupted deletion is resumed."""
+    async for page in by_prefix(store.list_records, prefix, ends_at_short_page=True):
         writes = [Write(job_key, ABSENT, None), *(Write(record.key, None, None) for record in page)]
-        if not all(await records.store.transact([Transaction(writes)])) or len(page) < PAGE:
+        if not all(await store.transact([Transaction(writes)])):  # the id has been submitted again
             return

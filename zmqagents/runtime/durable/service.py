@@ -18,12 +18,14 @@ from zmqagents.runtime.durable.hosts.homes import Homes
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.server import JobServer
 from zmqagents.runtime.durable.reminders import ReminderFormats, ReminderService
+from zmqagents.runtime.durable.retention import delete_agent
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.scheduler.sweeper import Sweeper
-from zmqagents.runtime.durable.store.schema import RECEIPT
+from zmqagents.runtime.durable.store.message import DurableMessage
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.operations.requests import UNREACHABLE, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
+from zmqagents.state import Store
 
 RETRY_S = 1.0
 
@@ -42,6 +44,7 @@ class DurableService:
         operations: Operations,
         tasks: Tasks,
         *,
+        store: Store | None,
         records: MessageStore | None,
         scheduler: Scheduler,
         executor: Executor,
@@ -56,6 +59,7 @@ class DurableService:
         self._node = homes.node
         self._operations = operations
         self._tasks = tasks
+        self._store = store
         self.records = records
         self.scheduler = scheduler
         self.executor = executor
@@ -80,7 +84,7 @@ class DurableService:
             self._tasks.spawn(self._upkeep.run(), self._tasks.context)
 
     async def forget(self, agent: AgentKey) -> None:
-        """Delete the agent's jobs, reminders and dead letters."""
+        """Delete all that the agent owns but its state, which its host deletes."""
         home = await self._homes.home_of(agent)
         if not self._homes.lacks_jobs(home):
             own = current_attempt.get()
@@ -92,13 +96,22 @@ class DurableService:
 
     async def _forget(self, argument: tuple[AgentKey, str]) -> None:
         agent, spared = argument
+        if self._store is None:
+            return
+        running: list[DurableMessage] = []
+
+        async def on_deleted(messages: list[DurableMessage]) -> None:
+            running.extend(message for message in messages if message.state == "running" and message.key != spared)
+            for message in messages:
+                if self.records is not None:
+                    self.scheduler.invalidate(self.records, message)
+
         try:
-            await self.reminders.forget_rows(agent)
-            if self.records is not None:
-                await self._server.forget(agent, spared)
-                await self.records.delete_all(RECEIPT.of(agent))
+            names = await delete_agent(self._store, self.records, agent, with_state=False, on_deleted=on_deleted)
         except StoreError as error:
             raise StateError(f"the state of {agent} was not deleted: {error}") from error
+        self.reminders.rows_deleted(agent, names)
+        await self._server.interrupt_all(running)
 
     def hosts_changed(self) -> None:
         """Read the queues of our types again if their homes may have changed."""

@@ -29,7 +29,7 @@ from zmqagents.runtime.durable.store.schema import (
     reminder_row_of,
     split_key,
 )
-from zmqagents.runtime.durable.store.storage import PAGE, START, MessageStore
+from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time
 from zmqagents.runtime.inspection.reports import (
     Inspection,
     InspectRequest,
@@ -158,11 +158,9 @@ async def unfinished(store: RecordStore, agent_type: str) -> AsyncIterator[list[
 async def _queues_of(store: RecordStore, agent_type: str) -> AsyncIterator[str]:
     yield queue_of(agent_type)
     yield blocked_queue_of(agent_type)
-    after = START
-    while markers := await store.queued_records(markers_of(agent_type), after, PAGE):
+    async for markers in by_due_time(store, markers_of(agent_type)):
         for marker in markers:
             yield marker.key
-        after = markers[-1].due_ms, markers[-1].key
 
 
 async def _read_agent(store: GroupCommit, agent: str, formatted: PayloadFormat) -> StoredReport:

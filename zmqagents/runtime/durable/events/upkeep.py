@@ -24,10 +24,10 @@ from zmqagents.runtime.durable.events.outbox import (
     EventRequest,
 )
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers, hosted_types
-from zmqagents.runtime.durable.retention import purge_receipts
+from zmqagents.runtime.durable.retention import purge
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
-from zmqagents.runtime.durable.store.schema import queue_of
+from zmqagents.runtime.durable.store.schema import ANNOUNCED, RECEIPTS, queue_of
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.operations.requests import Operations
 from zmqagents.state.records import Transaction, Write
@@ -167,8 +167,8 @@ class EventUpkeep:
         return home == self._node.node_id or home not in self._records.members()
 
     async def _expire(self) -> None:
-        await purge_receipts(self._store, self._store.clock.now_ms())
-        await self._announcements.purge()
+        for queue in (RECEIPTS, ANNOUNCED):
+            await purge(self._store.store, queue, self._store.clock.now_ms())
         for name, record in (await self._subscribers.load(self._store.store)).items():
             is_absent = not self._node.directory.process_count(name)
             if is_absent:

@@ -18,7 +18,7 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import ANY_MESSAGE, STORES_EVENTS, Record, SubscriptionEntry, SubscriptionKind
 from zmqagents.runtime.durable.store.message import DurableMessage, encode
 from zmqagents.runtime.durable.store.schema import ANNOUNCED, ANNOUNCEMENT, SUBSCRIBED, SUBSCRIPTIONS
-from zmqagents.runtime.durable.store.storage import PAGE, Clock, MessageStore, clock_of, new_version
+from zmqagents.runtime.durable.store.storage import Clock, MessageStore, by_prefix, clock_of, new_version
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.operations.requests import Operations, OperationSpec
 from zmqagents.runtime.serialization.exceptions import A_PEER, THE_STORE, UNAVAILABLE
@@ -118,11 +118,6 @@ class Announcements:
             await self._store.store.transact([Transaction([Write(one.key, None, one)]) for one in records])
             self._saved |= names
             self._unsaved -= names
-
-    async def purge(self) -> None:
-        """Delete the records that have expired. Raises StoreError."""
-        if self._store is not None:
-            await self._store.purge_queue(ANNOUNCED.name, self._clock.now_ms())
 
     async def _is_announced(self, name: _Class) -> bool:
         if self._node.directory.handles(*name) or name in self._unsaved:
@@ -259,11 +254,8 @@ class Subscribers:
     async def load(self, store: RecordStore) -> dict[str, StoredRecord]:
         """Read the stored subscriptions; returns their records by agent type. Raises StoreError."""
         found: dict[str, StoredRecord] = {}
-        after: str | None = ""
-        while after is not None:
-            records = await store.list_records(SUBSCRIPTIONS.prefix, after, PAGE)
-            found.update((record.key.removeprefix(SUBSCRIPTIONS.prefix), record) for record in records)
-            after = records[-1].key if len(records) == PAGE else None
+        async for page in by_prefix(store.list_records, SUBSCRIPTIONS.prefix, ends_at_short_page=True):
+            found.update((record.key.removeprefix(SUBSCRIPTIONS.prefix), record) for record in page)
         for name, record in found.items():
             with suppress(msgspec.DecodeError):  # of a later release
                 if entries := _decode(record.header):

@@ -37,6 +37,7 @@ from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.durable.store.message import DurableMessage, encode
 from zmqagents.runtime.durable.store.schema import HEARTBEAT, HEARTBEATS
+from zmqagents.runtime.durable.store.storage import by_prefix
 from zmqagents.runtime.serialization.exceptions import A_PEER, mark_unavailable
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit
@@ -281,7 +282,8 @@ class Liveness:
             if (store := self._store) is None or self._scanned_s > asked_s - max_age_s:
                 return
             started_s, now_ms = self._now_s(), store.now_ms()
-            records = await self._read_all(store)
+            pages = by_prefix(store.list_records, HEARTBEAT.prefix, _PAGE, ends_at_short_page=True)
+            records = [record async for page in pages for record in page]
             self._detect_outage(store.now_ms())
             expired_ms = self._outage_ms[0] if now_ms < self._outage_ms[1] else now_ms
             await self._update(store, records, expired_ms)
@@ -295,14 +297,6 @@ class Liveness:
                 if record.due_ms < now_ms - (STOPPING_RETENTION_MS if record.key in stopping else RETENTION_MS)
             ]
             await store.transact([Transaction([Write(one.key, one.version, None)]) for one in obsolete])
-
-    @staticmethod
-    async def _read_all(store: GroupCommit) -> list[StoredRecord]:
-        records = page = await store.list_records(HEARTBEAT.prefix, "", _PAGE)
-        while len(page) == _PAGE:
-            page = await store.list_records(HEARTBEAT.prefix, page[-1].key, _PAGE)
-            records = records + page
-        return records
 
     async def _update(self, store: GroupCommit, records: list[StoredRecord], expired_ms: int) -> None:
         stopping = set()

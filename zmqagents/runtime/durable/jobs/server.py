@@ -31,7 +31,7 @@ from zmqagents.runtime.durable.store.message import (
     decode_body,
     encode,
 )
-from zmqagents.runtime.durable.store.schema import JOURNAL, MESSAGE, key_of
+from zmqagents.runtime.durable.store.schema import MESSAGE, key_of
 from zmqagents.runtime.durable.store.storage import Codec, MessageStore
 from zmqagents.runtime.operations.requests import UNREACHABLE, Operations, OperationSpec
 
@@ -362,16 +362,9 @@ class JobServer:
             await self._scheduler.announce(self._records, latest)
         return applied
 
-    async def forget(self, agent: AgentKey, spared: str) -> None:
-        """Delete all records of an agent, and stop their handlers, except that of the key ``spared``."""
-        running: list[DurableMessage] = []
-        async for page in self._records.with_prefix(MESSAGE.of(agent)):
-            await self._records.delete(message.key for message in page)
-            running += (message for message in page if message.state == "running" and message.key != spared)
-            for message in page:
-                self._scheduler.invalidate(self._records, message)
-        await self._records.delete_all(JOURNAL.of(agent))
-        await asyncio.gather(*map(self._interrupt, running))
+    async def interrupt_all(self, messages: list[DurableMessage]) -> None:
+        """Stop the handlers of those that are running."""
+        await asyncio.gather(*map(self._interrupt, messages))
 
 
 def _is_resubmitted(first: JobReference | None, parent: JobReference | None) -> bool:

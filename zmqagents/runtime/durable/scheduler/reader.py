@@ -24,12 +24,12 @@ from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.durable.store.message import DurableMessage
 from zmqagents.runtime.durable.store.schema import MARKER, backlog_of, markers_of
 from zmqagents.runtime.durable.store.storage import (
-    PAGE,
     START,
     MessageStore,
     Page,
     Position,
     Storage,
+    by_due_time,
     new_version,
     record_of,
 )
@@ -265,8 +265,8 @@ class Backlogs:
 
     async def heads(self, agent_type: str) -> AsyncIterator[tuple[AgentKey, int]]:
         """The agents that have a backlog, each with the due time of its first job. Expired markers are deleted."""
-        store, after = self._records.store, START
-        while markers := await store.queued_records(markers_of(agent_type), after, PAGE):
+        store = self._records.store
+        async for markers in by_due_time(store, markers_of(agent_type)):
             expired_ms = self._records.clock.now_ms() - MARKER_LIFETIME_MS
             oldest = await self._records.oldest([marker.key for marker in markers], MAX_NUMBER)
             for marker, due_ms in zip(markers, oldest, strict=True):
@@ -274,9 +274,6 @@ class Backlogs:
                     yield marker.key.removeprefix(MARKER.prefix), due_ms
                 elif marker.due_ms < expired_ms:
                     await store.transact([Transaction([Write(marker.key, marker.version, None)])])
-            if len(markers) < PAGE:
-                return
-            after = markers[-1].due_ms, markers[-1].key
 
     async def dissolve(self, agent: AgentKey) -> None:
         """Return a backlog to its type's queue, for a host of release 0.2.0, which reads no other."""

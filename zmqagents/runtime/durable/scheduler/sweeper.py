@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.execution.executor import Executor
-from zmqagents.runtime.durable.retention import purge_owned
+from zmqagents.runtime.durable.retention import purge
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.reader import LOOKAHEAD_MS, Backlogs
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
@@ -170,5 +170,5 @@ class Sweeper:
 
 
 async def _purge(records: MessageStore, now_ms: int) -> None:
-    await records.purge(now_ms)
-    await purge_owned(records, now_ms)
+    for queue in (FINISHED, DEAD, NOTICES, OWNED):
+        await purge(records.store, queue, now_ms)

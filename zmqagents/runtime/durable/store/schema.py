@@ -147,7 +147,7 @@ class RecordKind:
             return _unescaped(rest.partition("\x1f")[0])
         if self.agent_in_key is AgentInKey.COUNTED:
             length, _, rest = rest.partition("/")
-            return rest[: int(length)]
+            return rest[: int(length)] if length.isdecimal() else ""  # an import can write any key
         return rest
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import msgspec
 from autogen_core import UnknownPayload
@@ -17,7 +17,7 @@ from zmqagents.errors import MessageTooLargeError, SerializationError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.durable.store.message import DurableMessage, Payload, decode_header, encode, encode_header
-from zmqagents.runtime.durable.store.schema import DEAD, FINISHED, NOTICE, NOTICE_MS, NOTICES, queue_of
+from zmqagents.runtime.durable.store.schema import NOTICE, NOTICES, queue_of
 from zmqagents.runtime.operations.flow_control import limit_bytes
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.names import loaded_class
@@ -25,12 +25,11 @@ from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.state import decode_state, encode_state
 from zmqagents.state.clock import host_now_us
 from zmqagents.state.group_commit import GroupCommit
-from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
+from zmqagents.state.records import ABSENT, MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
+from zmqagents.state.store import Row
 
 logger = logging.getLogger("zmqagents")
 
-
-# -- storage -------------------------------------------------------------------------------------------------------
 
 PAGE = 256  # records read at a time: about a millisecond of decoding
 
@@ -38,6 +37,45 @@ PAGE = 256  # records read at a time: about a millisecond of decoding
 Position: TypeAlias = tuple[int, str]
 """Due time and key."""
 START: Position = (0, "")
+
+KeyedT = TypeVar("KeyedT", Row, StoredRecord)
+
+
+async def by_prefix(
+    read: Callable[[str, str, int], Awaitable[list[KeyedT]]],
+    prefix: str,
+    size: int | None = None,
+    *,
+    ends_at_short_page: bool = False,
+) -> AsyncIterator[list[KeyedT]]:
+    """The rows or records whose keys have this prefix, a page at a time. The caller may delete those it has seen.
+
+    Args:
+        read: ``Store.rows`` or ``RecordStore.list_records``.
+        prefix: The start of the keys.
+        size: The length of a page, if it is not ``PAGE``.
+        ends_at_short_page: Saves the last query, but relies on a custom store to fill its pages.
+    """
+    size = size or PAGE
+    after = ""
+    while page := await read(prefix, after, size):
+        yield page
+        if ends_at_short_page and len(page) < size:
+            return
+        after = page[-1].key
+
+
+async def by_due_time(
+    store: RecordStore, queue: str, until_ms: int = MAX_NUMBER, size: int | None = None
+) -> AsyncIterator[list[StoredRecord]]:
+    """The records of a queue that are due by ``until_ms``, a page at a time. The caller may delete or move them."""
+    size = size or PAGE
+    after = START
+    while due := [record for record in await store.queued_records(queue, after, size) if record.due_ms <= until_ms]:
+        yield due
+        if len(due) < size:
+            return
+        after = due[-1].due_ms, due[-1].key
 
 
 class Clock(Protocol):
@@ -154,10 +192,10 @@ class MessageStore:
         """The next messages of a queue."""
         records = await self.store.queued_records(queue, after, PAGE)
         if len(records) < PAGE:
-            return Page(_readable(records), None)
+            return Page(messages_in(records), None)
         # Messages of one millisecond stay on one page, where they can be sorted by the time of submission.
         records = [record for record in records if record.due_ms < records[-1].due_ms] or records
-        return Page(_readable(records), (records[-1].due_ms, records[-1].key))
+        return Page(messages_in(records), (records[-1].due_ms, records[-1].key))
 
     async def in_queue(self, queue: str) -> AsyncIterator[list[DurableMessage]]:
         """All messages of a queue, a page at a time, without bodies."""
@@ -168,36 +206,20 @@ class MessageStore:
 
     async def with_prefix(self, prefix: str) -> AsyncIterator[list[DurableMessage]]:
         """All messages whose keys have this prefix, a page at a time, without bodies."""
-        after = ""
-        while records := await self.store.list_records(prefix, after, PAGE):
-            yield _readable(records)
-            after = records[-1].key
+        async for records in by_prefix(self.store.list_records, prefix):
+            yield messages_in(records)
 
     async def swap_with_notice(self, old: DurableMessage, new: DurableMessage | None) -> bool:
         """As ``swap``, for a tool outside the cluster: hosts learn of the change with their next sweep."""
-        notice = StoredRecord(
-            NOTICE.prefix + old.key, old.version, NOTICES.name, self.clock.now_ms(), encode(old.header())
-        )
-        return all(
-            await self.store.transact([Transaction([replacement(old, new)[0], Write(notice.key, None, notice)])])
-        )
+        return all(await self.store.transact([Transaction([replacement(old, new)[0], self._notice_of(old)])]))
 
-    async def purge(self, at_ms: int) -> None:
-        """Delete the finished messages, dead letters and notices that have expired by then."""
-        for queue, until_ms in ((FINISHED.name, at_ms), (DEAD.name, at_ms), (NOTICES.name, at_ms - NOTICE_MS)):
-            await self.purge_queue(queue, until_ms)
+    async def notify_hosts(self, outdated: Iterable[DurableMessage]) -> None:
+        """As ``swap_with_notice``, for messages that the tool has changed already."""
+        await self.store.transact([Transaction([self._notice_of(message)]) for message in outdated])
 
-    async def purge_queue(self, queue: str, until_ms: int) -> None:
-        """Delete the records of a queue that are due by then."""
-        while expired := [r for r in await self.store.queued_records(queue, START, PAGE) if r.due_ms <= until_ms]:
-            deletions = [Transaction([Write(record.key, record.version, None)]) for record in expired]
-            if not any(await self.store.transact(deletions)):  # another process is ahead of this one
-                break
-
-    async def delete_all(self, prefix: str) -> None:
-        """Delete the records whose keys have this prefix."""
-        while records := await self.store.list_records(prefix, "", PAGE):
-            await self.delete(record.key for record in records)
+    def _notice_of(self, old: DurableMessage) -> Write:
+        key = NOTICE.prefix + old.key
+        return Write(key, None, StoredRecord(key, old.version, NOTICES.name, self.clock.now_ms(), encode(old.header())))
 
 
 def new_version() -> int:
@@ -234,7 +256,8 @@ def message_of(record: StoredRecord) -> DurableMessage | None:
         return None
 
 
-def _readable(records: list[StoredRecord]) -> list[DurableMessage]:
+def messages_in(records: list[StoredRecord]) -> list[DurableMessage]:
+    """The messages in those of the records that can be read."""
     return [message for message in map(message_of, records) if message is not None]
 
 

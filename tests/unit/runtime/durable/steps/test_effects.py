@@ -15,6 +15,7 @@ from zmqagents import step, wait_for_signal
 from zmqagents.admin.durable import export_records, forget, import_records, parse_record
 from zmqagents.runtime.durable.events import upkeep
 from zmqagents.runtime.durable.scheduler import sweeper
+from zmqagents.runtime.durable.store.storage import MessageStore
 
 
 def keys(data, prefix):
@@ -63,7 +64,7 @@ async def test_export_of_an_agent_has_its_steps_and_signals(wired, host, data):
     await host.stop()
     source, copy = MemoryRecordStore(data), MemoryRecordStore(RecordData())
     await import_records(copy, [parse_record(one) async for one in export_records(source, "actor/")])
-    await forget(source, str(ACTOR))
+    await forget(source, MessageStore(source), str(ACTOR))
     assert not keys(data, ("journal/", "message/"))
     job = (await wired.host(Actor, state=copy)).job(ACTOR, job.id)
     await job.signal("first", 1)
