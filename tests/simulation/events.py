@@ -19,7 +19,8 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, event, r
 
 from tests.simulation.jobs import JOBS, Run, now_s
 from tools.chaos_program.pipeline import release_1, stages
-from zmqagents.runtime.durable.store.message import MAX_CRASHES, Kind, decode_body
+from zmqagents.protocol.agents.event_order import MAX_CRASHES
+from zmqagents.runtime.durable.store.message import Kind, decode_body
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import message_of
 

@@ -30,7 +30,8 @@ from tests.twins.records import MemoryRecordStore, RecordData
 from tests.twins.transport import MemoryHub
 from zmqagents import JobError, Retry, ZmqAgentsError, concurrency
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable.store.message import MAX_CRASHES, Kind, decode_header
+from zmqagents.protocol.agents.event_order import MAX_CRASHES
+from zmqagents.runtime.durable.store.message import Kind, decode_header
 from zmqagents.runtime.durable.store.schema import MESSAGE, key_of
 
 FAULTS = ("kill", "stop", "cut", "store_down", "lost_response")

@@ -224,7 +224,7 @@ async def test_durable_publish_is_stored_for_a_subscriber_that_is_down(cluster, 
 
 
 async def test_durable_event_whose_handler_raises_is_a_dead_letter_after_its_retries(cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr("zmqagents.runtime.durable.events.publisher.RETRY_PAUSES_MS", (10, 10))
+    monkeypatch.setattr("zmqagents.runtime.dispatch.failures.EVENT_PAUSES_MS", (10, 10))
     state = f"sqlite://{tmp_path}/events.db"
     host = await cluster.host(Trouble, state=state)
     await host.add_subscription(TypeSubscription("texts", "trouble"))

@@ -29,7 +29,7 @@ from zlib import crc32
 from autogen_core import Agent, MessageContext
 
 from zmqagents._tasks import create_task, raise_if_interrupted
-from zmqagents.errors import StateError, StateVersionError, StoreError
+from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.wire.frames import Stamp
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.catalog import Catalog
@@ -37,21 +37,20 @@ from zmqagents.runtime.activations.persistence import state_of
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
 from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.dispatch.delivery import Outcome, Status
+from zmqagents.runtime.dispatch.failures import Action, Cause, History, Work, cause_of, decide
 from zmqagents.runtime.durable.store.schema import RECEIPT, RECEIPTS
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.state.records import StoredRecord, Write
 
 _Run: TypeAlias = Callable[[Agent], Awaitable[Outcome]]
 
-FIRST_PAUSE_S, MAX_PAUSE_S = 0.05, 1.0
+FIRST_PAUSE_S = 0.05  # between two polls of an unavailable store; it doubles
+MAX_PAUSE_S = 1.0
 BATCH = 512  # receipts in one lookup
 ALONE_AFTER = 3  # lost commits; then an event runs alone, since its neighbour may be what spoils the state
-MAX_LOST_COMMITS = 8  # although the store works; then the state can't be saved at all
-MAX_OUTAGE_PAUSE_S = 16.0  # between the runs of an event whose commit the store keeps failing
 MAX_BACKOFF = 16  # times the duration of the handler
 PATIENCE_S = 90.0  # for the handlers that a queue waits for, which may in turn wait for a later event
-ACTIVATION_PAUSES_S = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
-MAX_RETRYING = 256  # events that wait for such a retry; more could fill their publishers' windows
+MAX_RETRYING = 256  # events that wait for the retry of an activation; more could fill their publishers' windows
 BROKEN_S = 60.0  # after the last retry, the agent's events get one attempt each for this long
 MAX_BROKEN = 10_000
 
@@ -162,7 +161,7 @@ class _EventQueue:
     outages: int = 0
     """Set until the store accepts writes again: how many commits of one event it has failed."""
     initial_digest: int | None = None
-    """Of a state that is not in the store yet."""
+    """The digest of a state that is not in the store yet."""
 
     @property
     def must_wait(self) -> bool:
@@ -172,6 +171,11 @@ class _EventQueue:
             return False
         lost_commits = max(oldest.lost_commits, self.waiting[0][0].lost_commits if self.waiting else 0)
         return lost_commits >= ALONE_AFTER or (oldest.activation is not None and bool(oldest.activation.ended))
+
+    def next_batch(self) -> list[tuple[_Entry, asyncio.Future[Agent | None]]]:
+        """The first waiting events, up to one that has to run alone; or that one."""
+        together = list(takewhile(lambda one: one[0].lost_commits < ALONE_AFTER, self.waiting[:BATCH]))
+        return together or self.waiting[:1]
 
 
 class Inbox:
@@ -196,7 +200,9 @@ class Inbox:
         self._catalog = catalog
         self._receipts = receipts
         self._ranks = count()
-        self._checking, self._write_checks, self._is_writable = asyncio.Lock(), 0, True
+        self._checking = asyncio.Lock()
+        self._write_checks = 0
+        self._is_writable = True
         self.queues: dict[AgentKey, _EventQueue] = {}
 
     async def handle(self, key: AgentKey, event: EventIdentity, run: _Run) -> Outcome | None:
@@ -205,16 +211,16 @@ class Inbox:
         Raises what creating the agent raises, or StateError if its state can't be saved although the store works.
         """
         while key in self.queues and (first := self.queues[key].entries.get(event.name)) is not None:
-            if event.is_first and not event.is_unique:
+            if event.is_first and not event.is_unique:  # a different event that has the same message id
                 event = event._replace(name=f"{event.name} {next(self._ranks)}")
-            else:
+            else:  # a duplicate: it waits for the original, and then finds its receipt
                 event = event._replace(is_first=False)
                 first.duplicates = first.duplicates or asyncio.Event()
                 await first.duplicates.wait()
-        queue, handler = self.queues.get(key) or self.queues.setdefault(key, _EventQueue()), running_handler()
-        entry = queue.entries[event.name] = _Entry(
-            next(self._ranks), event, handler is not None and handler.is_exclusive
-        )
+        queue = self.queues.get(key) or self.queues.setdefault(key, _EventQueue())
+        handler = running_handler()
+        is_exclusive = handler is not None and handler.is_exclusive
+        entry = queue.entries[event.name] = _Entry(next(self._ranks), event, is_exclusive)
         try:
             return await self._handle(key, queue, entry, run)
         finally:
@@ -229,32 +235,25 @@ class Inbox:
                     queue.task.cancel()
 
     async def _handle(self, key: AgentKey, queue: _EventQueue, entry: _Entry, run: _Run) -> Outcome | None:
-        agent = (
-            self._catalog.ready(key) if entry.event.is_first and queue.task is None and not queue.must_wait else None
-        )
+        # The usual case: there is no receipt to look up, and no earlier event to wait for.
+        can_skip_queue = entry.event.is_first and queue.task is None and not queue.must_wait
+        agent = self._catalog.ready(key) if can_skip_queue else None
         entry.activation = self._catalog.states.get(key)
         while (agent := agent or await self._wait(key, queue, entry)) is not None:
+            activation = entry.activation
             queue.running[entry] = None
             started_s = asyncio.get_running_loop().time()
-            digest = None if entry.activation is None else entry.activation.digest or queue.initial_digest
+            digest = None if activation is None else activation.digest or queue.initial_digest
             result = await run(agent)
             if result.status is Status.RAISED and entry.event.is_stored and await self._undo(entry, digest):
+                return result  # without a receipt, so that it can be retried
+            if activation is None:
                 return result
-            result.committed = entry.activation is not None
+            result.committed = True
             try:
-                if entry.activation is not None:
-                    await self._receipts.commit(entry.activation, entry.event)
+                await self._receipts.commit(activation, entry.event)
             except StateError:
-                entry.event = entry.event._replace(is_first=False)
-                if entry.activation is not None and entry.activation.replaced:
-                    entry.takeovers += 1
-                    await _back_off(entry.activation, entry.takeovers, started_s)
-                elif entry.activation is not None and entry.activation.store_failed:
-                    entry.outages += 1
-                    queue.outages = max(queue.outages, entry.outages)
-                else:
-                    entry.lost_commits += 1
-                if entry.lost_commits == MAX_LOST_COMMITS:
+                if not await self._count_lost_commit(queue, entry, activation, started_s):
                     raise
                 queue.running.pop(entry, None)
                 agent = None
@@ -262,11 +261,30 @@ class Inbox:
                 return result
         return None
 
+    async def _count_lost_commit(
+        self, queue: _EventQueue, entry: _Entry, activation: Activation, started_s: float
+    ) -> bool:
+        """Returns whether the event runs again."""
+        entry.event = entry.event._replace(is_first=False)  # the commit may have been applied all the same
+        if activation.replaced:
+            entry.takeovers += 1
+            await _back_off(activation, entry.takeovers, started_s)
+            return True
+        if activation.store_failed:  # ``_require_writable`` waits, for the whole queue
+            entry.outages += 1
+            queue.outages = max(queue.outages, entry.outages)
+            return True
+        decision = decide(Work.INBOX_EVENT, Cause.LOST_COMMIT, History(entry.lost_commits))
+        entry.lost_commits += 1
+        return decision.action is Action.RETRY
+
     async def _undo(self, entry: _Entry, digest: int | None) -> bool:
         """Whether the failed handler leaves no trace in the persisted state, which had ``digest`` before it."""
         activation = entry.activation
         if activation is None or activation.ended:
             return True
+        # Reloading the agent would also lose the changes of concurrent handlers, and those that await a periodic
+        # commit. A pinned instance is the application's own object, and can't be replaced.
         if entry.is_exclusive and not activation.every_s and activation.key not in self._catalog.pinned:
             self._catalog.states.discard(activation, "an event has failed, and its changes were rolled back")
             return True
@@ -291,6 +309,7 @@ class Inbox:
             await queue.calls[-1][1]
 
     async def _serve(self, key: AgentKey, queue: _EventQueue) -> None:
+        """The queue's task: start batches until no event waits."""
         pause_s = FIRST_PAUSE_S
         while queue.waiting:
             await _wait_for_handlers(queue)
@@ -305,12 +324,13 @@ class Inbox:
                     pause_s = min(2 * pause_s, MAX_PAUSE_S)
                     if self._must_migrate(key):
                         _redirect(queue)
-                elif not await self._pause_for_retry(key, queue, error):
+                elif not await self._pause_for_retry(key, queue, error):  # only the first event fails with it
                     _, started = queue.waiting.pop(0)
                     if not started.done():
                         started.set_exception(error)
             await asyncio.sleep(0)  # the handlers start before anything can pass the queue
-        queue.task, queue.stalled = None, False
+        queue.task = None
+        queue.stalled = False
         _release_calls(queue)
 
     async def _require_writable(self, queue: _EventQueue) -> None:
@@ -326,57 +346,76 @@ class Inbox:
                 self._write_checks += 1
         if not self._is_writable:
             raise StoreError("the store refuses writes")
-        if queue.outages > 1:
-            await _stall(queue, min(FIRST_PAUSE_S * 2 ** min(queue.outages, 16), MAX_OUTAGE_PAUSE_S))
+        pause_ms = decide(Work.INBOX_EVENT, Cause.OUTAGE, History(queue.outages - 1)).pause_ms
+        if pause_ms is not None:
+            await _stall(queue, pause_ms / 1_000)
         queue.outages = 0
 
     async def _pause_for_retry(self, key: AgentKey, queue: _EventQueue, error: BaseException) -> bool:
         """Returns False, at once, if the failed activation is not to be retried."""
         now_s = asyncio.get_running_loop().time()
-        if queue.failed_activations == len(ACTIVATION_PAUSES_S):
-            if len(self._broken_until_s) >= MAX_BROKEN:
-                self._broken_until_s.clear()
-            self._broken_until_s[key] = now_s + BROKEN_S
-        if isinstance(error, StateVersionError) or not self.may_retry() or now_s < self._broken_until_s.get(key, now_s):
+        cause = cause_of(Status.NOT_ACTIVATED, error)
+        decision = decide(Work.INBOX_EVENT, cause, History(queue.failed_activations))
+        if decision.action is Action.FAIL:
+            if cause is Cause.NOT_ACTIVATED:  # or each further event would hold the queue for all the retries again
+                self._mark_broken(key, now_s)
+            return False
+        is_broken = now_s < self._broken_until_s.get(key, now_s)
+        if is_broken or not self.may_retry():
             return False
         if sum(len(one.waiting) for one in (queue, *self._retrying)) > MAX_RETRYING:
             return False
         self._retrying.add(queue)
         try:
-            await _stall(queue, ACTIVATION_PAUSES_S[queue.failed_activations])
+            await _stall(queue, (decision.pause_ms or 0) / 1_000)
         finally:
             self._retrying.remove(queue)
         queue.failed_activations += 1
         return True
 
+    def _mark_broken(self, key: AgentKey, now_s: float) -> None:
+        if len(self._broken_until_s) >= MAX_BROKEN:
+            self._broken_until_s.clear()
+        self._broken_until_s[key] = now_s + BROKEN_S
+
     async def _start_batch(self, key: AgentKey, queue: _EventQueue) -> None:
+        """Activate the agent, and start the first waiting events, except those that it has handled before."""
+        agent, activation = await self._activate(key, queue)
+        batch = queue.next_batch()
+        possible_duplicates = [entry.event for entry, _ in batch if not entry.event.is_first]
+        handled = set() if activation is None else await self._receipts.find(activation, possible_duplicates)
+        # During the lookup, the commit of a running event may have failed. That discards the instance, and returns the
+        # event to the queue ahead of this batch. The caller then starts over.
+        is_instance_gone = self._catalog.instances.get(key) is not agent
+        is_head_changed = queue.waiting[: len(batch)] != batch
+        if is_instance_gone or is_head_changed or queue.must_wait:
+            return
+        del queue.waiting[: len(batch)]
+        queue.stalled = False
+        for entry, started in batch:
+            entry.activation = activation
+            if not started.done():  # else its task was cancelled
+                started.set_result(None if entry.event.name in handled else agent)
+        _release_calls(queue, queue.waiting[0][0].rank if queue.waiting else None)
+
+    async def _activate(self, key: AgentKey, queue: _EventQueue) -> tuple[Agent, Activation | None]:
+        """The agent, and its activation if it is persisted. Raises what creating it raises."""
         before = self._catalog.states.get(key)
         agent = await self._catalog.get(key)
         activation = self._catalog.states.get(key)
         queue.failed_activations = 0
         if self._broken_until_s:
             self._broken_until_s.pop(key, None)
-        is_new = activation is not None and activation.digest is None
-        if is_new and any(entry.event.is_stored and not entry.is_exclusive for entry, _ in queue.waiting[:BATCH]):
+        # A stored event that shares its agent can't be rolled back. It is retried only if it has left the state
+        # unchanged (``_undo``), and a state that was never committed has no digest to compare with.
+        lacks_digest = activation is not None and activation.digest is None
+        if lacks_digest and any(entry.event.is_stored and not entry.is_exclusive for entry, _ in queue.waiting[:BATCH]):
             queue.initial_digest = await _digest_of(agent)
         if activation is not before:  # another process may have had the agent, and duplicates of these events
             for entry, _ in queue.waiting:
-                entry.event = entry.event._replace(is_first=entry.event.is_first and not entry.event.is_unique)
-        batch = (
-            list(takewhile(lambda one: one[0].lost_commits < ALONE_AFTER, queue.waiting[:BATCH])) or queue.waiting[:1]
-        )
-        doubtful = [entry.event for entry, _ in batch if not entry.event.is_first]
-        handled = set() if activation is None else await self._receipts.find(activation, doubtful)
-        is_lost = self._catalog.instances.get(key) is not agent or queue.must_wait
-        if is_lost or queue.waiting[: len(batch)] != batch:
-            return
-        del queue.waiting[: len(batch)]
-        queue.stalled = False
-        for entry, started in batch:
-            entry.activation = activation
-            if not started.done():
-                started.set_result(None if entry.event.name in handled else agent)
-        _release_calls(queue, queue.waiting[0][0].rank if queue.waiting else None)
+                if entry.event.is_unique:  # the receipt of any other may be that of a different event
+                    entry.event = entry.event._replace(is_first=False)
+        return agent, activation
 
 
 async def _digest_of(agent: Agent) -> int | None:

@@ -11,7 +11,7 @@ from types import NoneType
 from typing import Any, TypeAlias
 
 from autogen_core import CancellationToken, MessageContext, TopicId
-from autogen_core.exceptions import MessageDroppedException, UndeliverableException
+from autogen_core.exceptions import UndeliverableException
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -28,6 +28,7 @@ from zmqagents.protocol.wire.records import LEAVING
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
+from zmqagents.runtime.dispatch.failures import Action, Cause, UnhandledError, Work, cause_of, decide
 from zmqagents.runtime.dispatch.inbox import is_stored
 from zmqagents.runtime.dispatch.ordering import Lanes, Quarantine, Stamped
 from zmqagents.runtime.events.dead_letters import DeadLetters
@@ -126,10 +127,6 @@ class _Arrival(Struct, gc=False):
     movable: bool = True
 
 
-class _UnhandledError(Exception):
-    """A stored event has to wait for a host that has a handler for its class."""
-
-
 class _EventDelivery(Delivery, eq=False, kw_only=True):
     arrival: _Arrival
     suspects: Suspects
@@ -150,7 +147,7 @@ class _EventDelivery(Delivery, eq=False, kw_only=True):
 
 async def _refuse_if(must_block: Callable[[], Awaitable[bool]]) -> None:
     if await must_block():
-        raise _UnhandledError
+        raise UnhandledError
 
 
 class EventDelivery:
@@ -252,25 +249,38 @@ class EventDelivery:
     async def _failed(self, arrival: _Arrival, opened: Opened | None, outcome: Outcome, message: Any) -> bool:
         """Act on an outcome other than HANDLED. Returns whether the event is finished."""
         status, error = outcome.status, outcome.error
-        if error is None or (status is Status.REFUSED and isinstance(error, MessageDroppedException)):
+        if error is None:
             return True
-        is_only_logged = status is Status.RAISED and not is_stored(opened[-1] if opened else None)
-        frame = None if is_only_logged else self._frame_of(arrival, opened)
-        if isinstance(error, RedirectedError) or (status is Status.INTERRUPTED and self._tasks.cut_off):
-            if not self._hand_back(arrival, frame):
-                self._cannot_leave(arrival, frame, opened)
+        if self._leaves(arrival, opened, status, error):
             return False
-        if status is Status.NOT_ACTIVATED and self._node.record.phase is LEAVING and self._hand_back(arrival, frame):
-            return False
+        cause = Cause.RAISED_AFTER_CHANGES if outcome.committed else cause_of(status, error)
+        frame = self._frame_of(arrival, opened) if is_stored(_token_of(arrival, opened)) else None
+        action = decide(Work.EVENT if frame is None else Work.STORED_EVENT, cause).action
+        if action is Action.DROP:
+            return True
         self._report(arrival.key, message, status, error)
-        if frame is not None and is_stored(frame.token):
-            await self._store_again(frame, outcome, error)
-        elif status not in (Status.RAISED, Status.INTERRUPTED):
-            if frame is not None:
+        if frame is not None:
+            await self._store_again(frame, action, cause, _reason(status, error), error)
+        elif action is Action.DEAD_LETTER:
+            if (frame := self._frame_of(arrival, opened)) is not None:
                 await self._dead_letter(frame, _reason(status, error))
-            elif opened is not None:
+            elif opened is not None:  # it can't be serialized, so it is only reported
                 self._dead_letters.add_message(arrival.key, opened[0], opened[1], _reason(status, error))
         return True
+
+    def _leaves(self, arrival: _Arrival, opened: Opened | None, status: Status, error: BaseException) -> bool:
+        """Pass on an event that has not failed by itself: its agent is migrating, or this process is stopping."""
+        is_cut_off = status is Status.INTERRUPTED and self._tasks.cut_off
+        if isinstance(error, RedirectedError) or is_cut_off:
+            frame = self._frame_of(arrival, opened)
+            if not self._hand_back(arrival, frame):
+                self._cannot_leave(arrival, frame, opened)
+            return True
+        # A stopping process doesn't retry activations, but the agent's next host may succeed.
+        is_stopping = self._node.record.phase is LEAVING
+        return (
+            status is Status.NOT_ACTIVATED and is_stopping and self._hand_back(arrival, self._frame_of(arrival, opened))
+        )
 
     def _report(self, key: AgentKey, message: Any, status: Status, error: BaseException) -> None:
         if status in (Status.RAISED, Status.INTERRUPTED):
@@ -282,15 +292,19 @@ class EventDelivery:
     def _hand_back(self, arrival: _Arrival, frame: f.Event | None) -> bool:
         return frame is not None and self._node.agents.hand_back(arrival.peer, arrival.receipt, frame, arrival.rank)
 
-    async def _store_again(self, frame: f.Event, outcome: Outcome, error: BaseException) -> None:
-        """A stored event is acknowledged only once it has a new record."""
-        status, reason = outcome.status, _reason(outcome.status, error)
-        if isinstance(error, (_UnhandledError, StateVersionError)) and status is not Status.RAISED:
+    async def _store_again(
+        self, frame: f.Event, action: Action, cause: Cause, reason: str, error: BaseException
+    ) -> None:
+        """A stored event is acknowledged only once it has a new record.
+
+        ``action`` is that of a first failure. The storage knows the event's history, and applies the limits.
+        """
+        if action is Action.BLOCK:
             await self._storage.block(frame, error if isinstance(error, StateVersionError) else None)
-        elif outcome.committed:  # a retry would repeat its changes; the old token has a receipt
+        elif action is Action.RETRY:
+            await self._storage.retry(frame, cause, reason, error)
+        elif cause is Cause.RAISED_AFTER_CHANGES:  # its token has a receipt, which would void an operator's retry
             await self._dead_letter(replace(frame, token=new_token()), reason)
-        elif status in (Status.RAISED, Status.NOT_ACTIVATED):
-            await self._storage.retry(frame, reason, error)
         else:
             await self._dead_letter(frame, reason)
 
@@ -339,6 +353,12 @@ class EventDelivery:
             self._topics.clear()
         topic = self._topics[topic_type, source] = TopicId(topic_type, source)
         return topic
+
+
+def _token_of(arrival: _Arrival, opened: Opened | None) -> str | None:
+    if opened is not None:
+        return opened[-1]
+    return None if arrival.frame is None else arrival.frame.token
 
 
 def _reason(status: Status, error: BaseException) -> str:

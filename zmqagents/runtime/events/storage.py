@@ -18,6 +18,7 @@ from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.placement import idempotent_messages
 from zmqagents.runtime.context import RunningHandler
+from zmqagents.runtime.dispatch.failures import Cause
 from zmqagents.runtime.dispatch.inbox import DURABLE, base_of, digest_of, identity_of
 from zmqagents.runtime.identities import is_generated_id
 from zmqagents.runtime.serialization.registry import PayloadRegistry
@@ -63,7 +64,7 @@ class EventStorage(Protocol):
     async def block(self, event: Event, error: StateVersionError | None) -> None:
         """Store an event for one recipient until a host can handle it, or as a dead letter if it is overdue."""
 
-    async def retry(self, event: Event, reason: str, error: BaseException) -> None:
+    async def retry(self, event: Event, cause: Cause, reason: str, error: BaseException) -> None:
         """Store a failed event for one recipient: for another attempt, or as a dead letter after the last."""
 
     def member_changed(self, change: MemberChange) -> None:

@@ -1,9 +1,16 @@
 """What follows a failure. Processes of earlier releases count in the same records, so these numbers are fixed."""
 
+import re
+from pathlib import Path
+
 import pytest
+from autogen_core.exceptions import MessageDroppedException
 from msgspec.structs import replace
 
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind, RetryPolicy
+from zmqagents.errors import StateVersionError
+from zmqagents.runtime.dispatch.delivery import Status
+from zmqagents.runtime.dispatch.failures import Action, Cause, History, Policy, UnhandledError, Work, cause_of, decide
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind, RetryPolicy, Wait
 
 NOW_MS = 1_000_000
 JOB = DurableMessage(Kind.JOB, "worker/a", "id", "Work", 5_000, 5)
@@ -25,7 +32,11 @@ def fate_of(message, fail):
 
 
 def raising(name, jitter=0.0):
-    return lambda message: message.raised({name}, "error", NOW_MS, jitter)
+    return lambda message: message.failed(Cause.RAISED, "error", NOW_MS, jitter, {name})
+
+
+def failing(cause):
+    return lambda message: message.failed(cause, "error", NOW_MS)
 
 
 OUTAGE_PAUSES = [None, 1_000, 2_000, 4_000, 8_000, *[16_000] * 55]
@@ -41,10 +52,10 @@ OUTAGE_PAUSES = [None, 1_000, 2_000, 4_000, 8_000, *[16_000] * 55]
         (replace(JOB, retry=THREE_ATTEMPTS), raising("builtins.KeyError"), ["failed"]),
         (replace(REMINDER, retry=THREE_ATTEMPTS), raising("builtins.OSError"), [100, 150, "dead letter"]),
         (replace(REMINDER, every_ms=7, planned_ms=NOW_MS), raising("builtins.Exception"), [*range(7, 421, 7)]),
-        (JOB, lambda job: job.postponed("error", NOW_MS, 0), OUTAGE_PAUSES),
-        (JOB, lambda job: job.postponed("error", NOW_MS, 0, lost_peer=True), [*OUTAGE_PAUSES[:49], "dead letter"]),
-        (JOB, lambda job: job.commit_lost("error", NOW_MS), [*[None] * 7, "dead letter"]),
-        (JOB, lambda job: job.activation_failed("error", NOW_MS, 0), [*(1_000 << n for n in range(7)), "dead letter"]),
+        (JOB, failing(Cause.OUTAGE), OUTAGE_PAUSES),
+        (JOB, failing(Cause.LOST_PEER), [*OUTAGE_PAUSES[:49], "dead letter"]),
+        (JOB, failing(Cause.LOST_COMMIT), [*[None] * 7, "dead letter"]),
+        (JOB, failing(Cause.NOT_ACTIVATED), [*(1_000 << n for n in range(7)), "dead letter"]),
         (JOB, lambda job: job.crashed(NOW_MS, b"survivor"), [None, None, "dead letter"]),
         (replace(JOB, group_size=2), lambda job: job.crashed(NOW_MS, b"survivor"), [*[None] * 49, "dead letter"]),
         (JOB, lambda job: job.blocked_by(None, NOW_MS, NOW_MS + 9), [9] * 60),
@@ -53,3 +64,85 @@ OUTAGE_PAUSES = [None, 1_000, 2_000, 4_000, 8_000, *[16_000] * 55]
 )
 def test_durable_message_that_keeps_failing_has_its_fate(message, fail, fate):
     assert fate_of(message, fail) == fate
+
+
+@pytest.mark.parametrize(
+    ("work", "cause", "pauses_ms", "last"),
+    [
+        (Work.STORED_EVENT, Cause.RAISED, [500, 1_000, 2_000, 4_000], Action.DEAD_LETTER),
+        (Work.STORED_EVENT, Cause.OUTAGE, [500, 500, 1_000, 2_000, 4_000], Action.WAIT),
+        (Work.INBOX_EVENT, Cause.NOT_ACTIVATED, [100, 200, 400, 800, 1_600, 3_200], Action.FAIL),
+        (Work.INBOX_EVENT, Cause.LOST_COMMIT, [None] * 7, Action.FAIL),
+        (Work.INBOX_EVENT, Cause.OUTAGE, [None, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 16_000], Action.WAIT),
+    ],
+)
+def test_event_that_keeps_failing_backs_off(work, cause, pauses_ms, last):
+    *retries, final = (decide(work, cause, History(earlier)) for earlier in range(len(pauses_ms) + 1))
+    assert ([retry.pause_ms for retry in retries], final.action) == (pauses_ms, last)
+
+
+@pytest.mark.parametrize(("age_ms", "pause_ms"), [(1_000, 500), (20_000, 5_000), (3_600_000, 15_000)])
+def test_stored_event_backs_off_by_its_age_during_an_outage(age_ms, pause_ms):
+    assert decide(Work.STORED_EVENT, Cause.OUTAGE, History(age_ms=age_ms)).pause_ms == pause_ms
+
+
+NEWER_STATE = StateVersionError("too new")
+
+
+@pytest.mark.parametrize(
+    ("status", "error", "options", "cause"),
+    [
+        (Status.STORE_FAILED, NEWER_STATE, {}, Cause.NO_CAPABLE_HOST),
+        (Status.STORE_FAILED, NEWER_STATE, {"can_block": False}, Cause.LOST_COMMIT),
+        (Status.RAISED, NEWER_STATE, {}, Cause.RAISED),
+        (Status.REFUSED, UnhandledError(), {}, Cause.NO_CAPABLE_HOST),
+        (Status.REFUSED, MessageDroppedException(), {}, Cause.DROPPED),
+        (Status.RAISED, MessageDroppedException(), {}, Cause.RAISED),
+        (Status.NOT_ACTIVATED, OSError(), {"outage": Cause.LOST_PEER}, Cause.LOST_PEER),
+    ],
+)
+def test_outcome_has_its_cause(status, error, options, cause):
+    assert cause_of(status, error, **options) is cause
+
+
+def cell_of(work, cause):
+    """The action after a first failure, and after very many."""
+    policy = Policy(attempts=2)
+    try:
+        first = decide(work, cause, History(policy=policy)).action
+    except LookupError:
+        return ""
+    losses = 99 if cause in (Cause.LOST_PEER, Cause.CRASH) else 0
+    last = decide(work, cause, History(99, losses, losses, is_overdue=True, policy=policy)).action
+    return first.value if last is first else f"{first.value}, {last.value}"
+
+
+def test_architecture_document_has_the_same_table():
+    text = (Path(__file__).parents[4] / "ARCHITECTURE.md").read_text(encoding="utf-8")
+    section = text.partition("### What follows a failure")[2].partition("\n#")[0]
+    rows = re.findall(r"^\| `(\w+)` \|(.*)\|$", section, re.MULTILINE)
+    documented = {name: [cell.strip() for cell in cells.split("|")] for name, cells in rows}
+    assert documented == {cause.name: [cell_of(work, cause) for work in Work] for cause in Cause}
+
+
+RUNNING = JOB.started(b"a", "host", NOW_MS)
+ASLEEP = RUNNING.suspended([Wait("sleep", "pause", NOW_MS, NOW_MS)], NOW_MS)
+
+
+@pytest.mark.parametrize(
+    ("job", "was_interrupted"),
+    [
+        (JOB, False),
+        (RUNNING.released(NOW_MS), True),
+        (RUNNING.crashed(NOW_MS, b"b"), True),
+        (RUNNING.failed(Cause.OUTAGE, "error", NOW_MS), True),
+        (ASLEEP, False),
+        (ASLEEP.woken(NOW_MS), False),
+        (ASLEEP.started(b"a", "host", NOW_MS + 1).crashed(NOW_MS + 2, b"b"), True),
+        (replace(RUNNING, outages=1).failed(Cause.OUTAGE, "error", NOW_MS), False),
+        (RUNNING.failed(Cause.NOT_ACTIVATED, "error", NOW_MS), False),
+        (RUNNING.failed(Cause.RAISED, "error", NOW_MS).requeued(NOW_MS + 1), False),
+    ],
+)
+def test_only_a_job_that_lost_its_turn_skips_the_rotation(job, was_interrupted):
+    assert job.was_interrupted is was_interrupted

@@ -11,8 +11,8 @@ from tests.unit.runtime.durable.workers import gates, started
 from zmqagents import concurrency
 from zmqagents.state.clock import host_now_us
 
-PAUSES = "zmqagents.runtime.durable.events.publisher.RETRY_PAUSES_MS"
-ACTIVATION_PAUSES = "zmqagents.runtime.dispatch.inbox.ACTIVATION_PAUSES_S"
+PAUSES = "zmqagents.runtime.dispatch.failures.EVENT_PAUSES_MS"
+ACTIVATION_PAUSES = "zmqagents.runtime.dispatch.failures.INBOX_ACTIVATION_PAUSES_MS"
 
 
 @type_subscription("notes")
@@ -47,7 +47,7 @@ class SerialCareless(Careless):
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
     monkeypatch.setattr(PAUSES, (10, 10))
-    monkeypatch.setattr(ACTIVATION_PAUSES, (0.01, 0.01, 0.01))
+    monkeypatch.setattr(ACTIVATION_PAUSES, (10, 10, 10))
 
 
 @pytest.fixture
@@ -156,7 +156,7 @@ async def test_event_is_a_dead_letter_if_the_activation_keeps_failing(subscribe,
 
 
 async def test_failed_activation_surfaces_without_waiting_for_its_retries(subscribe, monkeypatch):
-    monkeypatch.setattr(ACTIVATION_PAUSES, (0.01, 3_600))
+    monkeypatch.setattr(ACTIVATION_PAUSES, (10, 3_600_000))
     host = await subscribe(Book, failing(100), has_store=False, ignore_unhandled_exceptions=False)
     await within(host.publish_message(Note(1), NOTES))
     with pytest.raises(ConnectionError):

@@ -173,7 +173,7 @@ async def test_durable_event_that_cannot_be_stored_is_an_error(wired, start_host
 
 
 async def test_durable_event_whose_handler_raises_can_be_retried(start_host, data, monkeypatch):
-    monkeypatch.setattr("zmqagents.runtime.durable.events.publisher.RETRY_PAUSES_MS", ())
+    monkeypatch.setattr("zmqagents.runtime.dispatch.failures.EVENT_PAUSES_MS", ())
     host = await start_host(Book)
     await within(host.publish_message(Note(-1), NOTES, message_id="n", durable=True))
     await eventually(lambda: [(one.id, one.dead) for one in stored(data)] == [("n", True)])

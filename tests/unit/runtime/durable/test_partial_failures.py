@@ -16,7 +16,7 @@ from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, done_by, gates, started
 from zmqagents import StateError
 from zmqagents.errors import StoreError
-from zmqagents.runtime.dispatch import inbox
+from zmqagents.runtime.dispatch import failures, inbox
 from zmqagents.runtime.durable.execution import withdrawal
 from zmqagents.runtime.durable.execution.withdrawal import FAILED_TICKS, RECOVERY_TICKS, StoreHealth
 from zmqagents.runtime.durable.hosts import heartbeats
@@ -328,7 +328,7 @@ async def test_event_waits_without_running_again_while_store_is_full(wired, data
     await eventually(lambda: started)
     store.is_full = True
     gates["g"].set()
-    await eventually(lambda: store.refusals >= inbox.MAX_LOST_COMMITS)
+    await eventually(lambda: store.refusals >= failures.MAX_LOST_COMMITS)
     assert started == ["a"]
     store.is_full = False
     await eventually(lambda: data.rows["listener/1"].value)

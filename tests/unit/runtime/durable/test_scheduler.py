@@ -12,6 +12,7 @@ from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Work, Worker, done_by, gates, started
 from zmqagents import JobCancelledError, JobFailedError, Placement
+from zmqagents.runtime.dispatch import failures
 from zmqagents.runtime.durable.scheduler import due_queue, sweeper
 from zmqagents.runtime.durable.store import message, storage
 from zmqagents.runtime.durable.store.schema import MESSAGE
@@ -101,7 +102,7 @@ async def test_job_whose_state_can_never_be_saved_becomes_a_dead_letter(start_ho
         async def save_state(self):
             raise OSError("unsavable")
 
-    monkeypatch.setattr(message, "MAX_LOST_COMMITS", 2)
+    monkeypatch.setattr(failures, "MAX_LOST_COMMITS", 2)
     job = await (await start_host(Broken)).submit(Work("a"), AgentId("broken", "1"))
     with pytest.raises(JobFailedError, match="unsavable"):
         await job.result()

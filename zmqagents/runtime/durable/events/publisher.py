@@ -27,6 +27,7 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import Phase
+from zmqagents.runtime.dispatch.failures import Action, Cause, History, Work, decide
 from zmqagents.runtime.dispatch.inbox import base_of
 from zmqagents.runtime.durable.events.outbox import (
     ABSENT_SUBSCRIBERS,
@@ -38,13 +39,7 @@ from zmqagents.runtime.durable.events.outbox import (
     Outbox,
 )
 from zmqagents.runtime.durable.events.upkeep import EventUpkeep
-from zmqagents.runtime.durable.hosts.absent_types import (
-    LOST_PEER,
-    Announcements,
-    Subscribers,
-    is_outage,
-    unavailable_in,
-)
+from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers, outage_in
 from zmqagents.runtime.durable.store.message import MAX_ERROR_CHARS, DurableMessage
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.events.dead_letters import DeadLetters
@@ -57,10 +52,8 @@ logger = logging.getLogger("zmqagents")
 
 MAX_PARKED_AGENTS = 100_000  # about 30 MiB; for the oldest beyond that, a new event may overtake parked ones
 MAX_UNWRITTEN = 16_384  # dead letters that wait for the store; further ones are only reported
-MAX_OUTAGE_PAUSE_MS = 15_000
 REMOTE_TRIES = 120  # a minute, for a process with the store to come back
 MAX_LOST_STORES = 8
-RETRY_PAUSES_MS = (500, 1_000, 2_000, 4_000)  # of a failed event; then it is a dead letter
 COUNT_S = 2.0  # for the store to count an attempt
 FLUSH_S = 2.0  # at a stop, for each bit of progress of the last writes
 
@@ -255,24 +248,30 @@ class DurableEvents:
         now_ms, retention_ms = self._records.now_us() // 1_000, self._announcements.retention_ms
         await self._store_copy(event, self._announcements.block(message, error, now_ms, message.due_ms + retention_ms))
 
-    async def retry(self, event: Event, reason: str, error: BaseException) -> None:
-        """See ``EventStorage``. A failure that is due to an outage doesn't count, until the retention has passed."""
+    async def retry(self, event: Event, cause: Cause, reason: str, error: BaseException) -> None:
+        """See ``EventStorage``."""
         await self._records.sync_clock()
-        earlier, now_us = EventHistory.of(event.token), self._records.next_us()
-        failures, age_ms = earlier.failures, (now_us - (earlier.first_us or now_us)) // 1_000
-        with suppress(*UNAVAILABLE):  # any failure during an outage of the store may be due to that
-            await self._records.ask(event.recipients[0], EventRequest(is_parked=MESSAGE.prefix))
-            # A lost peer counts, since the event's own call may have killed it.
-            is_excused = unavailable_in(error) != LOST_PEER and await is_outage(error, self._announcements)
-            failures += not is_excused or age_ms > self._announcements.retention_ms
-        history = EventHistory(earlier.first_us or now_us, failures)
-        message = replace(self._next_copy(event, history), attempts=failures, error=abridged(reason, MAX_ERROR_CHARS))
-        if failures > len(RETRY_PAUSES_MS):
-            await self._store_copy(event, message.dead_lettered(reason, now_us // 1_000))
+        now_us = self._records.next_us()
+        earlier = EventHistory.of(event.token)
+        first_us = earlier.first_us or now_us
+        age_ms = (now_us - first_us) // 1_000
+        is_overdue = age_ms > self._announcements.retention_ms
+        try:
+            await self._records.ask(event.recipients[0], EventRequest(is_parked=MESSAGE.prefix))  # probes the store
+            cause = await outage_in(error, self._announcements) or cause
+        except UNAVAILABLE:  # any failure during an outage of the store may be due to that, however long it lasts
+            cause = Cause.OUTAGE
+            is_overdue = False
+        decision = decide(Work.STORED_EVENT, cause, History(earlier.failures, age_ms=age_ms, is_overdue=is_overdue))
+        failures = earlier.failures + (decision.action is not Action.WAIT)
+        message = self._next_copy(event, EventHistory(first_us, failures))
+        message = replace(message, attempts=failures, error=abridged(reason, MAX_ERROR_CHARS))
+        now_ms = now_us // 1_000
+        if decision.action is Action.DEAD_LETTER:
+            message = message.dead_lettered(reason, now_ms)
         else:
-            pause_ms = RETRY_PAUSES_MS[max(failures - 1, 0)]
-            due_ms = now_us // 1_000 + max(pause_ms, min(age_ms // 4, MAX_OUTAGE_PAUSE_MS))
-            await self._store_copy(event, replace(message, created_us=history.first_us, due_ms=due_ms))
+            message = replace(message, created_us=first_us, due_ms=now_ms + (decision.pause_ms or 0))
+        await self._store_copy(event, message)
 
     def _next_copy(self, event: Event, history: EventHistory) -> DurableMessage:
         """It has a record of its own, because the holder of the present one deletes that."""

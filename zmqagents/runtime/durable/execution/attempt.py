@@ -26,11 +26,12 @@ from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.context import RunningHandler, running_handler
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
+from zmqagents.runtime.dispatch.failures import Cause, cause_of
 from zmqagents.runtime.dispatch.ordering import Quarantine
 from zmqagents.runtime.durable.execution.journal import STORE_RETRY_S, Journal
 from zmqagents.runtime.durable.execution.parts import PartBuffer, PartBuffers
 from zmqagents.runtime.durable.execution.steps import StepRunner
-from zmqagents.runtime.durable.hosts.absent_types import LOST_PEER, Announcements, is_outage, unavailable_in
+from zmqagents.runtime.durable.hosts.absent_types import Announcements, outage_in, unavailable_in
 from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, decode_body, encode
 from zmqagents.runtime.durable.store.storage import Codec, MessageStore, Storage, Swap, replacement
 from zmqagents.runtime.events.dead_letters import DeadLetters
@@ -211,7 +212,7 @@ class Attempt:
         try:
             body = decode_body(queued.body or b"")
         except msgspec.DecodeError as error:
-            return await self._write(queued.dead_lettered(f"its payload can't be read: {error}", self._now_ms()))
+            return await self._write(self._unreadable(queued, error))
         if self._services.announcements.is_unhandled(queued.agent, queued.type_name) and await self._must_block(queued):
             return await self._write(self._block(queued, None))
         if self.is_interrupted():
@@ -273,7 +274,7 @@ class Attempt:
             is_incoming=body.submitter != self._services.node.node_id,
             deduplication_id=None if is_job else queued.attempt_id,
             refusable=False,
-            resumed=is_job and queued.starts > 0 and not queued.failures,
+            resumed=queued.was_interrupted,
             defers_commit=is_job,
             start=lambda: self._start(queued),
         )
@@ -323,20 +324,25 @@ class Attempt:
             if error.failure is not None:
                 raise error.failure
             return error.latest
-        if outcome.status is Status.UNREADABLE:
-            return await self._write(queued.dead_lettered(f"its payload can't be read: {error}", self._now_ms()))
+        if error is not None and outcome.status is Status.UNREADABLE:
+            return await self._write(self._unreadable(queued, error))
         if error is None or self._interruption or isinstance(error, RedirectedError) or self._is_due_to_stop(error):
             return self._message
-        return await self._write(self._failed(queued, body, error))
+        return await self._write(self._failed(queued, body, Cause.REFUSED, error))
+
+    def _unreadable(self, queued: DurableMessage, error: BaseException) -> DurableMessage:
+        return queued.failed(Cause.UNREADABLE, f"its payload can't be read: {error}", self._now_ms())
 
     async def _next_state(self, body: Body, outcome: Outcome) -> tuple[DurableMessage | None, bool]:
         """What the message becomes after its handler, and whether that succeeded."""
-        message, error = self._message, outcome.error
+        message = self._message
+        status, error = outcome.status, outcome.error
         if error is None and message.kind is Kind.JOB:
             try:
                 result = self._services.codec.encode(outcome.response)
                 message = replace(message, body=encode(replace(body, result=result, exception=None)))
             except Exception as unserializable:  # noqa: BLE001 - a custom serializer may raise anything
+                status = Status.RAISED
                 error = self._handler.error = unserializable
         if error is None:
             return message.succeeded(self._now_ms()), True
@@ -346,34 +352,38 @@ class Attempt:
             text = f"the attempt was cancelled after attempt_timeout_s={message.attempt_timeout_ms / 1_000:g}"
             self._handler.error = timeout = TimeoutError(text)
             timeout.__cause__ = error  # its traceback shows where the handler was
-            return self._failed(message, body, timeout), False
+            return self._failed(message, body, Cause.RAISED, timeout), False
         if self._is_due_to_stop(error) or isinstance(error, RedirectedError):
             return message.released(self._now_ms()), False
-        return await self._after_error(body, outcome.status, error), False
+        return await self._after_error(body, status, error), False
 
     async def _after_error(self, body: Body, status: Status, error: BaseException) -> DurableMessage:
         message = self._message
-        is_record = self._storage.name == MessageStore.name
-        if isinstance(error, StateVersionError) and status is not Status.RAISED and is_record:
-            return self._block(message, error)
-        if await is_outage(error, self._services.announcements):
+        outage = await outage_in(error, self._services.announcements)
+        # A reminder in a row of release 0.1.0 has no queue in which it could be blocked.
+        cause = cause_of(status, error, outage, can_block=self._storage.name == MessageStore.name)
+        if cause is Cause.NO_CAPABLE_HOST:
+            return self._block(message, error if isinstance(error, StateVersionError) else None)
+        if cause is outage:
             raised_outages = message.raised_outages + (status is Status.RAISED)
-            return self._postponed(replace(message, raised_outages=raised_outages), error)
-        if status is Status.STORE_FAILED and message.kind is Kind.JOB:
-            return message.commit_lost(str(error), self._now_ms())
-        if status is Status.NOT_ACTIVATED:
-            summary = f"its agent can't be activated: {self._summary_of(error)}"
-            after = message.activation_failed(summary, self._now_ms(), _jitter())
-            if after.dead:
-                logger.error("%s is a dead letter: its agent can't be activated", message.label, exc_info=error)
-            else:
-                self._log_retry(after)
-            return after
-        return self._failed(message, body, error)
+            return self._postponed(replace(message, raised_outages=raised_outages), cause, error)
+        if cause is Cause.NOT_ACTIVATED:
+            return self._not_activated(message, error)
+        if message.is_own_failure(cause):
+            return self._failed(message, body, cause, error)
+        return message.failed(cause, str(error), self._now_ms())
 
-    def _postponed(self, message: DurableMessage, error: BaseException) -> DurableMessage:
-        lost_peer = unavailable_in(error) == LOST_PEER
-        after = message.postponed(self._summary_of(error), self._now_ms(), _jitter(), lost_peer=lost_peer)
+    def _not_activated(self, message: DurableMessage, error: BaseException) -> DurableMessage:
+        summary = f"its agent can't be activated: {self._summary_of(error)}"
+        after = message.failed(Cause.NOT_ACTIVATED, summary, self._now_ms(), _jitter())
+        if after.dead:
+            logger.error("%s is a dead letter: its agent can't be activated", message.label, exc_info=error)
+        else:
+            self._log_retry(after)
+        return after
+
+    def _postponed(self, message: DurableMessage, cause: Cause, error: BaseException) -> DurableMessage:
+        after = message.failed(cause, self._summary_of(error), self._now_ms(), _jitter())
         if not message.outages:
             logger.warning("%s waits for an outage to end: %r", message.label, after.error)
         return after
@@ -390,8 +400,10 @@ class Attempt:
         self._services.states.discard(activation, "a job has ended early, and its changes were rolled back")
         return None
 
-    def _failed(self, message: DurableMessage, body: Body, error: BaseException) -> DurableMessage:
-        after = message.raised(ancestry_of(error, message.retry.on), self._summary_of(error), self._now_ms(), _jitter())
+    def _failed(self, message: DurableMessage, body: Body, cause: Cause, error: BaseException) -> DurableMessage:
+        """Apply the message's retry policy. If that ends it, its body retains the exception."""
+        classes = ancestry_of(error, message.retry.on)
+        after = message.failed(cause, self._summary_of(error), self._now_ms(), _jitter(), classes)
         if after.is_pending and after.failures:
             self._log_retry(after)
             return after
@@ -424,10 +436,10 @@ class Attempt:
             await self._services.states.commit(activation, at_once=True, writes=writes)
         except StateError as error:  # if the commit was applied after all, this write is refused
             if is_responsible and activation.unstorable:
-                return await self._write(self._message.dead_lettered(str(error), self._now_ms()))
+                return await self._write(self._message.failed(Cause.UNSTORABLE, str(error), self._now_ms()))
             if unavailable_in(error) == THE_STORE:
-                return await self._write(self._postponed(self._message, error))
-            return await self._write(self._message.commit_lost(str(error), self._now_ms()))
+                return await self._write(self._postponed(self._message, Cause.OUTAGE, error))
+            return await self._write(self._message.failed(Cause.LOST_COMMIT, str(error), self._now_ms()))
         self._report(after)
         return after
 

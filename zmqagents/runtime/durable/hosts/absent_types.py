@@ -16,6 +16,7 @@ from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import ANY_MESSAGE, STORES_EVENTS, Record, SubscriptionEntry, SubscriptionKind
+from zmqagents.runtime.dispatch.failures import Cause
 from zmqagents.runtime.durable.store.message import DurableMessage, encode
 from zmqagents.runtime.durable.store.schema import ANNOUNCED, ANNOUNCEMENT, SUBSCRIBED, SUBSCRIPTIONS
 from zmqagents.runtime.durable.store.storage import Clock, MessageStore, by_prefix, clock_of, new_version
@@ -339,15 +340,18 @@ def unavailable_in(error: BaseException) -> str | None:
     return None
 
 
-async def is_outage(error: BaseException, announcements: Announcements) -> bool:
-    """An agent type that no process has hosted lately is a mistake, not an outage."""
+async def outage_in(error: BaseException, announcements: Announcements) -> Cause | None:
+    """OUTAGE or LOST_PEER, if the error is due to one. An agent type that no process has hosted lately is a mistake."""
     dependency = unavailable_in(error)
-    if dependency is None or dependency in (THE_STORE, A_PEER, LOST_PEER):
-        return dependency is not None
+    if dependency is None:
+        return None
+    if dependency == LOST_PEER:
+        return Cause.LOST_PEER
     try:
-        return await announcements.is_known_type(dependency)
+        is_outage = dependency in (THE_STORE, A_PEER) or await announcements.is_known_type(dependency)
     except StoreError:
-        return True
+        return Cause.OUTAGE
+    return Cause.OUTAGE if is_outage else None
 
 
 def as_final(error: BaseException) -> BaseException:

@@ -11,12 +11,36 @@ before its handler runs: a message that is running in a process that is gone has
 
 A *waiting* job is stored as a queued one that is due at its deadline, so it needs nothing from the scheduler, and
 callers of release 0.2.0 can decode its status.
+
+A message counts its failures here, and ``dispatch/failures.py`` decides what follows. *Progress* is a step or a child
+job that finishes for the first time. Requeueing resets every counter except ``starts`` and ``attempts``.
+
+====================== ================================================== ========================== =============
+Counter                Counts                                             Limit                      Also reset by
+====================== ================================================== ========================== =============
+``starts``             attempts that began
+``attempts``           the same, except those that a wait, an outage, a                              a new period
+                       block or a graceful stop ended
+``failures``           attempts that raised, timed out or were refused    ``retry.attempts``
+``outages``            attempts that lacked the store or a host           none; sets the backoff     progress
+``raised_outages``     those outages that the handler saw as exceptions   none; see ``attempt_id``
+``failed_activations`` exceptions of the factory or of ``load_state``     ``MAX_FAILED_ACTIVATIONS`` progress
+``lost_commits``       states of a job's agent that a working store       ``MAX_LOST_COMMITS``
+                       could not load or commit
+``crashes``            lost processes that it is blamed for, which        ``MAX_CRASHES``            progress
+                       ``lost_runners`` lists
+``losses``             all processes lost during its attempts, including  ``MAX_LOSSES``
+                       those that its handler had called
+====================== ================================================== ========================== =============
+
+A stored event's ``failures`` counts the holders that it has lost. Its handler's failures are counted in its token.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from collections.abc import Set as AbstractSet
 from datetime import datetime, timezone
 from enum import Enum
 from typing import Literal, TypeAlias
@@ -27,15 +51,10 @@ from msgspec.structs import replace
 
 from zmqagents._text import abridged
 from zmqagents.errors import StateVersionError
-from zmqagents.protocol.agents.event_order import MAX_CRASHES, POISON
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.runtime.dispatch.failures import Action, Cause, History, Policy, Work, decide
 from zmqagents.runtime.durable.store.schema import DEAD, FINISHED, OWNED, blocked_queue_of, key_of, queue_of
 
-MAX_LOST_COMMITS = 8  # although the store works; then the agent's state can't be saved at all
-MAX_FAILED_ACTIVATIONS = 8  # which span about two minutes
-MAX_LOSSES = 50  # of processes, whoever is to blame: the bound for a message that kills them in a way that we excuse
-BACKOFF_MS = 1_000  # after an outage or a failed activation; it doubles
-MAX_OUTAGE_BACKOFF_MS = 16_000
 MAX_HISTORY = 10  # ended attempts in the header
 MAX_LISTED_WAITS = 16
 MAX_OUTCOME_CHARS = 120
@@ -160,22 +179,18 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     runner: NodeId = b""
     """The process of the latest attempt."""
     starts: int = 0
-    """Unlike ``attempts``, it also counts those that a wait, an outage or a graceful stop ended."""
+    """The module's docstring explains this counter and those that follow."""
     attempts: int = 0
     failures: int = 0
     crashes: int = 0
     lost_runners: tuple[NodeId, ...] = ()
-    """The processes that ``crashes`` counts."""
     group_size: int = 0
     """How many suspects of two crashes ran together in its latest attempt; see ``dispatch/ordering.py``."""
     lost_commits: int = 0
     losses: int = 0
-    """All processes that were lost during its attempts, also those that ``crashes`` no longer counts or never did."""
     outages: int = 0
     failed_activations: int = 0
-    """Both count since its last progress, and set the backoff."""
     raised_outages: int = 0
-    """Those that reached the handler as exceptions."""
     error: str | None = None
     attempt_timeout_ms: int = 0
     parent: JobReference | None = None
@@ -196,7 +211,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     blocked: Blocked | None = None
     """It outlasts ``is_blocked`` until an attempt starts, so that a release doesn't extend the wait."""
     version: int = 0
-    """Of its record; 0 before it is stored."""
+    """The version of its record; 0 before it is stored."""
     body: bytes | None = None
     """An encoded ``Body``; None if it was not read."""
 
@@ -260,8 +275,26 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         raised = self.failures + self.raised_outages
         return f"{self.message_id} try {raised + 1}" if raised else self.message_id
 
+    @property
+    def work(self) -> Work:
+        """Its column in the table of failures."""
+        return _WORK[self.kind]
+
+    @property
+    def was_interrupted(self) -> bool:
+        """Whether it is a job that lost its turn to a crash, a stop or a brief outage, and so may skip the rotation.
+
+        A job that gave its turn up, to wait or to back off, queues like a new one. So does one that was requeued.
+        """
+        if self.kind is not Kind.JOB or not self.starts or self.failures:
+            return False
+        was_suspended = bool(self.history) and self.history[-1].outcome == _SUSPENDED
+        is_backing_off = 0 < self.changed_ms < self.due_ms  # release 0.2.0 stores no ``changed_ms``
+        was_requeued = self.planned_ms > self.started_ms
+        return not (was_suspended or is_backing_off or was_requeued)
+
     def header(self) -> DurableMessage:
-        """Without the body."""
+        """This message without its body."""
         return replace(self, body=None)
 
     def started(self, runner: NodeId, host: str = "", now_ms: int = 0) -> DurableMessage:
@@ -282,7 +315,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     def blocked_by(self, error: StateVersionError | None, now_ms: int, until_ms: int) -> DurableMessage:
         """No live host can load the agent's state or, without ``error``, has a handler for the message."""
         reason = f"no host that can take the agent handles {self.type_name!r}" if error is None else str(error)
-        if until_ms <= now_ms:
+        decision = decide(self.work, Cause.NO_CAPABLE_HOST, History(is_overdue=until_ms <= now_ms))
+        if decision.action is Action.DEAD_LETTER:
             return self.dead_lettered(f"it was blocked for event_retention_s: {reason}", now_ms)
         blocked = Blocked(until_ms, self.unblocked().due_ms, 0 if error is None else error.stored_version)
         text = abridged(f"blocked: {reason}", MAX_ERROR_CHARS)
@@ -308,19 +342,11 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     def suspended(self, waits: Sequence[Wait], now_ms: int) -> DurableMessage:
         """The job waits without running, until the first deadline or until it is ``woken``."""
         due_ms = min(wait.deadline_ms for wait in waits)
-        return replace(self.released(now_ms, "suspended"), waits=tuple(waits[:MAX_LISTED_WAITS]), due_ms=due_ms)
+        return replace(self.released(now_ms, _SUSPENDED), waits=tuple(waits[:MAX_LISTED_WAITS]), due_ms=due_ms)
 
     def woken(self, now_ms: int) -> DurableMessage:
         """A signal that the job waits for has arrived."""
         return replace(self, waits=(), due_ms=min(self.due_ms, now_ms), changed_ms=now_ms)
-
-    def postponed(self, error: str, now_ms: int, jitter: float, *, lost_peer: bool = False) -> DurableMessage:
-        """The attempt needed a store or a host that was unavailable. The first retry keeps its place in the queue."""
-        after = replace(self.released(now_ms, error), outages=self.outages + 1, losses=self.losses + lost_peer)
-        if after.losses >= MAX_LOSSES:
-            return after.dead_lettered(f"{MAX_LOSSES} processes were lost during its attempts: {error}", now_ms)
-        due_ms = _backed_off(now_ms, BACKOFF_MS // 2, self.outages, MAX_OUTAGE_BACKOFF_MS, jitter)
-        return replace(after, due_ms=due_ms if self.outages else self.due_ms, error=abridged(error, MAX_ERROR_CHARS))
 
     def crashed(self, now_ms: int, survivor: NodeId) -> DurableMessage:
         """The process was lost during the attempt, as ``survivor`` sees it.
@@ -337,26 +363,52 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
             losses=self.losses + (self.runner not in (*self.lost_runners, survivor)),
             error=_LOST,
         )
-        if after.crashes >= MAX_CRASHES:
-            return after.dead_lettered(POISON, now_ms)
-        if after.losses >= MAX_LOSSES:
-            return after.dead_lettered(f"{MAX_LOSSES} processes were lost during its attempts", now_ms)
-        return after
+        decision = decide(self.work, Cause.CRASH, History(crashes=after.crashes, losses=after.losses))
+        return after.dead_lettered(decision.reason, now_ms) if decision.action is Action.DEAD_LETTER else after
 
-    def commit_lost(self, error: str, now_ms: int) -> DurableMessage:
-        """The agent's state could not be loaded or committed."""
-        after = replace(
-            self._ended(error, now_ms), lost_commits=self.lost_commits + 1, error=abridged(error, MAX_ERROR_CHARS)
+    def failed(
+        self, cause: Cause, error: str, now_ms: int, jitter: float = 0.0, classes: AbstractSet[str] = frozenset()
+    ) -> DurableMessage:
+        """The attempt has failed: count that, and carry out the decision.
+
+        ``jitter`` is a random number from 0 to 1. ``classes`` names the exception's class and its bases.
+        """
+        earlier, after = self._counted(cause, error, now_ms)
+        after = replace(after, error=abridged(error, MAX_ERROR_CHARS))
+        retry = self.retry
+        policy = (
+            Policy() if classes.isdisjoint(retry.on) else Policy(retry.attempts, retry.backoff_ms, retry.max_backoff_ms)
         )
-        return after if after.lost_commits < MAX_LOST_COMMITS else after.dead_lettered(error, now_ms)
+        decision = decide(self.work, cause, History(earlier, losses=after.losses, policy=policy))
+        if decision.action in (Action.RETRY, Action.WAIT):
+            if decision.pause_ms is None:
+                return after
+            return replace(after, due_ms=now_ms + round(decision.pause_ms * (1 + jitter / 4)))
+        if self.every_ms and self.is_own_failure(cause):  # only this period of the reminder has failed
+            return self._next_period(now_ms)
+        if decision.action is Action.FAIL:
+            return replace(after, state="failed", due_ms=now_ms + self.retention_ms)
+        return after.dead_lettered(f"{decision.reason}: {error}" if decision.reason else error, now_ms)
 
-    def activation_failed(self, error: str, now_ms: int, jitter: float) -> DurableMessage:
-        """The agent's factory or ``load_state`` has raised, so the handler did not run."""
-        after = replace(self.released(now_ms, error), failed_activations=self.failed_activations + 1)
-        if after.failed_activations >= MAX_FAILED_ACTIVATIONS:
-            return after.dead_lettered(error, now_ms)
-        due_ms = _backed_off(now_ms, BACKOFF_MS, self.failed_activations, DAY_MS, jitter)
-        return replace(after, due_ms=due_ms, error=abridged(error, MAX_ERROR_CHARS))
+    def is_own_failure(self, cause: Cause) -> bool:
+        """Whether a failure with this cause counts in ``failures``, so that the message's retry policy applies."""
+        if cause is Cause.LOST_COMMIT:
+            return self.kind is Kind.REMINDER  # the dispatcher commits for it, as for a call
+        return cause in (Cause.RAISED, Cause.CANCELLED, Cause.REFUSED, Cause.DROPPED)
+
+    def _counted(self, cause: Cause, error: str, now_ms: int) -> tuple[int, DurableMessage]:
+        """The value that the cause's counter had so far, and the message with this failure counted."""
+        if self.is_own_failure(cause):
+            return self.failures, replace(self._ended(error, now_ms), failures=self.failures + 1)
+        if cause is Cause.LOST_COMMIT:
+            return self.lost_commits, replace(self._ended(error, now_ms), lost_commits=self.lost_commits + 1)
+        if cause in (Cause.OUTAGE, Cause.LOST_PEER):
+            losses = self.losses + (cause is Cause.LOST_PEER)
+            return self.outages, replace(self.released(now_ms, error), outages=self.outages + 1, losses=losses)
+        if cause is Cause.NOT_ACTIVATED:
+            earlier = self.failed_activations
+            return earlier, replace(self.released(now_ms, error), failed_activations=earlier + 1)
+        return 0, self._ended(error, now_ms)
 
     def succeeded(self, now_ms: int) -> DurableMessage | None:
         """The handler has returned. None if there is nothing to retain."""
@@ -366,27 +418,16 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
             return None
         return replace(self, state="succeeded", due_ms=now_ms + self.retention_ms, changed_ms=now_ms, waits=())
 
-    def raised(self, classes: set[str], error: str, now_ms: int, jitter: float) -> DurableMessage:
-        """The handler has raised an instance of ``classes``. ``jitter`` is a random number from 0 to 1."""
-        retry = self.retry
-        after = replace(self._ended(error, now_ms), failures=self.failures + 1, error=abridged(error, MAX_ERROR_CHARS))
-        if after.failures < retry.attempts and not classes.isdisjoint(retry.on):
-            due_ms = _backed_off(now_ms, retry.backoff_ms, self.failures, retry.max_backoff_ms, jitter)
-            return replace(after, due_ms=due_ms)
-        if self.every_ms:
-            return self._next_period(now_ms)
-        if self.kind is Kind.JOB:
-            return replace(after, state="failed", due_ms=now_ms + self.retention_ms)
-        return after.dead_lettered(error, now_ms)
-
     def cancelled(self, now_ms: int) -> DurableMessage:
         """It will not run again."""
-        after, error = self._ended("cancelled", now_ms), None if self.is_blocked else self.error
+        after = self._ended("cancelled", now_ms)
+        error = None if self.is_blocked else self.error
         return replace(after, state="cancelled", error=error, due_ms=now_ms + self.retention_ms)
 
     def dead_lettered(self, error: str, now_ms: int) -> DurableMessage:
         """It will not run again until an operator retries it."""
-        after, due_ms = self._ended(error, now_ms), now_ms + max(DEAD_LETTER_RETENTION_MS, self.retention_ms)
+        after = self._ended(error, now_ms)
+        due_ms = now_ms + max(DEAD_LETTER_RETENTION_MS, self.retention_ms)
         return replace(after, state="failed", dead=True, error=abridged(error, MAX_ERROR_CHARS), due_ms=due_ms)
 
     def requeued(self, due_ms: int) -> DurableMessage:
@@ -399,7 +440,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     def _ended(self, outcome: str, now_ms: int) -> DurableMessage:
         """Queued, with the running attempt of a job in its history."""
-        history, now_ms = self.history, now_ms or self.changed_ms
+        history = self.history
+        now_ms = now_ms or self.changed_ms
         if self.state == "running" and self.kind is Kind.JOB:
             attempt = EndedAttempt(self.started_ms, now_ms, self.host, abridged(outcome, MAX_OUTCOME_CHARS))
             history = (*history, attempt)[-MAX_HISTORY:]
@@ -411,10 +453,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return replace(self.requeued(self.planned_ms + (missed + 1) * self.every_ms), attempts=0, error=None)
 
 
-def _backed_off(now_ms: int, first_ms: int, doublings: int, max_ms: int, jitter: float) -> int:
-    return now_ms + round(min(first_ms << min(doublings, 64), max_ms) * (1 + jitter / 4))
-
-
+_WORK = {Kind.JOB: Work.JOB, Kind.REMINDER: Work.REMINDER, Kind.EVENT: Work.STORED_EVENT}
+_SUSPENDED = "suspended"
 _LOST = "its process was lost"
 _decode_plain = msgspec.msgpack.Decoder(DurableMessage).decode
 _WRAPPER = b"\x91"  # a msgpack array of one item

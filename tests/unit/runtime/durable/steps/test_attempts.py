@@ -15,7 +15,7 @@ from tests.unit.runtime.durable.books import NOTES, Book, Note
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, reach, script
 from tests.unit.runtime.durable.workers import Worker, gates
 from zmqagents import JobFailedError, step
-from zmqagents.runtime.dispatch import ordering
+from zmqagents.runtime.dispatch import failures, ordering
 from zmqagents.runtime.durable.execution import attempt
 from zmqagents.runtime.durable.store import message
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind, Wait, decode_header
@@ -26,7 +26,7 @@ JOB = DurableMessage(Kind.JOB, "actor/1", "1", "str", created_us=1, due_ms=1)
 
 @pytest.fixture(autouse=True)
 def _retry_quickly(monkeypatch):
-    monkeypatch.setattr(message, "BACKOFF_MS", 2)
+    monkeypatch.setattr(failures, "BACKOFF_MS", 2)
     monkeypatch.setattr(ordering, "PAUSE_S", 0)
     monkeypatch.setattr(attempt, "STORE_RETRY_S", 0.01)
 
@@ -153,7 +153,7 @@ async def test_row_that_the_store_rejects_is_no_outage(host, monkeypatch):
         raise RejectedError("the row is damaged")
 
     monkeypatch.setattr(MemoryRecordStore, "claim", claim)
-    monkeypatch.setattr(message, "MAX_LOST_COMMITS", 2)
+    monkeypatch.setattr(failures, "MAX_LOST_COMMITS", 2)
     with pytest.raises(JobFailedError, match="the row is damaged"):
         await (await host.submit(script(hang), ACTOR)).result()
 

@@ -1,0 +1,272 @@
+"""What follows when a message fails: one table, without I/O, clock or randomness.
+
+``cause_of`` names why an attempt failed, and ``decide`` looks up the action. Its callers only count failures, and carry
+the action out: a job's counters are in its header, a stored event's in its token, and the inbox has its own in memory.
+
+Two principles shape the table. A failure that is no fault of the message uses up none of its retries. And whatever a
+message may itself be causing has a limit, so that it can't hold its agent, or kill processes, for ever.
+
+The protocol counts the crashes of events (``protocol/agents/event_order.py``), since every implementation has to.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import NamedTuple, TypeAlias
+
+from autogen_core.exceptions import MessageDroppedException
+
+from zmqagents.errors import StateVersionError
+from zmqagents.protocol.agents.event_order import MAX_CRASHES, POISON
+from zmqagents.runtime.dispatch.delivery import Status
+
+MAX_LOST_COMMITS = 8  # although the store works; then the agent's state can't be saved at all
+MAX_FAILED_ACTIVATIONS = 8  # of a job or reminder; they span about two minutes
+MAX_LOSSES = 50  # of processes, whoever is to blame: the bound for a message that kills them in a way that we excuse
+BACKOFF_MS = 1_000  # of a job or reminder, after an outage or a failed activation; it doubles
+INBOX_BACKOFF_MS = 100  # between the runs of an event whose commit the store keeps failing; it doubles
+MAX_BACKOFF_MS = 16_000  # during an outage
+INBOX_ACTIVATION_PAUSES_MS = (100, 200, 400, 800, 1_600, 3_200)  # short, since the publishers' windows fill meanwhile
+EVENT_PAUSES_MS = (500, 1_000, 2_000, 4_000)  # of a stored event; its token has one digit for their number
+MAX_EVENT_PAUSE_MS = 15_000
+
+
+class Work(Enum):
+    """What has failed: a column of the table."""
+
+    INBOX_EVENT = 0
+    """An event in its agent's inbox, which retries it in place. If it fails there, the next two columns apply."""
+    EVENT = 1
+    STORED_EVENT = 2
+    JOB = 3
+    REMINDER = 4
+
+
+class Cause(Enum):
+    """Why it has failed: a row of the table."""
+
+    RAISED = auto()
+    """The handler raised, or exceeded ``attempt_timeout_s``."""
+    RAISED_AFTER_CHANGES = auto()
+    """An event's handler raised, and its changes could not be rolled back, so a retry would repeat them."""
+    CANCELLED = auto()
+    """Something other than the runtime cancelled the handler's task."""
+    UNREADABLE = auto()
+    REFUSED = auto()
+    DROPPED = auto()
+    """An intervention handler dropped the message."""
+    NO_CAPABLE_HOST = auto()
+    """This process has no handler for the message's class, or can't load the version of the agent's state."""
+    NOT_ACTIVATED = auto()
+    OUTAGE = auto()
+    """The store, or every host of a type that the handler needs, is unavailable."""
+    LOST_PEER = auto()
+    """A process that the handler called was lost. The call may have killed it."""
+    LOST_COMMIT = auto()
+    """The agent's state could not be loaded or committed, although the store works."""
+    UNSTORABLE = auto()
+    """The handler left a state that can't be serialized."""
+    CRASH = auto()
+    """The process was lost during the attempt."""
+
+
+class Action(Enum):
+    """What follows."""
+
+    RETRY = "retry"
+    """Run it again. The failure counts towards a limit."""
+    WAIT = "wait"
+    """Run it again. The failure uses up no retry."""
+    BLOCK = "block"
+    """Set it aside until a host can handle it."""
+    FAIL = "fail"
+    """It ends with its error, which goes to whoever awaits it, or else to the log."""
+    DEAD_LETTER = "dead letter"
+    """It ends, and is retained for an operator."""
+    DROP = "drop"
+    """It ends silently."""
+
+
+class Policy(NamedTuple):
+    """A message's ``Retry``, as it applies to the exception at hand."""
+
+    attempts: int = 1
+    backoff_ms: int = 0
+    max_backoff_ms: int = 0
+
+
+class History(NamedTuple):
+    """What a decision depends on, apart from the cause."""
+
+    earlier: int = 0
+    """The counter of this cause, before this failure."""
+    crashes: int = 0
+    """The lost processes that the message is blamed for, including this failure."""
+    losses: int = 0
+    """All processes that were lost during its attempts, including this failure."""
+    age_ms: int = 0
+    """The time since a stored event first failed."""
+    is_overdue: bool = False
+    """Whether it has waited for longer than ``event_retention_s``."""
+    policy: Policy = Policy()
+
+
+class Decision(NamedTuple):
+    """The result of ``decide``."""
+
+    action: Action
+    pause_ms: int | None = None
+    """The time until it runs again, without jitter; None if it retains its place in the queue."""
+    reason: str = ""
+    """Why it is a dead letter, if its error doesn't say that."""
+
+
+class UnhandledError(Exception):
+    """A stored event has to wait for a host that has a handler for its class."""
+
+
+def cause_of(status: Status, error: BaseException, outage: Cause | None = None, *, can_block: bool = True) -> Cause:
+    """Classify a failed ``Outcome``.
+
+    ``outage`` is OUTAGE or LOST_PEER if the caller has found the error to be one, which may take a lookup in the store.
+    """
+    # A StateVersionError that the handler raises is about another agent, which it has called.
+    if can_block and isinstance(error, (UnhandledError, StateVersionError)) and status is not Status.RAISED:
+        return Cause.NO_CAPABLE_HOST
+    if outage is not None:
+        return outage
+    if status is Status.REFUSED and isinstance(error, MessageDroppedException):
+        return Cause.DROPPED
+    return _CAUSES[status]
+
+
+def decide(work: Work, cause: Cause, history: History = History()) -> Decision:  # noqa: B008 - it is immutable
+    """What follows this failure. Raises LookupError for a cause that this kind of work can't have."""
+    rule = _TABLE[cause][work.value]
+    if rule is None:
+        raise LookupError(f"{cause.name} does not apply to {work.name}")
+    return Decision(rule) if isinstance(rule, Action) else rule(history)
+
+
+# -- the rules that depend on the history --------------------------------------------------------------------------
+
+
+def _policy(history: History) -> Decision:
+    policy = history.policy
+    if history.earlier + 1 >= policy.attempts:
+        return Decision(Action.FAIL)
+    return Decision(Action.RETRY, _doubled(policy.backoff_ms, history.earlier, policy.max_backoff_ms))
+
+
+def _reminder(history: History) -> Decision:
+    """Nobody awaits a reminder, so its last failure would go unnoticed."""
+    decision = _policy(history)
+    return Decision(Action.DEAD_LETTER) if decision.action is Action.FAIL else decision
+
+
+def _block(history: History) -> Decision:
+    return Decision(Action.DEAD_LETTER if history.is_overdue else Action.BLOCK)
+
+
+def _activation(history: History) -> Decision:
+    if history.earlier + 1 >= MAX_FAILED_ACTIVATIONS:
+        return Decision(Action.DEAD_LETTER)
+    return Decision(Action.RETRY, BACKOFF_MS << history.earlier)
+
+
+def _outage(history: History) -> Decision:
+    """The first retry retains its place, so that a brief outage doesn't reorder an agent's jobs."""
+    if history.losses >= MAX_LOSSES:
+        return _too_many_losses()
+    if not history.earlier:
+        return Decision(Action.WAIT)
+    return Decision(Action.WAIT, _doubled(BACKOFF_MS, history.earlier - 1, MAX_BACKOFF_MS))
+
+
+def _commit(history: History) -> Decision:
+    return Decision(Action.RETRY if history.earlier + 1 < MAX_LOST_COMMITS else Action.DEAD_LETTER)
+
+
+def _crash(history: History) -> Decision:
+    if history.crashes >= MAX_CRASHES:
+        return Decision(Action.DEAD_LETTER, reason=POISON)
+    return _too_many_losses() if history.losses >= MAX_LOSSES else Decision(Action.RETRY)
+
+
+def _event(history: History) -> Decision:
+    if history.earlier >= len(EVENT_PAUSES_MS):
+        return Decision(Action.DEAD_LETTER)
+    return Decision(Action.RETRY, _event_pause_ms(history.earlier, history.age_ms))
+
+
+def _event_outage(history: History) -> Decision:
+    if history.is_overdue:
+        return _event(history)
+    return Decision(Action.WAIT, _event_pause_ms(max(history.earlier - 1, 0), history.age_ms))
+
+
+def _inbox_activation(history: History) -> Decision:
+    if history.earlier >= len(INBOX_ACTIVATION_PAUSES_MS):
+        return Decision(Action.FAIL)
+    return Decision(Action.RETRY, INBOX_ACTIVATION_PAUSES_MS[history.earlier])
+
+
+def _inbox_outage(history: History) -> Decision:
+    if not history.earlier:
+        return Decision(Action.WAIT)
+    return Decision(Action.WAIT, _doubled(INBOX_BACKOFF_MS, history.earlier, MAX_BACKOFF_MS))
+
+
+def _inbox_commit(history: History) -> Decision:
+    decision = _commit(history)
+    return Decision(Action.FAIL) if decision.action is Action.DEAD_LETTER else decision
+
+
+def _too_many_losses() -> Decision:
+    return Decision(Action.DEAD_LETTER, reason=f"{MAX_LOSSES} processes were lost during its attempts")
+
+
+def _event_pause_ms(index: int, age_ms: int) -> int:
+    """A token doesn't count outages, so the event's age sets the backoff during one."""
+    pause_ms = EVENT_PAUSES_MS[min(index, len(EVENT_PAUSES_MS) - 1)]
+    return max(pause_ms, min(age_ms // 4, MAX_EVENT_PAUSE_MS))
+
+
+def _doubled(first_ms: int, doublings: int, max_ms: int) -> int:
+    return min(first_ms << min(doublings, 64), max_ms)
+
+
+# -- the table -----------------------------------------------------------------------------------------------------
+
+_CAUSES = {
+    Status.RAISED: Cause.RAISED,
+    Status.UNREADABLE: Cause.UNREADABLE,
+    Status.REFUSED: Cause.REFUSED,
+    Status.NOT_ACTIVATED: Cause.NOT_ACTIVATED,
+    Status.STORE_FAILED: Cause.LOST_COMMIT,
+    Status.INTERRUPTED: Cause.CANCELLED,
+}
+
+_Rule: TypeAlias = Action | Callable[[History], Decision] | None
+_FAIL, _DEAD, _DROP = Action.FAIL, Action.DEAD_LETTER, Action.DROP
+
+# A test compares it with the table in ARCHITECTURE.md.
+# fmt: off
+_TABLE: dict[Cause, tuple[_Rule, _Rule, _Rule, _Rule, _Rule]] = {
+    #                            INBOX_EVENT        EVENT  STORED_EVENT   JOB          REMINDER
+    Cause.RAISED:               (None,              _FAIL, _event,        _policy,     _reminder),
+    Cause.RAISED_AFTER_CHANGES: (None,              _FAIL, _DEAD,         None,        None),
+    Cause.CANCELLED:            (None,              _FAIL, _DEAD,         _policy,     _reminder),
+    Cause.UNREADABLE:           (None,              _DEAD, _DEAD,         _DEAD,       _DEAD),
+    Cause.REFUSED:              (None,              _DEAD, _DEAD,         _policy,     _reminder),
+    Cause.DROPPED:              (None,              _DROP, _DROP,         _policy,     _reminder),
+    Cause.NO_CAPABLE_HOST:      (_FAIL,             _DEAD, _block,        _block,      _block),
+    Cause.NOT_ACTIVATED:        (_inbox_activation, _DEAD, _event,        _activation, _activation),
+    Cause.OUTAGE:               (_inbox_outage,     None,  _event_outage, _outage,     _outage),
+    Cause.LOST_PEER:            (None,              None,  _event,        _outage,     _outage),
+    Cause.LOST_COMMIT:          (_inbox_commit,     _DEAD, _DEAD,         _commit,     _reminder),
+    Cause.UNSTORABLE:           (None,              None,  None,          _DEAD,       None),
+    Cause.CRASH:                (None,              None,  None,          _crash,      _crash),
+}
+# fmt: on
