@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
-from functools import partial
 from typing import Any, ClassVar, TypeAlias, cast
 
 from autogen_core import MessageContext, RoutedAgent, rpc
 from autogen_core.exceptions import CantHandleException
 
 from zmqagents.conversations.adapter import Adapter, TurnResult
-from zmqagents.conversations.context import PausedError, TurnContext, TurnNotes
+from zmqagents.conversations.context import PausedError, TurnContext
+from zmqagents.conversations.journal import TurnJournal
 from zmqagents.conversations.messages import (
     ConversationDismissal,
     ConversationPart,
@@ -32,6 +32,7 @@ from zmqagents.conversations.messages import (
     dump,
     load,
 )
+from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.order import TurnOrder
 from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.transcript import Transcript, check_input
@@ -39,7 +40,7 @@ from zmqagents.conversations.turn import Turn, TurnToken, digest_of
 from zmqagents.errors import JobError, StateError
 from zmqagents.runtime.calls.streaming import send_part
 from zmqagents.runtime.context import running_handler
-from zmqagents.runtime.durable.jobs.steps import MAX_NAME_CHARS, is_recording, step
+from zmqagents.runtime.durable.jobs.steps import is_recording
 from zmqagents.runtime.limits.concurrency import concurrency, interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.serialization.state import FrozenState
@@ -152,8 +153,8 @@ class ConversationAgent(HostedAgent):
         identity = Turn(self._name, self.id.key, turn_id, "" if given.answers is None else earlier["key"])
         resumed, notes = _resumed(given, earlier)
         adapter = await self._ready_adapter()
-        store = partial(_store_step, self._transcript.revision) if is_recording() else None
-        turn = TurnContext(identity, resumed, self._state, self.token_class(), send=send, store_step=store, notes=notes)
+        journal = TurnJournal(self._transcript.revision) if is_recording() else None
+        turn = TurnContext(identity, resumed, self._state, self.token_class(), send=send, journal=journal, notes=notes)
         waiting = {"turns": earlier.get("turns", 0) + 1} | {key: earlier[key] for key in ("before",) if key in earlier}
         self._is_in_turn = True
         try:
@@ -161,7 +162,7 @@ class ConversationAgent(HostedAgent):
         except PausedError:
             self._was_aborted = True
             result = TurnResult(self._state, TurnResponse(requests=tuple(turn.requests.values())))
-            waiting["paused"] = {"input": dump(resumed), **vars(turn.notes)}
+            waiting["paused"] = {"input": dump(resumed), **turn.notes.stored()}
             waiting["key"] = identity.idempotency_key  # its tools run again
         except BaseException as error:
             self._was_aborted = True
@@ -229,13 +230,6 @@ def is_job(ctx: MessageContext) -> bool:
     return ctx.is_rpc and handler is not None and handler.token is not None
 
 
-async def _store_step(revision: int, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
-    """The revision is part of the name: if a call has overtaken a retry, the records were made for another history."""
-    if len(name) > MAX_NAME_CHARS // 2 or not name.isprintable():
-        name = f"{name[:32]!a:.80} {digest_of(name)}"
-    return await step(f"{name} @{revision}", function)
-
-
 def _resumed(given: TurnInput, waiting: Mapping[str, Any]) -> tuple[TurnInput, TurnNotes | None]:
     """The input for the adapter, and the notes of the paused turn that ``given`` answers."""
     if given.answers is None:
@@ -243,9 +237,7 @@ def _resumed(given: TurnInput, waiting: Mapping[str, Any]) -> tuple[TurnInput, T
     answers = {waiting["ids"][public]: answer for public, answer in given.answers.items()}
     if (paused := waiting.get("paused")) is None:
         return replace(given, answers=answers), None
-    return load(TurnInput, paused["input"]), TurnNotes(
-        dict(paused["steps"]), paused["answers"] | answers, list(paused["sent"])
-    )
+    return load(TurnInput, paused["input"]), TurnNotes.of(paused, answers)
 
 
 async def _send_part(part: TurnPart) -> None:

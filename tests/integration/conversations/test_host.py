@@ -272,7 +272,7 @@ async def test_retry_replays_finished_steps_with_their_parts(hosted):
     assert [part.message.text async for part in turn.parts()] == ["a", "b"]
 
 
-async def test_steps_after_an_unstorable_result_are_repeated(hosted):
+async def test_only_the_step_with_an_unstorable_result_is_repeated(hosted):
     calls = []
 
     async def call(result):
@@ -286,7 +286,7 @@ async def test_steps_after_an_unstorable_result_are_repeated(hosted):
 
     await (await (await hosted(respond)).submit("go", retry=Retry(backoff_s=0.01))).result()
 
-    assert calls == [int, asyncio.Lock, str, asyncio.Lock, str]
+    assert calls == [int, asyncio.Lock, str, asyncio.Lock]
 
 
 async def test_later_turns_wait_for_one_that_is_retried(hosted):

@@ -136,6 +136,8 @@ _BASES_ONLY = (json.JSONDecodeError, ValidationError)
 
 _ORIGIN = "__origin_detail__"  # the attribute of a RemoteCallError that describes the original exception
 
+_WRAPPED = "__wrapped_classes__"  # the attribute that ``match_as`` sets
+
 _CANCELLED = "the handler, or something that it awaited, was cancelled, and not by its caller"
 
 UNAVAILABLE = "zmqagents_unavailable"
@@ -428,7 +430,13 @@ def ancestry_of(error: BaseException, aliases: Iterable[str] = ()) -> set[str]:
     """
     names = {name for cls in type(error).__mro__ for name in qualified_names(cls)}
     names |= {name for name in vars(error).get(_ORIGIN, {}).get("classes", ()) if isinstance(name, str)}
+    names |= vars(error).get(_WRAPPED, set())
     return names | {alias for alias in aliases if any(_is_same_class(name, alias) for name in names)}
+
+
+def match_as(error: BaseException, wrapped: Iterable[BaseException]) -> None:
+    """Make ``Retry(on=...)`` match this exception by the classes of those that it wraps, too."""
+    vars(error)[_WRAPPED] = {name for one in wrapped for name in ancestry_of(one)}
 
 
 # -- the text and the detail of an ERROR frame ---------------------------------------------------------------------

@@ -1,0 +1,155 @@
+"""What a turn's attempts know about their steps beside the results: usage, keys, and what each step contained.
+
+It is stored as notes in the job's journal. A replay hides the steps inside a finished one, so this can't be computed
+from results, and the results keep the form that hosts of earlier releases read.
+
+**Usage** is noted when a call is paid for, and never in a replay. So the sum of all notes counts each call once.
+
+**An invalid answer** would fail every retry if it were replayed. Nothing says which answer has made a turn fail, so the
+ledger suspects those that no tool has acted on, within the innermost step that the exception came from. Asking for
+these again costs tokens, but can't repeat a tool.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from typing import Any, Literal
+
+from zmqagents.conversations.journal import StepStore
+from zmqagents.conversations.messages import Usage
+from zmqagents.errors import PeerLost, StoreError
+from zmqagents.runtime.serialization.exceptions import match_as
+
+Path = tuple[str, ...]
+Kind = Literal["model", "tool", "other"]
+
+_OUTAGES = (OSError, asyncio.TimeoutError, StoreError, PeerLost)
+"""No answer of a model causes these."""
+
+
+class Ledger:
+    """That of one attempt. Without a journal it only adds up usage."""
+
+    def __init__(self, journal: StepStore | None, on_usage: Callable[[Usage], None] | None) -> None:
+        self._journal = journal
+        self._on_usage = on_usage
+        self.usage = Usage()
+        self.keys: list[Any] = []
+        """For ``StepNames``."""
+        self.fatal: set[Path] = set()
+        """The steps whose failures have ended an attempt."""
+        self._kinds: dict[Path, Kind] = {}
+        self._suspects: list[Path] = []
+        self._failures: list[tuple[BaseException, Path, Kind]] = []
+        """Inner steps come first."""
+
+    async def load(self) -> None:
+        """Read the notes of earlier attempts."""
+        if self._journal is None:
+            return
+        for note in await self._journal.notes():
+            if not isinstance(note, dict):
+                continue
+            if "usage" in note:
+                self.usage += Usage(*note["usage"])
+            if note.get("revision") != self._journal.revision:
+                continue
+            if "key" in note:
+                self.keys.append(note["key"])
+            elif "kind" in note:
+                self._kinds[tuple(note["step"])] = note["kind"]
+            elif "fatal" in note:
+                self.fatal.add(tuple(note["fatal"]))
+
+    def _note(self, **members: Any) -> None:
+        if self._journal is not None:
+            self._journal.add_note({"revision": self._journal.revision, **members})
+
+    def add_usage(self, usage: Usage) -> None:
+        """Count a paid call."""
+        self.usage += usage
+        if usage != Usage():
+            self._note(usage=[usage.input_tokens, usage.output_tokens])
+        if self._on_usage is not None:
+            self._on_usage(usage)
+
+    def add_key(self, entry: Any) -> None:
+        """Store an entry of ``StepNames``."""
+        self._note(key=entry)
+
+    def set_kind(self, path: Path, kind: Kind) -> None:
+        """Store what a step has turned out to be, before its result is stored."""
+        self._kinds[path] = kind
+        if kind != "tool":
+            self._note(step=list(path), kind=kind)
+
+    def kind_of(self, path: Path) -> Kind:
+        """That of a replayed step. One without a note may have had any effect."""
+        return self._kinds.get(path, "tool")
+
+    def suspects(self) -> list[Path]:
+        """The model calls that no tool has acted on so far."""
+        return list(self._suspects)
+
+    def add_suspect(self, path: Path) -> None:
+        """A model call has finished."""
+        self._suspects.append(path)
+
+    def clear_suspects(self, before: list[Path], inside: Path | None = None) -> None:
+        """A tool has finished. It may have acted on the answers ``before`` it, and on those ``inside`` it."""
+        self._suspects = [
+            path for path in self._suspects if path not in before and (inside is None or not _is_in(path, inside))
+        ]
+
+    def add_failure(self, path: Path, kind: Kind, error: BaseException) -> None:
+        """A step has raised."""
+        self._failures.append((error, path, kind))
+
+    async def end_with(self, error: Exception) -> None:
+        """The attempt fails. Prepare the next one."""
+        if self._journal is None:
+            return
+        match_as(error, self._wrapped_by(error))
+        chain = list(_chain_of(error, lambda one: one.__cause__ or one.__context__))
+        failed = [path for raised, path, _ in self._failures if any(raised is one for one in chain)]
+        for path in failed:
+            self._note(fatal=list(path))
+        if any(isinstance(one, _OUTAGES) for one in chain):
+            return
+        origin = failed[0] if failed else ()
+        suspects = [path for path in self._suspects if _is_in(path, origin)]
+        # A replayed suspect, such as a graph's node, has hidden the model calls inside it.
+        hidden = [
+            path for path, kind in self._kinds.items() if kind == "model" and any(_is_in(path, s) for s in suspects)
+        ]
+        if suspects:
+            await self._journal.release(list(dict.fromkeys(suspects + hidden)))
+
+    def _wrapped_by(self, error: BaseException) -> Iterator[BaseException]:
+        """The exceptions that frameworks have wrapped in this one. A tool's own ``raise ... from`` is no wrapper."""
+
+        def cause_of(wrapper: BaseException) -> BaseException | None:
+            origin = next((kind for raised, _, kind in self._failures if raised is wrapper), None)
+            return None if origin == "tool" else wrapper.__cause__
+
+        return _chain_of(error, cause_of)
+
+
+def _is_in(path: Path, outer: Path) -> bool:
+    return path[: len(outer)] == outer
+
+
+def _chain_of(
+    error: BaseException, cause_of: Callable[[BaseException], BaseException | None]
+) -> Iterator[BaseException]:
+    """The exception, its causes, and the members of exception groups."""
+    seen: set[int] = set()
+    pending: list[object] = [error]
+    while pending:
+        one = pending.pop()
+        if isinstance(one, BaseException) and id(one) not in seen:
+            seen.add(id(one))
+            yield one
+            members = getattr(one, "exceptions", ())
+            pending += [cause_of(one), *(members if isinstance(members, tuple) else ())]
