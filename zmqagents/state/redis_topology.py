@@ -149,10 +149,20 @@ async def _log_in(options: dict[str, Any], attempt: Callable[[dict[str, Any]], A
     for password in passwords:
         try:
             return await attempt({**options, "password": password})
-        except (AuthenticationError, MasterNotFoundError, RedisClusterException) as error:
-            # Any failed discovery may be a refusal: a cluster client reports only the last node's error.
+        except (RedisConnectionError, RedisClusterException) as error:
+            if not _may_be_refusal(error):
+                raise
             failures.append(error)
     raise RedisConnectionError(f"with {label}: {'; '.join(dict.fromkeys(map(str, failures)))}")
+
+
+def _may_be_refusal(error: Exception) -> bool:
+    """Whether another password could succeed."""
+    # Discovery doesn't say reliably: a cluster client reports only the error of the last node that it tried.
+    if isinstance(error, (MasterNotFoundError, RedisClusterException)):
+        return True
+    # On a Unix socket, older releases of redis-py wrap the refusal in a ConnectionError.
+    return isinstance(error, AuthenticationError) or isinstance(error.__cause__, AuthenticationError)
 
 
 def _address(text: str, default_port: int) -> Address:
