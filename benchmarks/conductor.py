@@ -11,7 +11,7 @@ from .measures import Bench, Settings
 from .processes import Workers
 from .progress import Progress
 from .results import Result, RowResult
-from .rows import Row
+from .row import Row
 from .stages import Stage, open_stage
 from .wire import BenchError
 

@@ -16,7 +16,8 @@ from .peers.base import Adapter
 
 INSTALL_EXTRA = "not installed: pip install 'zmqagents[bench]'"
 MODEL_LIMIT = 8  # concurrent requests that a provider accepts
-RELEASES = {"0.1.0": "5ab7fc7", "0.2.0": "e8de1f9"}  # their commits
+RELEASES = {"0.1.0": "5ab7fc7", "0.2.0": "e8de1f9", "0.3.0": "093f5914"}  # their commits
+LATEST = list(RELEASES)[-1]
 NO_CLUSTER_KEYS = "needs cluster keys, not in this version"
 
 
@@ -78,7 +79,7 @@ _WITH_HOST = ("host", "server", "caller")
 
 def _on_server(name: str, title: str, module: str, engine: str, *imports: str, **options: object) -> Contender:
     program, package = ("redis-server", "redis-server") if engine == "redis" else ("pg_ctlcluster", "postgresql")
-    imports += ("psycopg", "pytest", "redis")
+    imports += ("psycopg", "redis")
     return Contender(
         name,
         title,
@@ -97,12 +98,13 @@ def _limited(agent_type: str, **limits: int) -> dict[str, Any]:
 
 _STORES: dict[str, dict[str, Any]] = {
     "sqlite": {},
-    "redis": {"imports": ("redis", "psycopg", "pytest"), "program": "redis-server", "package": "redis-server"},
-    "postgresql": {"imports": ("redis", "psycopg", "pytest"), "program": "pg_ctlcluster", "package": "postgresql"},
+    "redis": {"imports": ("redis", "psycopg"), "program": "redis-server", "package": "redis-server"},
+    "postgresql": {"imports": ("redis", "psycopg"), "program": "pg_ctlcluster", "package": "postgresql"},
 }
 STORES = tuple(f"store-{engine}" for engine in _STORES)
 STEPS = 10
 JOB_QUEUES = ("zmqagents-postgresql", "zmqagents-redis")
+STEP_RUNNERS = ("zmqagents-100-steps", "zmqagents-steps")
 
 _ALL = (
     Contender("zmqagents", "zmqagents", _OWN, finds_by_itself=True),
@@ -215,7 +217,11 @@ _ALL = (
     Contender("xoscar", "xoscar", "xoscar_actors", imports=("xoscar",)),
 )
 
-_IN_RELEASES = {"0.1.0": STORES, "0.2.0": ("store-sqlite", "zmqagents-hosted", *JOB_QUEUES)}
+_IN_RELEASES = {
+    "0.1.0": STORES,
+    "0.2.0": ("store-sqlite", "zmqagents-hosted", *JOB_QUEUES),
+    LATEST: ("zmqagents", "store-sqlite", "zmqagents-hosted", *JOB_QUEUES, *STEP_RUNNERS),
+}
 
 CONTENDERS: dict[str, Contender] = {contender.name: contender for contender in _ALL}
 CONTENDERS |= {

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from . import backlog_measures, chat_measures, job_measures, measures, step_measures, stores
-from .contenders import JOB_QUEUES, MODEL_LIMIT, STEPS, STORES
-from .measures import AT_ONCE, ECHO_IN_FLIGHT, IN_FLIGHT, TEXT_SIZE, TURNS_AT_ONCE, Measure, MeasureAlone, Prepare
+from .contenders import MODEL_LIMIT, STEPS, STORES
+from .measures import AT_ONCE, ECHO_IN_FLIGHT, IN_FLIGHT, TEXT_SIZE, TURNS_AT_ONCE
+from .release_rows import RELEASE_ROWS
 from .results import Better, Goal
+from .row import Row
 
 MORE, LESS = Better.MORE, Better.LESS
 OWN, CEILING, AUTOGEN = "zmqagents", "pyzmq", "autogen-grpc"
@@ -15,26 +15,6 @@ _LIMITED = ("zmqagents-per-process", "zmqagents-per-cluster")
 _STREAMS = ("zmqagents-1000-streams", "zmqagents-100-streams")
 _HTTP_STREAMS = ("http-1000-streams", "http-100-streams")
 _CALLED = (OWN, AUTOGEN, CEILING, "pyzmq-json", "grpc", "nats", "xoscar")
-
-
-@dataclass(frozen=True)
-class Row:
-    """One workload."""
-
-    name: str
-    title: str
-    """May name ``{nodes}`` and ``{agents}``, or ``{tenfold}``, ``{tenth}`` and ``{fiftieth}`` of the agents."""
-    unit: str
-    better: Better
-    contenders: tuple[str, ...]
-    how: Measure | None = None
-    """Measures on a stage that is reused across rounds and rows."""
-    prepare: Prepare | None = None
-    how_alone: MeasureAlone | None = None
-    """Measures with processes of its own."""
-    goals: tuple[Goal, ...] = ()
-    most_rounds: int = 1_000
-    """For workloads that take long and vary little."""
 
 
 _ALL = (
@@ -343,27 +323,6 @@ _ALL = (
         goals=(Goal("zmqagents-kept", "zmqagents-forgetful", aim=0.6),),
     ),
     Row(
-        "store-calls",
-        "persisted calls in one process, beside release 0.1.0; the servers don't flush",
-        "calls/s",
-        MORE,
-        tuple(name + suffix for name in STORES for suffix in ("", "-0.1.0")),
-        how_alone=stores.calls,
-        goals=tuple(Goal(name, f"{name}-0.1.0", must=0.9, aim=1.5) for name in STORES),
-    ),
-    *(
-        Row(
-            f"plain-{what}",
-            f"{what} of agents that use no durable work, though there is a store, beside earlier releases",
-            f"{what}/CPU s",
-            MORE,
-            ("store-sqlite", "store-sqlite-0.2.0", "store-sqlite-0.1.0"),
-            how_alone=measure,
-            goals=tuple(Goal("store-sqlite", f"store-sqlite-{old}", must=0.95, aim=1.0) for old in ("0.2.0", "0.1.0")),
-        )
-        for what, measure in (("calls", stores.plain_calls), ("events", stores.plain_events))
-    ),
-    Row(
         "store-appends",
         "written by the database for 1 KB appended to a state of 5 MB",
         "KB",
@@ -420,15 +379,6 @@ _ALL = (
         goals=(Goal("zmqagents-postgresql", "dbos", must=3, aim=10), Goal("zmqagents-redis", "celery", must=3, aim=10)),
     ),
     Row(
-        "release-jobs",
-        f"jobs from submit to result, {IN_FLIGHT} in flight, beside release 0.2.0",
-        "jobs/s",
-        MORE,
-        tuple(name + suffix for name in JOB_QUEUES for suffix in ("", "-0.2.0")),
-        job_measures.jobs,
-        goals=tuple(Goal(name, f"{name}-0.2.0", must=1.3) for name in JOB_QUEUES),
-    ),
-    Row(
         "long-turn",
         f"CPU of a turn at {chat_measures.LONG_MESSAGES:,} messages, on SQLite, p50",
         "µs",
@@ -446,15 +396,6 @@ _ALL = (
         chat_measures.bytes_per_turn,
         goals=(Goal("zmqagents-hosted", "", must=80, aim=30),),
         most_rounds=1,
-    ),
-    Row(
-        "submitted-turn",
-        "CPU of a submitted turn with two model calls and a tool, beside release 0.2.0, p50",
-        "µs",
-        LESS,
-        ("zmqagents-hosted", "zmqagents-hosted-0.2.0"),
-        chat_measures.submitted_turn,
-        goals=(Goal("zmqagents-hosted", "zmqagents-hosted-0.2.0", must=1.5, aim=1),),
     ),
     Row(
         "lone-job",
@@ -580,4 +521,4 @@ _ALL = (
     ),
 )
 
-ROWS: dict[str, Row] = {row.name: row for row in _ALL}
+ROWS: dict[str, Row] = {row.name: row for row in (*_ALL, *RELEASE_ROWS)}

@@ -61,9 +61,10 @@ class Stage:
 
     async def _launch(self, role: str, index: int) -> Worker:
         name = f"{self.contender.name} {role}" + (f" {index}" if index else "")
-        release = self.contender.release
         # A release runs its own bench, which knows the contender without the suffix.
-        contender = self.contender.name.removesuffix(f"-{release}")
+        contender = self.contender.name.removesuffix(f"-{self.contender.release}")
+        # This tree starts the database, so that all releases get the same one. Theirs would need pytest for that.
+        release = "" if role == "host" else self.contender.release
         with_bench = bool(release) and not self.contender.is_new
         arguments = ["-m", RELEASED_WORKER if with_bench else WORKER, contender, role, str(index)]
         worker = await self._workers.start(name, arguments, release, with_bench=with_bench)

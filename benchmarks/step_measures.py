@@ -22,6 +22,13 @@ async def steps(stage: Stage, seconds: float) -> Sample:
     return Sample(jobs.value * STEPS, {"CPU µs": jobs.details["CPU µs"] / STEPS})
 
 
+async def cpu_per_step(stage: Stage, seconds: float) -> Sample:
+    """Microseconds of CPU time in the worker and the caller, with each step's share of its job's overhead."""
+    jobs = await job_measures.jobs(stage, seconds)
+    count = stage.contender.options["steps"]
+    return Sample(jobs.details["CPU µs"] / count, {"steps/s": jobs.value * count})
+
+
 async def signal_or_job(stage: Stage, seconds: float) -> Sample:
     """Median microseconds from a signal to its job's result; for a contender without signals, from a submit."""
     if "steps" in stage.contender.options:

@@ -4,6 +4,8 @@ A developer without nftables still gets a green run, and reads in its summary wh
 sets ``ZMQAGENTS_REQUIRE_ALL=1`` (``.ci/run`` does), so that there a missing part can't hide a test. Without that
 variable, ``CI`` as most services set it means the same; ``ZMQAGENTS_REQUIRE_ALL=0`` turns both off.
 
+This module doesn't import pytest, because ``tools/bench`` starts the servers of ``databases.py`` without it.
+
 ::
 
     def test_cluster_heals_after_a_cut() -> None:
@@ -17,8 +19,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import Mapping
-
-import pytest
+from unittest import SkipTest
 
 _OFF = {"", "0", "false", "no"}
 
@@ -35,8 +36,8 @@ def require(present: object, reason: str) -> None:
     if present:
         return
     if all_required():
-        pytest.fail(f"{reason} (and ZMQAGENTS_REQUIRE_ALL or CI is set)", pytrace=False)
-    pytest.skip(reason)
+        raise AssertionError(f"{reason} (and ZMQAGENTS_REQUIRE_ALL or CI is set)")
+    raise SkipTest(reason)
 
 
 def require_tool(name: str) -> str:

@@ -6,6 +6,7 @@ import asyncio
 import io
 import json
 import os
+import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -22,7 +23,8 @@ from benchmarks.measures import QUICK, Bench, Sample, Settings
 from benchmarks.processes import Workers
 from benchmarks.progress import Progress
 from benchmarks.results import Better, Goal, Result, RowResult, Verdict
-from benchmarks.rows import ROWS, Row
+from benchmarks.row import Row
+from benchmarks.rows import ROWS
 from benchmarks.stages import new_address
 from benchmarks.table import make_table, number
 from benchmarks.wire import BenchError
@@ -527,3 +529,9 @@ def test_progress_overwrites_one_line_on_a_terminal() -> None:
     assert "\n" not in stream.getvalue()
     assert "[1/2]" in stream.getvalue()
     assert stream.getvalue().endswith("\r\x1b[2K")
+
+
+def test_database_servers_are_importable_without_pytest() -> None:
+    """The extra ``bench`` doesn't include it."""
+    program = "import sys; sys.modules['pytest'] = None; import tests.databases"
+    subprocess.run([sys.executable, "-c", program], cwd=processes.ROOT, check=True)

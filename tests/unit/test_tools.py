@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import SkipTest
 
 import psutil
 import pytest
@@ -23,7 +24,7 @@ from tests.timeouts import DEADLINE_S
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ["tools/test", "tools/demo", "tools/chaos", "tools/lib/own_python", ".ci/run"]
 LIBRARIES = [f"tools/lib/{name}.sh" for name in ("run", "system", "venv")]
-SETTINGS = {"PYTHON", "CI", "ZMQAGENTS_REQUIRE_ALL"}
+SETTINGS = {"PYTHON", "PYTHONPATH", "CI", "ZMQAGENTS_REQUIRE_ALL"}
 
 BESIDE = f"-n {min((os.cpu_count() or 1) + 2, 4)} --dist loadfile --no-loadscope-reorder"
 
@@ -403,11 +404,11 @@ def test_missing_net_sdk_is_installed_once(tmp_path: Path) -> None:
 
 def test_missing_part_skips_unless_all_is_required(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZMQAGENTS_REQUIRE_ALL", "0")
-    with pytest.raises(pytest.skip.Exception, match="needs the program no-such-tool"):
+    with pytest.raises(SkipTest, match="needs the program no-such-tool"):
         require_tool("no-such-tool")
 
     monkeypatch.setenv("ZMQAGENTS_REQUIRE_ALL", "1")
-    with pytest.raises(pytest.fail.Exception, match="needs the program no-such-tool"):
+    with pytest.raises(AssertionError, match="needs the program no-such-tool"):
         require_tool("no-such-tool")
 
 

@@ -1,0 +1,28 @@
+"""The definition of a workload."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from .measures import Measure, MeasureAlone, Prepare
+from .results import Better, Goal
+
+
+@dataclass(frozen=True)
+class Row:
+    """One workload."""
+
+    name: str
+    title: str
+    """May name ``{nodes}`` and ``{agents}``, or ``{tenfold}``, ``{tenth}`` and ``{fiftieth}`` of the agents."""
+    unit: str
+    better: Better
+    contenders: tuple[str, ...]
+    how: Measure | None = None
+    """Measures on a stage that is reused across rounds and rows."""
+    prepare: Prepare | None = None
+    how_alone: MeasureAlone | None = None
+    """Measures with processes of its own."""
+    goals: tuple[Goal, ...] = ()
+    most_rounds: int = 1_000
+    """For workloads that take long and vary little."""
