@@ -33,9 +33,11 @@ if TYPE_CHECKING:
         PeerLost,
         PolicyConflictError,
         RemoteCallError,
+        ReplaceRefusedError,
         SerializationError,
         StateError,
         StateVersionError,
+        UnsupportedError,
         ZmqAgentsError,
     )
     from zmqagents.runtime.activations.persistence import persistent
@@ -112,6 +114,7 @@ __all__ = [
     "PolicyConflictError",
     "Reminder",
     "RemoteCallError",
+    "ReplaceRefusedError",
     "Retry",
     "RuntimeConfig",
     "SerializationError",
@@ -119,6 +122,7 @@ __all__ = [
     "StateVersionError",
     "Stats",
     "Stream",
+    "UnsupportedError",
     "ZmqAgentRuntime",
     "ZmqAgentsError",
     "__version__",

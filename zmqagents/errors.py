@@ -18,6 +18,8 @@
         │   └── JobFailedError       the job is a dead letter; the text says why
         ├── InputRequiredError       the conversation waits for the answers to its open requests
         ├── InvalidAnswerError       (also ValueError) the answers don't match those requests; nothing has changed
+        ├── ReplaceRefusedError      (also ValueError) the turn is not the last, or tools have finished in it
+        ├── UnsupportedError         (also NotImplementedError) the hosted agent or its worker lacks this feature
         ├── DeliveryError            a message failed
         │   ├── PeerLost             the target process went away; whether the handler ran is unknown
         │   ├── CallTimeoutError     (also TimeoutError) the deadline passed; whether the handler ran is unknown
@@ -133,6 +135,14 @@ class InputRequiredError(ZmqAgentsError):
 
 class InvalidAnswerError(ZmqAgentsError, ValueError):
     """The answers don't match the conversation's open requests. Nothing has changed."""
+
+
+class ReplaceRefusedError(ZmqAgentsError, ValueError):
+    """The turn named in ``replaces`` is not the conversation's last, or tools have finished in it."""
+
+
+class UnsupportedError(ZmqAgentsError, NotImplementedError):
+    """The hosted agent's framework, or the release of its worker, lacks this feature. Nothing has changed."""
 
 
 class DeliveryError(ZmqAgentsError):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, cast
 
@@ -26,21 +26,25 @@ from zmqagents.agent_framework.wire import (
     to_dict,
 )
 from zmqagents.config import Concurrency
+from zmqagents.conversations import hosting
 from zmqagents.conversations.adapter import TurnResult
-from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, ConversationAgent, HostedAgent, is_job
+from zmqagents.conversations.admission import NativeTurn, TurnRequest
+from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, ConversationAgent, HostedAgent, has_reader, is_job
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.hosting import HostOptions, check_per_agent, limited, register, warn_of_unsupported
+from zmqagents.conversations.hosting import HostOptions, check_per_agent, lenient, limited, register
 from zmqagents.conversations.messages import (
     ConversationDismissal,
     ConversationQuery,
     ConversationResponse,
+    ConversationStop,
     ConversationTurn,
     ConversationView,
+    ExtendedConversationTurn,
     TurnInput,
+    dump,
 )
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.source import AgentSource
-from zmqagents.conversations.transcript import RecentTurns
 from zmqagents.conversations.turn import Turn, TurnToken, agent_type, conversation_type, digest_of
 from zmqagents.runtime.activations.persistence import Migrate
 from zmqagents.runtime.calls.streaming import send_part
@@ -96,19 +100,19 @@ async def host(
         ConfigError: An option is invalid.
     """
     check_per_agent(per_agent)
-    limits = Concurrency(
-        per_process=per_process, per_cluster=per_cluster, max_queued=max_queued, per_minute=per_minute, fair_by=fair_by
+    await hosting.host(
+        runtime,
+        agent,
+        adapter=lenient(FrameworkAdapter),
+        per_process=per_process,
+        per_cluster=per_cluster,
+        max_queued=max_queued,
+        per_minute=per_minute,
+        fair_by=fair_by,
+        expire_s=expire_s,
+        version=version,
+        migrate=migrate,
     )
-    options = HostOptions(limits, expire_s, version, migrate)
-    factory: Any = agent if not isinstance(agent, SupportsAgentRun) and callable(agent) else None
-    first: Any = agent if factory is None else factory()
-    if not isinstance(first, SupportsAgentRun):
-        raise TypeError(f"host() takes an agent of Agent Framework, or a function that makes one, not {first!r:.80}")
-    source = AgentSource(FrameworkAdapter, first, factory)
-    if not first.name:
-        raise ValueError("host() needs an agent with a name, by which callers find it")
-    warn_of_unsupported(source)
-    await register_agents(runtime, source, first.name, options)
 
 
 async def register_agents(runtime: ZmqAgentRuntime, source: AgentSource, name: str, options: HostOptions) -> None:
@@ -177,12 +181,15 @@ class FrameworkAgent(HostedAgent):
         held = await self._take(message.session)
         if held is None:
             return FrameworkAnswer(None, None)
-        session, before, held.revision = held.session, snapshot(held.session.state), ""
+        session = held.session
+        before = snapshot(session.state)
+        held.revision = ""  # a failure may leave the copy half changed
         try:
             answer = answer_of(await self._run(message, held, session.session_id, ctx))
         finally:
             await self._put_back(held)
-        changes, held.revision = write_state(changes_between(before, session.state)), uuid.uuid4().hex
+        changes = write_state(changes_between(before, session.state))
+        held.revision = uuid.uuid4().hex
         answer.session = FrameworkSession(session.session_id, session.service_session_id, held.revision, changes)
         return answer
 
@@ -190,9 +197,11 @@ class FrameworkAgent(HostedAgent):
         self, request: FrameworkTurn, held: _CachedSession | None, conversation: str, ctx: MessageContext
     ) -> AgentResponse[Any]:
         """An agent whose turn has failed is never used again, since it may still be running."""
-        adapter, session, saved = None, None, None
+        adapter = session = saved = None
         if held is not None:
-            adapter, held.adapter, session = held.adapter, None, held.session
+            session = held.session
+            adapter = held.adapter
+            held.adapter = None  # it is put back only if the turn succeeds
             saved = held.workflows or _waiting_workflows(session)
         ready = await _restored(self._source, adapter, saved)
         messages = [Message.from_dict(one) for one in request.messages]
@@ -203,7 +212,8 @@ class FrameworkAgent(HostedAgent):
                 ctx.cancellation_token,
             )
             if held is not None:
-                held.workflows, held.adapter = await ready.save(), ready
+                held.workflows = await ready.save()
+                held.adapter = ready
                 _note_waiting_workflows(held.session, held.workflows if is_waiting(ready.agent) else None)
         finally:
             if held is None or held.adapter is None:
@@ -242,7 +252,13 @@ class FrameworkAgent(HostedAgent):
     @interleave
     @rpc
     async def on_conversation_message(
-        self, message: ConversationTurn | ConversationQuery | ConversationDismissal, ctx: MessageContext
+        self,
+        message: ConversationTurn
+        | ExtendedConversationTurn
+        | ConversationQuery
+        | ConversationDismissal
+        | ConversationStop,
+        ctx: MessageContext,
     ) -> ConversationResponse | ConversationView | bool:
         """Relay what a ``Conversation`` has sent before it had discovered which type holds the conversations."""
         runtime, agent = cast("ZmqAgentRuntime", self.runtime), AgentId(conversation_type(self._name), self.id.key)
@@ -257,6 +273,9 @@ class FrameworkAgent(HostedAgent):
                 await job.cancel()
                 raise
             response = await job.result()
+            return response
+        if not has_reader():  # a stream would make the model stream
+            response = await runtime.send_message(message, agent, cancellation_token=ctx.cancellation_token)
             return response
         async with runtime.stream(message, agent, cancellation_token=ctx.cancellation_token) as parts:
             async for relayed in parts:
@@ -300,37 +319,32 @@ class FrameworkConversation(ConversationAgent):
     def __init__(self, source: AgentSource, name: str, max_history: int = DEFAULT_MAX_HISTORY) -> None:
         super().__init__(source, name, max_history)
         self._state = new_state()
-        self._recent = RecentTurns({})
 
     @rpc
     async def on_task(self, message: FrameworkTask, ctx: MessageContext) -> FrameworkAnswer:
         """Run the agent, once per id."""
-        request, answers = message.turn, []
-        _check_name(self._name, request.agent)
-        digest = digest_of([request.messages, request.arguments])
-        known = self._recent.response_to(message.id, digest)
-        if known is not None:
-            return FrameworkAnswer(copied(known[0]), None, known[1])
-        messages = [Message.from_dict(one) for one in request.messages]
+        asked = message.turn
+        _check_name(self._name, asked.agent)
+        messages = [Message.from_dict(one) for one in asked.messages]
 
-        async def work(adapter: FrameworkAdapter, turn: TurnContext) -> TurnResult:
-            send = _send_update if request.streamed else None
-            response, result = await adapter.converse(turn.state, messages, request.arguments, send)
-            answers.append(answer_of(response))
-            return result
+        async def run(adapter: FrameworkAdapter, turn: TurnContext) -> tuple[TurnResult, Any]:
+            send = _send_update if asked.streamed and self.hosting.stream else None
+            response, result = await adapter.converse(turn.state, messages, {**turn.options, **asked.arguments}, send)
+            answer = answer_of(response)
+            return result, [answer.response, answer.response_format]
 
-        await self._wait_for_earlier_turns(ctx)
+        native = NativeTurn(digest_of([asked.messages, asked.arguments]), run, _answered_by(messages))
         given = TurnInput("\n\n".join(one.text for one in messages if one.text))
-        asked = (await self._take_turn(given, message.id or ctx.message_id, ctx, work)).requests
-        if not answers:  # a tool has called ask()
-            answers.append(answer_of(AgentResponse(messages=[Message("assistant", [one.text for one in asked])])))
-        if message.id and not message.is_job:
-            self._recent.add(message.id, digest, [copied(answers[0].response), answers[0].response_format])
-        return answers[0]
+        outcome = await self._converse(TurnRequest(dump(given), message.id, native=native), ctx)
+        if outcome.native is None:
+            return answer_of(AgentResponse(messages=[Message("assistant", [outcome.as_text()])]))
+        response, response_format = outcome.native
+        return FrameworkAnswer(copied(response), None, response_format)  # a caller in this process may change it
 
-    async def _ready_adapter(self) -> Any:
-        adapter, self._adapter = await super()._ready_adapter(), None
-        self._adapter = await _restored(self._source, adapter, self._state["workflows"])
+    async def _ready_adapter(self, state: Any) -> Any:
+        adapter = await super()._ready_adapter(state)
+        self._adapter = None  # `_restored` may close it, and then fail
+        self._adapter = await _restored(self._source, adapter, state["workflows"])
         return self._adapter
 
     def _pack(self, state: Any) -> dict[str, Any]:
@@ -346,10 +360,14 @@ class FrameworkConversation(ConversationAgent):
         state = {key: stored[key] for key in ("session", "revision")}
         return {**state, "workflows": workflows, "requests": stored.get("requests", {})}
 
-    async def _stored_members(self) -> dict[str, Any]:
-        return {**self._pack(self._state), **self._recent.state()}
-
     async def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from a saved state."""
         await super().load_state(state)
-        self._recent, self._was_aborted = RecentTurns(state), True  # a workflow in memory is at another point
+        self._was_aborted = True  # a workflow in memory is at another point
+
+
+def _answered_by(messages: Sequence[Message]) -> set[str]:
+    """The ids of the requests that these messages answer with the framework's own contents."""
+    contents = [content for message in messages for content in message.contents]
+    approvals = {one.id for one in contents if one.type == "function_approval_response" and one.id}
+    return approvals | {one.call_id for one in contents if one.type == "function_result" and one.call_id}

@@ -155,6 +155,7 @@ class RemoteAgent(StreamedAgent):
             self._runtime.job(self._conversation_id(), check_turn_id(turn_id)),
             lambda part: AgentResponseUpdate.from_dict(part.update),
             partial(response_of, expected=response_format),
+            self._runtime,
         )
 
     async def fetch_session(self) -> AgentSession:

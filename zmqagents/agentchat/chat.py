@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import astuple
 from typing import Any
 
-from autogen_agentchat.base import ChatAgent, Team
+from autogen_agentchat.base import Response
 from autogen_agentchat.messages import BaseAgentEvent, BaseChatMessage, TextMessage
 from autogen_core import AgentId, MessageContext, rpc
 
@@ -16,12 +15,13 @@ from zmqagents.agentchat.compat import ChatToken, Participant
 from zmqagents.agentchat.remote import forgotten
 from zmqagents.agentchat.seat import Seat, persistable
 from zmqagents.agentchat.wire import ChatControl, ChatTask, ChatTurn, ChatTurnAnswer, ChatTurnPart, Written, read, write
-from zmqagents.config import Concurrency
+from zmqagents.conversations import hosting
 from zmqagents.conversations.adapter import TurnResult
+from zmqagents.conversations.admission import NativeTurn, TurnRequest
 from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, ConversationAgent
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.hosting import HostOptions, check_per_agent, register, warn_of_unsupported
-from zmqagents.conversations.messages import TurnInput
+from zmqagents.conversations.hosting import HostOptions, check_per_agent, lenient, register
+from zmqagents.conversations.messages import TurnInput, dump
 from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.transcript import RecentTurns, Transcript
 from zmqagents.runtime.activations.persistence import Migrate
@@ -69,20 +69,19 @@ async def host(
         ConfigError: An option is invalid.
     """
     check_per_agent(per_agent)
-    limits = Concurrency(
-        per_process=per_process, per_cluster=per_cluster, max_queued=max_queued, per_minute=per_minute, fair_by=fair_by
+    await hosting.host(
+        runtime,
+        agent,
+        adapter=lenient(AgentChatAdapter),
+        per_process=per_process,
+        per_cluster=per_cluster,
+        max_queued=max_queued,
+        per_minute=per_minute,
+        fair_by=fair_by,
+        expire_s=expire_s,
+        version=version,
+        migrate=migrate,
     )
-    options = HostOptions(limits, expire_s, version, migrate)
-    if isinstance(agent, ChatAgent | Team):
-        source = AgentSource(AgentChatAdapter, agent, None)
-    elif not callable(agent):
-        raise TypeError(f"host() takes an AgentChat agent, a team, or a function that makes one, not {agent!r:.80}")
-    elif isinstance(first := agent(), ChatAgent | Team):
-        source = AgentSource(AgentChatAdapter, first, agent)
-    else:
-        raise TypeError(f"the function given to host() has to return an AgentChat agent or a team, not {first!r:.80}")
-    warn_of_unsupported(source)
-    await register_chats(runtime, source, source.first.agent.name, options)
 
 
 async def register_chats(runtime: ZmqAgentRuntime, source: AgentSource, name: str, options: HostOptions) -> None:
@@ -98,59 +97,53 @@ class Chat(ConversationAgent):
     def __init__(self, seat: Seat | AgentSource, name: str = "", max_history: int = DEFAULT_MAX_HISTORY) -> None:
         source = seat if isinstance(seat, AgentSource) else AgentSource(AgentChatAdapter, seat, None)
         super().__init__(source, name or source.first.agent.name, max_history)
-        self._recent = RecentTurns({})
 
     @rpc
     async def on_turn(self, message: ChatTurn, ctx: MessageContext) -> ChatTurnAnswer:
         """Let the agent respond; what it streams is sent as parts."""
-        if message.goes_on and not (self._state or {}).get("begun") and not self._transcript.revision:
+        has_begun = bool(self._transcript.revision or (self._state or {}).get("begun"))
+        if message.goes_on and not has_begun:
             raise forgotten(self.id.type)
-        return await self._take_native_turn(message.messages, ctx.message_id, ctx)
+        return await self._converse_natively(message.messages, "", "", ctx)
 
     @rpc
     async def on_task(self, message: ChatTask, ctx: MessageContext) -> ChatTurnAnswer:
         """As ``on_turn``, once per id."""
-        known = self._recent.response_to(message.id, message.digest)
-        if known is not None:
-            return ChatTurnAnswer(*known)
-        answer = await self._take_native_turn(message.messages, message.id, ctx)
-        if not message.is_job:
-            self._recent.add(message.id, message.digest, astuple(answer))
-        return answer
+        return await self._converse_natively(message.messages, message.id, message.digest, ctx)
 
-    async def _take_native_turn(self, written: Sequence[Written], turn_id: str, ctx: MessageContext) -> ChatTurnAnswer:
-        messages, answers = list(map(read, written)), []
+    async def _converse_natively(
+        self, written: Sequence[Written], turn_id: str, digest: str, ctx: MessageContext
+    ) -> ChatTurnAnswer:
+        messages = list(map(read, written))
 
-        async def ask(agent: Participant, turn: TurnContext) -> BaseChatMessage:
+        async def respond_natively(agent: Participant, turn: TurnContext) -> Response:
             response = await respond(agent, messages, turn.token, _send_event)
             if response is None:
                 raise RuntimeError(f"team {agent.name} has ended without a message: check its termination condition")
+            return response
+
+        async def run(adapter: AgentChatAdapter, turn: TurnContext) -> tuple[TurnResult, Any]:
+            response, state = await adapter.using(turn.state, turn.token, lambda agent: respond_natively(agent, turn))
             inner = None if response.inner_messages is None else list(map(write, response.inner_messages))
-            answers.append(ChatTurnAnswer(write(response.chat_message), inner))
-            return response.chat_message
+            return TurnResult(state, neutral(response.chat_message)), (write(response.chat_message), inner)
 
-        async def work(adapter: AgentChatAdapter, turn: TurnContext) -> TurnResult:
-            message, state = await adapter.using(turn.state, turn.token, lambda agent: ask(agent, turn))
-            return TurnResult(state, neutral(message))
-
-        await self._wait_for_earlier_turns(ctx)
         given = TurnInput("\n\n".join(message.to_text() for message in messages))
-        response = await self._take_turn(given, turn_id, ctx, work)
-        if answers:
-            return answers[0]
-        questions = "\n".join(request.text for request in response.requests)  # a tool has called ask()
-        return ChatTurnAnswer(write(TextMessage(content=questions, source=self.id.type)), None)
+        outcome = await self._converse(TurnRequest(dump(given), turn_id, native=NativeTurn(digest, run)), ctx)
+        if outcome.native is not None:
+            return ChatTurnAnswer(*outcome.native)
+        return ChatTurnAnswer(write(TextMessage(content=outcome.as_text(), source=self.id.type)), None)
 
     @rpc(match=lambda message, _: message.action == "reset")  # type: ignore[attr-defined]
     async def on_reset(self, message: ChatControl, ctx: MessageContext) -> None:
         """Reset the agent between turns, also if it can't load the conversation."""
-        await self._ready_adapter()
+        await self._ready_adapter(self._state)
         try:
             await self._control(self._state, message.action, ctx)
         except Exception as error:  # noqa: BLE001 - the application's load_state may raise anything
             logger.warning("%s can't be reset from its stored state, and starts empty: %r", self.id, error)
             await self._control(None, message.action, ctx)
-        self._recent, self._transcript = RecentTurns({}), Transcript(self._transcript.revision + 1)
+        self._recent = RecentTurns({})
+        self._transcript = Transcript(self._transcript.revision + 1)
 
     @interleave
     @rpc(match=lambda message, _: message.action != "reset")  # type: ignore[attr-defined]
@@ -181,16 +174,11 @@ class Chat(ConversationAgent):
         return None if stored["agent"] is None else state
 
     async def _stored_members(self) -> dict[str, Any]:
-        state = {**self._pack(self._state), **self._recent.state()}
+        state = self._pack(self._state)
         if self._state is None:  # RemoteAgent and earlier releases expect a state that the agent can load
             adapter: AgentChatAdapter = self._current_adapter()
             state["agent"] = await adapter.initial_state()
         return state
-
-    async def load_state(self, state: Mapping[str, Any]) -> None:
-        """Continue from a saved state."""
-        await super().load_state(state)
-        self._recent = RecentTurns(state)
 
 
 async def _send_event(event: BaseAgentEvent | BaseChatMessage) -> None:

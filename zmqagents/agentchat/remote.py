@@ -113,7 +113,7 @@ class RemoteAgent(BaseChatAgent):
         """Return a handle to a turn of this conversation that any process has submitted."""
         self._runtime.add_message_serializer(RESPONSE_SERIALIZERS)
         job = self._runtime.job(self._agent, check_turn_id(turn_id))
-        return TurnJob(job, lambda part: read(part.message), self._response)
+        return TurnJob(job, lambda part: read(part.message), self._response, self._runtime)
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self._described().__await__()

@@ -27,7 +27,7 @@ from zmqagents.conversations.messages import (
     Usage,
 )
 from zmqagents.conversations.turn import Turn, current_turn
-from zmqagents.errors import InputRequiredError, InvalidAnswerError
+from zmqagents.errors import InputRequiredError, InvalidAnswerError, ReplaceRefusedError, UnsupportedError
 
 __all__ = [
     "Adapter",
@@ -40,6 +40,7 @@ __all__ = [
     "InputRequiredError",
     "InvalidAnswerError",
     "OpenStep",
+    "ReplaceRefusedError",
     "Resource",
     "SubmittedTurn",
     "TextDelta",
@@ -50,6 +51,7 @@ __all__ = [
     "TurnInput",
     "TurnResponse",
     "TurnResult",
+    "UnsupportedError",
     "Usage",
     "ask",
     "current_context",

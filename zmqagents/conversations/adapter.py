@@ -50,6 +50,8 @@ class Adapter(ABC, Generic[AgentT]):
     """Whether the adapter implements ``stopped``. If not, the host refuses ``keep=True``."""
     can_edit_arguments: ClassVar[bool] = False
     """Whether ``run`` applies the ``arguments`` in ``turn.input.decisions``. If not, the host refuses them."""
+    takes_options: ClassVar[bool] = True
+    """Whether ``run`` applies ``turn.options``. If not, ``host`` refuses ``options``."""
 
     def __init__(self, agent: AgentT) -> None:
         self.agent = agent

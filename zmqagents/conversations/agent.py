@@ -1,4 +1,4 @@
-"""The Core agent behind each conversation.
+"""The Core agent behind each conversation. ``ConversationAgent._converse`` admits every turn, whoever has sent it.
 
 A conversation is the snapshot that was taken after its last successful turn: the adapter's state and the transcript.
 A turn reads it and, if it succeeds, replaces it. So nothing needs undoing after a failure, and ``save_state`` never
@@ -7,49 +7,99 @@ waits for a turn.
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import replace
-from typing import Any, ClassVar, TypeAlias, cast
+from contextlib import suppress
+from dataclasses import dataclass, field, is_dataclass, replace
+from datetime import datetime, timezone
+from enum import Enum
+from functools import partial
+from typing import Any, ClassVar, NamedTuple, TypeAlias, cast
 
-from autogen_core import MessageContext, RoutedAgent, rpc
+from autogen_core import AgentInstantiationContext, MessageContext, RoutedAgent, rpc
 from autogen_core.exceptions import CantHandleException
+from pydantic import BaseModel
 
+from zmqagents.conversations import admission, history, stopping
 from zmqagents.conversations.adapter import Adapter, TurnResult
+from zmqagents.conversations.admission import TurnRequest, TurnStart
 from zmqagents.conversations.context import PausedError, TurnContext
-from zmqagents.conversations.journal import TurnJournal
+from zmqagents.conversations.differences import difference
+from zmqagents.conversations.history import StateFiles
 from zmqagents.conversations.messages import (
     ConversationDismissal,
     ConversationPart,
     ConversationQuery,
     ConversationResponse,
+    ConversationStop,
     ConversationTurn,
     ConversationView,
-    InputRequest,
+    ExtendedConversationTurn,
     TextDelta,
     TurnInput,
     TurnPart,
     TurnResponse,
     dump,
-    load,
 )
-from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.order import TurnOrder
 from zmqagents.conversations.source import AgentSource
-from zmqagents.conversations.transcript import Transcript, check_input
+from zmqagents.conversations.stopping import StoppedTurn, StoppedTurns
+from zmqagents.conversations.transcript import RecentTurns, Transcript, conflict
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
-from zmqagents.errors import JobError, StateError
+from zmqagents.errors import (
+    InputRequiredError,
+    InvalidAnswerError,
+    JobCancelledError,
+    JobError,
+    JobFinishedError,
+    JobNotFoundError,
+    ReplaceRefusedError,
+    SerializationError,
+    StateError,
+)
+from zmqagents.runtime.activations.persistence import state_version_of
 from zmqagents.runtime.calls.streaming import send_part
 from zmqagents.runtime.context import running_handler
-from zmqagents.runtime.durable.jobs.steps import is_recording
+from zmqagents.runtime.durable.jobs.steps import is_recording, step
 from zmqagents.runtime.limits.concurrency import concurrency, interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.serialization.state import FrozenState
+from zmqagents.runtime.serialization.state import FrozenState, encode_state
 
 TRANSCRIPT_KEY = "conversation"
 DEFAULT_MAX_HISTORY = 1_000
+MAX_HISTORY_BYTES = 32 << 20  # or a quarter of max_message_bytes, so that a response can carry the whole history
 
-Work: TypeAlias = Callable[[Any, TurnContext], Awaitable[TurnResult]]
-Send: TypeAlias = Callable[[TurnPart], Awaitable[None]]
+OptionsOf: TypeAlias = Callable[[TurnContext], Mapping[str, Any] | Awaitable[Mapping[str, Any]]]
+
+
+@dataclass(frozen=True)
+class Hosting:
+    """What all conversations with one hosted agent share in a process."""
+
+    stream: bool = True
+    options: OptionsOf | None = None
+    reported: set[str] = field(default_factory=set)
+    """The unrecorded calls that were logged."""
+    stopped: StoppedTurns = field(default_factory=StoppedTurns)
+
+
+class Outcome(NamedTuple):
+    """How a request for a turn has ended."""
+
+    response: dict[str, Any]
+    """A dumped ``TurnResponse``."""
+    native: Any = None
+    """The response of a ``NativeTurn``; None if the turn has called ``ask``, or that response is no longer cached."""
+    behind: str = ""
+    """If set, the turn did not run: its caller has to wait for the job with this id."""
+
+    def as_text(self) -> str:
+        """What a ``RemoteAgent`` gets in place of a native response."""
+        if self.response.get("truncated") and "text" not in self.response:
+            raise JobFinishedError("this turn has succeeded already, and the history no longer has its response")
+        questions = (request.get("text", "") for request in self.response.get("requests", ()))
+        return self.response.get("text") or "\n".join(questions)
 
 
 class HostedAgent(RoutedAgent):
@@ -72,6 +122,8 @@ class ConversationAgent(HostedAgent):
     state_key: ClassVar[str] = "agent"
     """The member of the stored state that the application's ``migrate`` converts."""
     token_class: ClassVar[type[TurnToken]] = TurnToken
+    hosting: ClassVar[Hosting] = Hosting()
+    """``host`` registers a subclass with its own."""
 
     def __init__(self, source: AgentSource, name: str, max_history: int = DEFAULT_MAX_HISTORY) -> None:
         super().__init__(source.first.description or f"The agent {name}")
@@ -79,108 +131,342 @@ class ConversationAgent(HostedAgent):
         self._name = name
         self._max_history = max_history
         self._adapter: Adapter[Any] | None = None
-        self._was_aborted = self._is_in_turn = False
+        self._was_aborted = False
+        self._is_in_turn = False
+        self._stopping_id = ""
+        """The turn that a caller is about to cancel with ``keep=True``."""
         self._order = TurnOrder()
         self._state: Any = None
         self._transcript = Transcript()
+        self._recent = RecentTurns({})
         self._saved: tuple[Any, Transcript, FrozenState] | None = None
 
+    @property
+    def _cluster(self) -> ZmqAgentRuntime:
+        return cast("ZmqAgentRuntime", self.runtime)
+
+    # -- messages ------------------------------------------------------------------------------------------------------
+
     @rpc
-    async def on_conversation_turn(self, message: ConversationTurn, ctx: MessageContext) -> ConversationResponse:
+    async def on_conversation_turn(
+        self, message: ConversationTurn | ExtendedConversationTurn, ctx: MessageContext
+    ) -> ConversationResponse:
         """Take a turn, once per id."""
-        known = self._transcript.response_to(message.id, message.input) if message.id else None
-        if known is None:
-            if not is_job(ctx) and not self._is_in_turn and (ahead := await self._turn_ahead()):
-                return ConversationResponse({}, behind=ahead)
-            known = await self._converse(load(TurnInput, message.input), message.id or ctx.message_id, ctx, _send_part)
-        return ConversationResponse(known)
+        outcome = await self._converse(replace(TurnRequest.of(message), send=_send_part), ctx)
+        return ConversationResponse(outcome.response, outcome.behind)
 
     @rpc
     async def on_text(self, message: str, ctx: MessageContext) -> str:
         """Answers a text, and remembers the conversation."""
-        text: str = (await self._converse(TurnInput(message), ctx.message_id, ctx, _send_text)).get("text", "")
+        outcome = await self._converse(replace(TurnRequest.of(message), send=_send_text), ctx)
+        text: str = outcome.response.get("text", "")
         return text
 
     @interleave
     @rpc
     async def on_query(self, message: ConversationQuery, ctx: MessageContext) -> ConversationView:  # noqa: ARG002
         """Report the conversation as of its last successful turn."""
-        transcript = self._transcript
+        transcript, state, adapter = self._transcript, self._pack(self._state), self._source.first
         if message.turn_id:
-            turns = list(filter(None, [transcript.find(message.turn_id)]))
+            turns = list(filter(None, [transcript.find(message.turn_id, state)]))
         else:
             count = self._max_history if message.last is None else min(message.last, self._max_history)
-            turns = transcript.turns[-count:] if count else []
-        return ConversationView(turns, transcript.requests)
+            turns = transcript.latest(count, state)
+        view = ConversationView(turns, transcript.requests, can_keep=adapter.can_keep)
+        if adapter.can_edit_arguments:
+            view.editable = admission.editable_requests(transcript)
+        if message.replaces:
+            try:
+                await self._check_replaceable(message.replaces, force=message.force)
+            except ReplaceRefusedError as error:
+                view.refusal = str(error)
+        if message.stopping:
+            self._stopping_id = message.stopping
+            self._order = TurnOrder()  # the next turn has to look for the job that keeps this one
+        return view
 
     @rpc
     async def on_dismissal(self, message: ConversationDismissal, ctx: MessageContext) -> bool:  # noqa: ARG002
         """Drop the open requests. Returns False if there are none."""
-        waiting = self._transcript.waiting
-        if waiting is None or message.turn_id not in ("", self._transcript.turns[-1]["id"]):
+        if not self._waits_after(message.turn_id):
             return False
-        if "before" in waiting:
-            self._state, self._was_aborted = self._unpack(waiting["before"]), True
-        self._transcript = self._transcript.dismissed()
+        self._replace_snapshot(self._state_before(), self._transcript.rolled_back())
         return True
 
-    async def _turn_ahead(self) -> str:
-        try:
-            return await self._order.ahead_of_call(cast("ZmqAgentRuntime", self.runtime), self.id)
-        except (StateError, JobError):  # the store has no jobs, or fails; a call doesn't depend on them
-            return ""
+    @rpc
+    async def on_stop(self, message: ConversationStop, ctx: MessageContext) -> bool:
+        """Keep what a cancelled or waiting turn has finished. Returns False if there is no such turn."""
+        if not self._source.first.can_keep:
+            raise stopping.cannot_keep(self._name)
+        if is_job(ctx):
+            with suppress(JobNotFoundError):  # the caller cancels it too, unless it has died meanwhile
+                await self._cluster.job(self.id, message.turn_id).cancel()
+            await self._order.wait_as_job(self._cluster, self.id, ctx.message_id)
+        if self._waits_after(message.turn_id):
+            await self._keep_waiting_turn(ctx)
+            return True
+        known = self._transcript.find(message.turn_id, self._pack(self._state))
+        if known is not None or not message.turn_id:
+            return known is not None and known.get("stopped", False)
+        return await self._keep_cancelled_turn(message.turn_id, ctx)
 
-    async def _wait_for_earlier_turns(self, ctx: MessageContext) -> None:
-        if is_recording():
-            await self._order.wait_as_job(cast("ZmqAgentRuntime", self.runtime), self.id, ctx.message_id)
+    def _waits_after(self, turn_id: str) -> bool:
+        """Whether requests are open, and this turn has made them. The empty id stands for any turn."""
+        return self._transcript.waiting is not None and turn_id in ("", self._transcript.turns[-1]["id"])
 
-    async def _converse(self, given: TurnInput, turn_id: str, ctx: MessageContext, send: Send) -> dict[str, Any]:
-        await self._wait_for_earlier_turns(ctx)
-        check_input(given, [load(InputRequest, request) for request in self._transcript.requests])
-        await self._take_turn(given, turn_id, ctx, lambda adapter, turn: adapter.run(turn), send)
-        response: dict[str, Any] = self._transcript.turns[-1]["response"]
-        return response
+    # -- admission -----------------------------------------------------------------------------------------------------
 
-    async def _take_turn(
-        self, given: TurnInput, turn_id: str, ctx: MessageContext, work: Work, send: Send | None = None
-    ) -> TurnResponse:
-        """Run ``work`` with the adapter, and replace the snapshot if it succeeds or asks."""
-        if self._is_in_turn:
+    async def _converse(self, request: TurnRequest, ctx: MessageContext) -> Outcome:
+        """Deduplicate a request, wait for earlier turns, check the open requests, and run the turn."""
+        if (repeated := self._outcome_of_repeat(request)) is not None:
+            return repeated
+        if self._is_in_turn:  # the runtime lets a call chain re-enter its own agent
             raise RuntimeError(
                 f"{self.id} is called by its own turn, and could never respond: use another conversation"
             )
-        earlier = self._transcript.waiting or {}
-        identity = Turn(self._name, self.id.key, turn_id, "" if given.answers is None else earlier["key"])
-        resumed, notes = _resumed(given, earlier)
-        adapter = await self._ready_adapter()
-        journal = TurnJournal(self._transcript.revision) if is_recording() else None
-        turn = TurnContext(identity, resumed, self._state, self.token_class(), send=send, journal=journal, notes=notes)
-        waiting = {"turns": earlier.get("turns", 0) + 1} | {key: earlier[key] for key in ("before",) if key in earlier}
+        if is_recording():
+            await self._order.wait_as_job(self._cluster, self.id, ctx.message_id)
+        elif request.can_wait and not is_job(ctx) and (ahead := await self._turn_ahead()):
+            return Outcome({}, behind=ahead)
+        start = await self._admit(request)
+        return await self._run_turn(request, start, ctx)
+
+    def _outcome_of_repeat(self, request: TurnRequest) -> Outcome | None:
+        """None if the request is new. Raises JobConflictError if its id was used for another."""
+        if not request.id:
+            return None
+        native = request.native
+        if native is not None and (cached := self._recent.response_to(request.id, native.digest)) is not None:
+            return Outcome({}, cached)
+        known = self._transcript.find(request.id, self._pack(self._state))
+        if known is None:
+            return None
+        # Two messages of a framework can have the same text, which is all that the history has of them.
+        is_other_native = native is not None and known.get("native", native.digest) != native.digest
+        if is_other_native or not history.is_same_request(known, request.input, request.extras):
+            raise conflict(request.id)
+        if known.get("stopped"):
+            raise JobCancelledError(f"turn {request.id!r} was stopped and kept: continue with a new turn")
+        return Outcome({**known["response"], "truncated": True} if known.get("truncated") else known["response"])
+
+    async def _turn_ahead(self) -> str:
+        try:
+            return await self._order.ahead_of_call(self._cluster, self.id)
+        except (StateError, JobError):  # the store has no jobs, or fails; a call doesn't depend on them
+            return ""
+
+    async def _admit(self, request: TurnRequest) -> TurnStart:
+        """Raises InputRequiredError, InvalidAnswerError or ReplaceRefusedError."""
+        state, transcript = self._state, self._transcript
+        if request.replaces and await self._check_replaceable(request.replaces, force=request.force):
+            state = self._state_before()
+            transcript = transcript.rolled_back()
+        given = admission.admitted_input(request, transcript, can_edit_arguments=self._source.first.can_edit_arguments)
+        return TurnStart(given, transcript, state)
+
+    async def _check_replaceable(self, turn_id: str, *, force: bool) -> bool:
+        """Whether replacing this turn rolls the conversation back. Raises ReplaceRefusedError."""
+        turns = self._transcript.turns
+        if any(turn["id"] == turn_id for turn in turns):
+            return admission.check_replaceable(self._transcript, turn_id, force=force)
+        # It may be a job that has failed or was cancelled, and so has changed nothing.
+        job = self._cluster.job(self.id, turn_id)
+        try:
+            status = await job.status() if self._cluster.config.state is not None else None
+        except JobNotFoundError:
+            status = None
+        if status is None or status.state == "succeeded":
+            raise admission.not_the_last(turn_id)
+        if turns and status.updated is not None and datetime.fromisoformat(turns[-1]["finished"]) > status.updated:
+            raise admission.not_the_last(turn_id)
+        if not force and await stopping.has_finished_tools(job):
+            raise admission.needs_force(turn_id)
+        return False
+
+    def _state_before(self) -> Any:
+        """The adapter's state before the last exchange."""
+        state = self._pack(self._state)
+        before = self._transcript.state_before(state)
+        if before is state:  # the exchange is paused, and has changed nothing yet
+            return self._state
+        self._was_aborted = True  # an adapter in memory is at another point
+        return self._unpack(before)
+
+    # -- running -------------------------------------------------------------------------------------------------------
+
+    async def _run_turn(self, request: TurnRequest, start: TurnStart, ctx: MessageContext) -> Outcome:
+        """Run the adapter, and replace the snapshot if it succeeds or asks."""
+        adapter = await self._ready_adapter(start.state)
+        store_step = partial(_store_step, self._transcript.revision) if is_recording() else None
+        turn = self._context(request, request.id or ctx.message_id, start, store_step)
+        self.hosting.stopped.take(turn.identity)  # that of an earlier attempt is outdated now
+        is_paused = False
         self._is_in_turn = True
         try:
-            result = await turn.run(lambda: work(adapter, turn), ctx.cancellation_token)
+            result, native = await turn.run(lambda: self._work(adapter, turn, request), ctx.cancellation_token)
         except PausedError:
-            self._was_aborted = True
-            result = TurnResult(self._state, TurnResponse(requests=tuple(turn.requests.values())))
-            waiting["paused"] = {"input": dump(resumed), **turn.notes.stored()}
-            waiting["key"] = identity.idempotency_key  # its tools run again
+            self._was_aborted = is_paused = True
+            result, native = TurnResult(start.state, TurnResponse(requests=tuple(turn.requests.values()))), None
         except BaseException as error:
             self._was_aborted = True
+            if isinstance(error, asyncio.CancelledError) and turn.identity.id == self._stopping_id:
+                await self.hosting.stopped.add(adapter, turn)
             cause = turn.token.cause_of(error) if isinstance(error, Exception) and is_job(ctx) else error
             if cause is error:
                 raise
             raise cause from None  # so that Retry(on=...) matches
-        else:
-            waiting["key"] = digest_of([identity.idempotency_key, "answered"])
-            if result.response.requests and "before" not in waiting:
-                waiting["before"] = self._pack(self._state)
         finally:
             self._is_in_turn = False
-        self._transcript = self._transcript.with_turn(identity, given, result.response, waiting, self._max_history)
-        self._state = result.state
-        return result.response
+        output_type = result.response.output_type or _type_name(result.response.output)
+        response = replace(result.response, usage=turn.usage, output_type=output_type)
+        waiting = self._waiting_after(start, turn, response, is_paused=is_paused) if response.requests else None
+        flags = {"tools": turn.has_finished_tools}
+        written = self._finish(request, start, turn.identity, TurnResult(result.state, response), flags, waiting)
+        if request.id and request.native is not None and native is not None:
+            self._recent.add(request.id, request.native.digest, native)
+        return Outcome(written, native)
 
-    async def _ready_adapter(self) -> Any:
+    def _context(self, request: TurnRequest, turn_id: str, start: TurnStart, store_step: Any) -> TurnContext:
+        origin = "" if start.given.answers is None else start.waiting["key"]
+        context = start.waiting.get("context", request.context)
+        resumed, notes = start.resumed()
+        return TurnContext(
+            Turn(self._name, self.id.key, turn_id, origin, context),
+            resumed,
+            start.state,
+            self.token_class(),
+            send=request.send,
+            store_step=store_step,
+            notes=notes,
+            is_streaming=self.hosting.stream and has_reader(),
+            reported=self.hosting.reported,
+        )
+
+    async def _work(self, adapter: Adapter[Any], turn: TurnContext, request: TurnRequest) -> tuple[TurnResult, Any]:
+        await self._set_options(turn)
+        if request.native is not None:
+            return await request.native.run(adapter, turn)
+        return await adapter.run(turn), None
+
+    async def _set_options(self, turn: TurnContext) -> None:
+        if self.hosting.options is None:
+            return
+        returned = self.hosting.options(turn)
+        options = await returned if inspect.isawaitable(returned) else returned
+        if not isinstance(options, Mapping):
+            raise TypeError(f"the options= function of {self._name!r} has to return a dictionary, not {options!r:.80}")
+        turn.options = options
+
+    def _waiting_after(
+        self, start: TurnStart, turn: TurnContext, response: TurnResponse, *, is_paused: bool
+    ) -> dict[str, Any]:
+        """``Transcript.waiting`` after a turn that has ended with requests."""
+        key, revision = turn.identity.idempotency_key, start.transcript.revision
+        # Requests get ids of their own: a framework's may repeat, and would then fit a stale answer.
+        ids = {digest_of([key, revision, request.id])[:16]: request.id for request in response.requests}
+        waiting: dict[str, Any] = {"turns": start.waiting.get("turns", 0) + 1, "ids": ids}
+        if turn.identity.context:
+            waiting["context"] = turn.identity.context
+        if "before" in start.waiting:
+            waiting["before"] = start.waiting["before"]
+        elif not is_paused:  # a paused turn leaves the state as it was
+            waiting["before"] = self._pack(start.state)
+        if is_paused:
+            waiting["paused"] = {"input": dump(turn.input), **turn.notes.stored()}
+        # The tool that has called `ask` runs again, and needs the same key for what it has done before.
+        waiting["key"] = key if is_paused else digest_of([key, "answered"])
+        return waiting
+
+    def _finish(
+        self,
+        request: TurnRequest,
+        start: TurnStart,
+        identity: Turn,
+        result: TurnResult,
+        flags: Mapping[str, bool],
+        waiting: dict[str, Any] | None = None,
+    ) -> dict[str, Any]:
+        """Replace the snapshot with that after this turn. Returns the dumped response."""
+        public_ids = [] if waiting is None else waiting["ids"]
+        requests = tuple(replace(one, id=new) for new, one in zip(public_ids, result.response.requests, strict=True))
+        response = dump(replace(result.response, requests=requests))
+        given = dict(request.input) if start.given.answers is None else dump(start.given)
+        finished = datetime.now(timezone.utc).isoformat(timespec="milliseconds")
+        turn: dict[str, Any] = {"id": identity.id, "finished": finished, "input": given, "response": response}
+        turn |= {name: True for name, is_set in flags.items() if is_set}
+        if request.extras or given != request.input:
+            turn["digest"] = history.request_digest(request.input, request.extras)
+        if request.native is not None and request.id:
+            turn["native"] = request.native.digest
+        turn["bytes"] = history.size_of(turn)
+        may_share = turn["bytes"] >= history.LARGE_BYTES and self._all_hosts_are_current()
+        transcript = start.transcript.appended(turn, self._max_history, may_share=may_share)
+        undo = None if waiting else self._undo(start, result.state, start.waiting.get("turns", 0) + 1)
+        # A turn that answers may be the one that puts the files of a paused message into the state.
+        may_share = may_share or ("paused" in start.waiting and self._all_hosts_are_current())
+        self._replace_snapshot(result.state, replace(transcript, waiting=waiting, undo=undo), may_share=may_share)
+        return response
+
+    def _undo(self, start: TurnStart, state: Any, turns: int) -> dict[str, Any]:
+        before = start.waiting.get("before") or self._pack(start.state)
+        return {"turns": turns, "before": difference(self._pack(state), before)}
+
+    def _all_hosts_are_current(self) -> bool:
+        """Whether every host can expand a history that shares contents. Release 0.3.0 can't."""
+        if not isinstance(self.runtime, ZmqAgentRuntime):
+            return True
+        hosts = [peer for peer in self.runtime.peers() if self.id.type in peer.agent_types]
+        return all(ConversationStop.__name__ in peer.reads for peer in hosts)
+
+    def _replace_snapshot(self, state: Any, transcript: Transcript, *, may_share: bool = False) -> None:
+        old, new = StateFiles(self._pack(self._state)), StateFiles(self._pack(state))
+        max_bytes = min(MAX_HISTORY_BYTES, self._cluster.config.max_message_bytes // 4)
+        self._transcript = transcript.following(old, new, may_share=may_share).bounded(max_bytes, new)
+        self._state = state
+
+    # -- keep=True -----------------------------------------------------------------------------------------------------
+
+    async def _keep_waiting_turn(self, ctx: MessageContext) -> None:
+        transcript = self._transcript
+        start = TurnStart(TurnInput(answers={}), transcript, self._state)
+        turn_id = transcript.turns[-1]["id"]
+        stopped = await self._replay(TurnRequest({}), turn_id, start, stopping.StoredSteps([]), ctx)
+        undo = self._undo(start, stopped.state, start.waiting["turns"])
+        is_paused = "paused" in start.waiting
+        may_share = is_paused and self._all_hosts_are_current()
+        self._replace_snapshot(stopped.state, transcript.without_requests(undo), may_share=may_share)
+
+    async def _keep_cancelled_turn(self, turn_id: str, ctx: MessageContext) -> bool:
+        job = self._cluster.job(self.id, turn_id)
+        try:
+            message = await job.message()
+            if (await job.status()).state == "succeeded":  # so long ago that it has left the history
+                return False
+            request = TurnRequest.of(message)
+            start = await self._admit(request)
+        except (JobNotFoundError, InputRequiredError, InvalidAnswerError, ReplaceRefusedError):
+            return False  # that turn could not have run
+        identity = Turn(self._name, self.id.key, turn_id)
+        stopped = self.hosting.stopped.take(identity)
+        if stopped is None:  # it was not running in this process
+            stopped = await self._replay(request, turn_id, start, await stopping.StoredSteps.of(job), ctx)
+        result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
+        self._finish(request, start, identity, result, {"stopped": True, "tools": stopped.has_finished_tools})
+        return True
+
+    async def _replay(
+        self, request: TurnRequest, turn_id: str, start: TurnStart, steps: stopping.StoredSteps, ctx: MessageContext
+    ) -> StoppedTurn:
+        adapter = await self._ready_adapter(start.state)
+        turn = self._context(request, turn_id, start, steps.step)
+        self._was_aborted = True
+        await self._set_options(turn)
+        return await steps.replay(adapter, turn, ctx.cancellation_token)
+
+    # -- the adapter and the stored state ------------------------------------------------------------------------------
+
+    async def _ready_adapter(self, state: Any) -> Any:  # noqa: ARG002 - subclasses restore it
+        """The adapter for a turn that starts from this state."""
         if self._adapter is not None and self._was_aborted and not await self._adapter.recover():
             await self.close()
         self._was_aborted = False
@@ -188,7 +474,9 @@ class ConversationAgent(HostedAgent):
 
     def _current_adapter(self) -> Any:
         if self._adapter is None:
-            self._adapter = self._source.create()
+            # As in the factory of any Core agent, the application can read which conversation it creates one for.
+            with AgentInstantiationContext.populate_context((self.runtime, self.id)):
+                self._adapter = self._source.create()
         return self._adapter
 
     def _pack(self, state: Any) -> dict[str, Any]:
@@ -200,22 +488,48 @@ class ConversationAgent(HostedAgent):
         return stored[self.state_key]
 
     async def _stored_members(self) -> dict[str, Any]:
-        """The members of the stored state beside the transcript."""
+        """The members of the stored state that hold the adapter's, also before the first turn."""
         return self._pack(self._state)
 
     async def save_state(self) -> Mapping[str, Any]:
         """The conversation as of its last successful turn. Queries leave it unchanged, and cost no encoding."""
         state, transcript = self._state, self._transcript
-        if self._saved is None or self._saved[0] is not state or self._saved[1] is not transcript:
-            stored = FrozenState(await self._stored_members())
+        if self._saved is not None and self._saved[0] is state and self._saved[1] is transcript:
+            return self._saved[2]
+        members = await self._stored_members()
+        fitting, stored = self._fitting(members, transcript)
+        if self._transcript is transcript:  # else a turn has ended during the await
+            self._transcript = fitting
+        self._saved = state, fitting, stored
+        return stored
+
+    def _fitting(self, members: Mapping[str, Any], transcript: Transcript) -> tuple[Transcript, FrozenState]:
+        """The state to store. The history gives up contents rather than make it too large."""
+        caches, factor = self._recent.state(), 1
+        while True:
+            stored = FrozenState({**members, **caches})
             if transcript.revision:
                 stored[TRANSCRIPT_KEY] = transcript.stored()
-            self._saved = state, transcript, stored
-        return self._saved[2]
+            try:  # the runtime reuses this encoding
+                size_bytes = len(encode_state(stored, state_version_of(type(self))))
+            except SerializationError:  # the runtime reports it if the state is persisted
+                return transcript, stored
+            excess_bytes = size_bytes - self._cluster.config.max_message_bytes
+            if excess_bytes <= 0:
+                return transcript, stored
+            smaller = transcript.reduced(excess_bytes * factor, StateFiles(members))
+            if smaller is None and not caches:  # the agent's own state is too large
+                return self._transcript, stored
+            if smaller is None:
+                caches = {}
+            transcript = smaller or transcript
+            factor *= 4  # shared contents count in full, but free little
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
         """Continue from a saved state."""
-        self._state, self._transcript = self._unpack(state), Transcript.of(state.get(TRANSCRIPT_KEY, {}))
+        self._state = self._unpack(state)
+        self._transcript = Transcript.of(state.get(TRANSCRIPT_KEY, {}))
+        self._recent = RecentTurns(state)
 
     async def close(self) -> None:
         """The conversation leaves memory, and what was created for it is closed."""
@@ -230,14 +544,20 @@ def is_job(ctx: MessageContext) -> bool:
     return ctx.is_rpc and handler is not None and handler.token is not None
 
 
-def _resumed(given: TurnInput, waiting: Mapping[str, Any]) -> tuple[TurnInput, TurnNotes | None]:
-    """The input for the adapter, and the notes of the paused turn that ``given`` answers."""
-    if given.answers is None:
-        return given, None
-    answers = {waiting["ids"][public]: answer for public, answer in given.answers.items()}
-    if (paused := waiting.get("paused")) is None:
-        return replace(given, answers=answers), None
-    return load(TurnInput, paused["input"]), TurnNotes.of(paused, answers)
+def has_reader() -> bool:
+    """Whether the running handler's parts go anywhere. Those of a job do, since a reader may come later."""
+    handler = running_handler()
+    return handler is not None and handler.parts is not None
+
+
+async def _store_step(revision: int, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
+    """The revision is part of the name: if a call has overtaken a retry, the records were made for another history."""
+    return await step(f"{stopping.journal_name(name)} @{revision}", function)
+
+
+def _type_name(output: Any) -> str:
+    has_own_class = isinstance(output, BaseModel | Enum) or is_dataclass(output)
+    return type(output).__name__ if has_own_class else ""
 
 
 async def _send_part(part: TurnPart) -> None:

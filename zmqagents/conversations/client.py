@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import Any, overload
+from typing import Any, TypeAlias, overload
 
 from autogen_core import AgentId
 from pydantic_core import to_jsonable_python
 
+from zmqagents.conversations.admission import TurnRequest, checked_input
+from zmqagents.conversations.handles import TurnHandle, check_can_keep, is_hosted, needs_upgrade, query
+from zmqagents.conversations.history import entries_of, is_same_request
 from zmqagents.conversations.messages import (
     RESPONSE_SERIALIZERS,
     ConversationDismissal,
     ConversationPart,
     ConversationQuery,
     ConversationResponse,
+    ConversationStop,
     ConversationTurn,
     ConversationView,
+    ExtendedConversationTurn,
     File,
     HistoryEntry,
     InputRequest,
@@ -29,16 +34,16 @@ from zmqagents.conversations.messages import (
     dump,
     load,
 )
-from zmqagents.conversations.order import UNFINISHED, started_turns, wake
-from zmqagents.conversations.transcript import check_input, entries_of
+from zmqagents.conversations.order import UNFINISHED, is_turn
+from zmqagents.conversations.transcript import conflict
 from zmqagents.conversations.turn import agent_type, check_turn_id, conversation_type
 from zmqagents.errors import (
     InputRequiredError,
     InvalidAnswerError,
-    JobConflictError,
     JobNotFoundError,
+    ReplaceRefusedError,
+    SerializationError,
     StateError,
-    ZmqAgentsError,
 )
 from zmqagents.runtime import validation
 from zmqagents.runtime.durable.jobs.client import Retry
@@ -46,7 +51,7 @@ from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
 from zmqagents.runtime.operations.requests import UNREACHABLE
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
-MAX_QUERIES = 5
+Message: TypeAlias = ConversationTurn | ExtendedConversationTurn
 
 
 class Conversation:
@@ -84,6 +89,9 @@ class Conversation:
         files: Iterable[File] = (),
         data: Any = None,
         answers: Mapping[str, Any] | None = None,
+        context: Mapping[str, Any] | None = None,
+        replaces: str | None = None,
+        force: bool = False,
         turn_id: str | None = None,
         timeout_s: float | None = None,
     ) -> TurnResponse:
@@ -94,6 +102,9 @@ class Conversation:
             files: Its attachments.
             data: JSON data that belongs to it.
             answers: Instead of a message: the answers to all open requests, by their ids.
+            context: JSON data for tools, as ``current_turn().context``. It is in neither the prompt nor the history.
+            replaces: The id of the last turn, which is rolled back if this one succeeds.
+            force: Replace it although tools have finished in it.
             turn_id: Sending the same id again returns the first response.
             timeout_s: The call's deadline; by default the setting ``call_timeout_s``.
 
@@ -101,13 +112,18 @@ class Conversation:
             InputRequiredError: The conversation waits for answers.
             InvalidAnswerError: The answers don't match the open requests.
             JobConflictError: The conversation has a turn with this id and another input.
+            ReplaceRefusedError: ``replaces`` is not the last turn, or needs ``force``.
+            UnsupportedError: The agent's worker is too old for ``context`` or ``replaces``.
             Exception: What the agent raised, or a delivery error.
         """
-        message = _turn(_input(text, files, data, answers), turn_id)
+        message = _turn(_input(text, files, data, answers), turn_id, context, replaces, force=force)
         agent = await self.agent_id()
-        while (response := await self._runtime.send_message(message, agent, timeout_s=timeout_s)).behind:
+        while True:
+            with self._explaining_refusal(message):
+                response = await self._runtime.send_message(message, agent, timeout_s=timeout_s)
+            if not response.behind:
+                return _read(response)
             await self._wait_for(response.behind, timeout_s)
-        return _read(response)
 
     async def stream(
         self,
@@ -116,20 +132,34 @@ class Conversation:
         files: Iterable[File] = (),
         data: Any = None,
         answers: Mapping[str, Any] | None = None,
+        context: Mapping[str, Any] | None = None,
+        replaces: str | None = None,
+        force: bool = False,
         turn_id: str | None = None,
         timeout_s: float | None = None,
     ) -> AsyncIterator[TurnPart | TurnResponse]:
         """As ``send``, but yield the turn's parts, and finally its response. Closing the iterator cancels the turn."""
-        message = _turn(_input(text, files, data, answers), turn_id)
+        message = _turn(_input(text, files, data, answers), turn_id, context, replaces, force=force)
         while True:
-            async with self._runtime.stream(message, await self.agent_id(), timeout_s=timeout_s) as parts:
-                async for part in parts:
-                    yield part.read()
-                response = await parts.answer()
+            with self._explaining_refusal(message):
+                async with self._runtime.stream(message, await self.agent_id(), timeout_s=timeout_s) as parts:
+                    async for part in parts:
+                        yield part.read()
+                    response = await parts.answer()
             if not response.behind:
                 yield _read(response)
                 return
             await self._wait_for(response.behind, timeout_s)
+
+    @contextmanager
+    def _explaining_refusal(self, message: Message) -> Iterator[None]:
+        """A worker of release 0.3.0 says only that it doesn't know the message's class."""
+        try:
+            yield
+        except SerializationError as error:
+            if isinstance(message, ExtendedConversationTurn) and type(message).__name__ in str(error):
+                raise needs_upgrade("context= or replaces=", self.name) from error
+            raise
 
     async def _wait_for(self, turn_id: str, timeout_s: float | None) -> None:
         job = self._runtime.job(await self.agent_id(), turn_id)
@@ -147,6 +177,9 @@ class Conversation:
         files: Iterable[File] = (),
         data: Any = None,
         answers: Mapping[str, Any] | None = None,
+        context: Mapping[str, Any] | None = None,
+        replaces: str | None = None,
+        force: bool = False,
         turn_id: str | None = None,
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
@@ -159,6 +192,9 @@ class Conversation:
             files: Its attachments.
             data: JSON data that belongs to it.
             answers: Instead of a message: the answers to all open requests, by their ids.
+            context: JSON data for tools, as ``current_turn().context``. It is in neither the prompt nor the history.
+            replaces: The id of the last turn, which is rolled back if this one succeeds.
+            force: Replace it although tools have finished in it.
             turn_id: The job's id. Submitting the same turn again returns the existing job.
             retry: Which exceptions are retried; by default none.
             retention_s: How long the job and its steps are retained. The turn stays in the history regardless.
@@ -172,29 +208,43 @@ class Conversation:
                 agent has no host, the turn is stored, and fails with this error if it has to.
             InvalidAnswerError: The answers don't match the open requests; as above.
             JobConflictError: The conversation has a turn with this id and another input.
+            ReplaceRefusedError: ``replaces`` is not the last turn, or needs ``force``; as above.
+            UnsupportedError: The agent's worker is too old for ``context`` or ``replaces``.
             StateError: The agent's hosts have no store, or the store failed.
         """
-        message = _turn(_input(text, files, data, answers), uuid.uuid4().hex if turn_id is None else turn_id)
+        turn_id = uuid.uuid4().hex if turn_id is None else turn_id
+        message = _turn(_input(text, files, data, answers), turn_id, context, replaces, force=force)
         agent = await self.agent_id()
-        if await self._is_hosted(agent.type):
-            with suppress(StateError, *UNREACHABLE):
-                await self._check(message)
-        job = await self._runtime.submit(
-            message, agent, job_id=message.id, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s
-        )
-        return SubmittedTurn(self, message.id, job)
+        if await is_hosted(self._runtime, agent.type):
+            with suppress(StateError, *UNREACHABLE):  # the turn checks again when it runs
+                await self._check(TurnRequest.of(message))
+        with self._explaining_refusal(message):
+            job = await self._runtime.submit(
+                message,
+                agent,
+                job_id=turn_id,
+                retry=retry,
+                retention_s=retention_s,
+                attempt_timeout_s=attempt_timeout_s,
+            )
+        return SubmittedTurn(self, turn_id, job)
 
-    async def _check(self, message: ConversationTurn) -> None:
-        view = await self._query(ConversationQuery(turn_id=message.id))
+    async def _check(self, request: TurnRequest) -> None:
+        """Raise now what the host would certainly raise in the job."""
+        asked = ConversationQuery(turn_id=request.id, replaces=request.replaces, force=request.force)
+        view = await (query(self._runtime, await self.agent_id(), asked) if request.extras else self._query(asked))
+        if request.extras and view.can_keep is None:
+            raise needs_upgrade("context= or replaces=", self.name)
         if view.turns:
-            if view.turns[0]["input"] != message.input:
-                raise JobConflictError(f"turn {message.id!r} exists with another message: use another turn_id")
+            if not is_same_request(view.turns[0], request.input, request.extras):
+                raise conflict(request.id)
             return
         try:
-            check_input(load(TurnInput, message.input), [load(InputRequest, one) for one in view.requests])
-        except (InputRequiredError, InvalidAnswerError):
-            # An unfinished turn may change the requests, and may have done so since the query.
-            if await self.active_turn() is None and view == await self._query(ConversationQuery(turn_id=message.id)):
+            _check_against(view, request)
+        except (InputRequiredError, InvalidAnswerError, ReplaceRefusedError):
+            # An unfinished turn may change the conversation, and may have done so since the query.
+            is_idle = not [job async for job in self._runtime.jobs(await self.agent_id(), state=UNFINISHED)]
+            if is_idle and view == await self._query(asked):
                 raise
 
     async def answer(
@@ -206,22 +256,50 @@ class Conversation:
         retention_s: float = 86_400.0,
         attempt_timeout_s: float | None = None,
     ) -> SubmittedTurn:
-        """Submit the answers to all open requests, by their ids, as a turn; see ``submit``."""
+        """Submit the answers to all open requests, by their ids, as a turn; see ``submit``.
+
+        An approval takes True, False, or a dictionary with ``"approved"`` and a ``"reason"`` or edited ``"arguments"``.
+        """
         validation.check("answers", answers, Mapping, "a dictionary, such as {request.id: True}")
         return await self.submit(
             answers=answers, turn_id=turn_id, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s
         )
 
-    async def dismiss(self) -> bool:
+    async def dismiss(self, *, keep: bool = False) -> bool:
         """Drop the open requests, and roll back the turns that have led to them.
+
+        Args:
+            keep: Don't roll them back: the model remembers their message, and the calls that had finished.
 
         Returns:
             False if no request was open.
-        """
-        return await self._dismiss("")
 
-    async def _dismiss(self, turn_id: str) -> bool:
-        return bool(await self._runtime.send_message(ConversationDismissal(turn_id), await self.agent_id()))
+        Raises:
+            UnsupportedError: The agent or its worker can't keep a turn. Nothing has changed.
+        """
+        agent = await self.agent_id()
+        if not keep:
+            return bool(await self._runtime.send_message(ConversationDismissal(), agent))
+        view = await query(self._runtime, agent, ConversationQuery())
+        check_can_keep(view, self.name)
+        if not view.requests:
+            return False
+        # A turn that has begun to answer may have run the approved tools already.
+        answering = await self._turn_answering({request["id"] for request in view.requests})
+        if answering is not None and await answering.cancel(keep=True):
+            return True
+        return bool(await self._runtime.send_message(ConversationStop(), agent))
+
+    async def _turn_answering(self, ids: set[str]) -> SubmittedTurn | None:
+        """The latest submitted turn that has started with answers to these requests, and has not succeeded."""
+        with suppress(StateError):  # without a store there is none
+            async for turn in self.turns(state=(*UNFINISHED, "failed", "cancelled")):
+                if turn.listed_status is None or turn.listed_status.started is None:
+                    continue
+                with suppress(TypeError, JobNotFoundError):  # it is a RemoteAgent's, or has just expired
+                    if ((await turn.input()).answers or {}).keys() == ids:
+                        return turn
+        return None
 
     async def history(self, last: int | None = None) -> list[HistoryEntry]:
         """Return the input and the response of each finished turn, oldest first.
@@ -259,7 +337,8 @@ class Conversation:
             StateError: The agent's hosts have no store, or the store failed.
         """
         async for job in self._runtime.jobs(await self.agent_id(), state=state, after=after):
-            yield SubmittedTurn(self, job.id, job)
+            if is_turn(job):
+                yield SubmittedTurn(self, job.id, job)
 
     async def delete(self) -> None:
         """Delete the conversation, with its history and its turns. A running turn is cancelled."""
@@ -274,33 +353,16 @@ class Conversation:
         if self._agent is None:
             self._runtime.add_message_serializer(RESPONSE_SERIALIZERS)
             for candidate in (conversation_type(self.name), agent_type(self.name)):
-                if await self._is_hosted(candidate):
+                if await is_hosted(self._runtime, candidate):
                     self._agent = AgentId(candidate, self.id)
                     break
         return self._agent or AgentId(agent_type(self.name), self.id)
 
-    async def _is_hosted(self, type_name: str) -> bool:
-        try:
-            await self._runtime.wait_for_agents(type_name, timeout_s=0)
-        except TimeoutError:
-            return False
-        return True
-
-    async def _query(self, query: ConversationQuery) -> ConversationView:
+    async def _query(self, asked: ConversationQuery) -> ConversationView:
         self._may_exist = self._may_exist or await self._runtime._may_exist(await self.agent_id())
         if not self._may_exist:  # a call would activate it, and store a row
             return ConversationView([], [])
-        for _ in range(MAX_QUERIES - 1):
-            try:
-                return await self._query_once(query)
-            except StateError as error:  # a turn was rolled back meanwhile, with the instance that has responded
-                if not error.executed:
-                    raise
-        return await self._query_once(query)
-
-    async def _query_once(self, query: ConversationQuery) -> ConversationView:
-        view: ConversationView = await self._runtime.send_message(query, await self.agent_id())
-        return view
+        return await query(self._runtime, await self.agent_id(), asked)
 
     async def _find_job(self, turn_id: str) -> Job:
         """A turn for Agent Framework is under the agent's own type if it was submitted before any host was known."""
@@ -311,16 +373,17 @@ class Conversation:
         try:
             await job.status()
         except JobNotFoundError:
-            other = {agent_type(self.name), conversation_type(self.name)} - {agent.type}
-            await self.agent_id()
-            if self._agent == agent and agent.type == agent_type(self.name):
+            await self.agent_id()  # a host may have been discovered meanwhile
+            has_one_type = self._agent == agent and agent.type == agent_type(self.name)
+            if has_one_type:
                 raise
-            job = self._runtime.job(AgentId(other.pop(), self.id), turn_id)
+            [other_type] = {agent_type(self.name), conversation_type(self.name)} - {agent.type}
+            job = self._runtime.job(AgentId(other_type, self.id), turn_id)
             await job.status()
         return job
 
 
-class SubmittedTurn:
+class SubmittedTurn(TurnHandle[TurnResponse]):
     """A handle to a turn that runs as a job. Its methods raise JobNotFoundError if there is no such job."""
 
     # ruff: noqa: SLF001
@@ -328,7 +391,9 @@ class SubmittedTurn:
     def __init__(self, conversation: Conversation, turn_id: str, job: Job | None = None) -> None:
         self.conversation = conversation
         self.id = turn_id
+        self._runtime = conversation._runtime
         self._job = job
+        self._read_response = _read
         self.listed_status = None if job is None else job.listed_status
         """The status when ``Conversation.turns`` listed the turn; None for other handles."""
         self.cursor = None if job is None else job.cursor
@@ -345,7 +410,7 @@ class SubmittedTurn:
     async def input(self) -> TurnInput:
         """Return what was submitted, also while the turn is unfinished."""
         message = await (await self.job()).message()
-        if not isinstance(message, ConversationTurn | str):
+        if not isinstance(message, Message | str):
             raise TypeError(f"turn {self.id!r} was not submitted through a Conversation")
         return TurnInput(message) if isinstance(message, str) else load(TurnInput, message.input)
 
@@ -354,7 +419,7 @@ class SubmittedTurn:
     @overload
     def parts(self, after: int = 0, *, with_status: bool) -> AsyncIterator[JobPart | JobStatus]: ...
     async def parts(self, after: int = 0, *, with_status: bool = False) -> AsyncIterator[JobPart | JobStatus]:
-        """Iterate over the parts, whose ``message`` is a ``TextDelta``, ``ToolCall`` or ``ToolResult``.
+        """Iterate over the parts, whose ``message`` is ``TextDelta``, ``ToolCall``, ``ToolResult`` or ``CustomEvent``.
 
         Leaving the loop doesn't cancel the turn. If the turn doesn't succeed, this ends by raising as ``result`` does.
 
@@ -370,43 +435,13 @@ class SubmittedTurn:
             else:  # a tool has called send_part, or the turn was submitted as a text
                 yield replace(part, message=TextDelta(part.message)) if isinstance(part.message, str) else part
 
-    async def result(self, timeout_s: float | None = None) -> TurnResponse:
-        """Wait for the turn to finish, and return its response.
 
-        Args:
-            timeout_s: How long to wait. A timeout doesn't cancel the turn.
-
-        Raises:
-            JobCancelledError: The turn was cancelled.
-            JobFailedError: The job is a dead letter.
-            Exception: What the agent raised in the last attempt.
-        """
-        return _read(await (await self.job()).result(timeout_s))
-
-    async def status(self) -> JobStatus:
-        """Return the job's state, attempts and last error. A turn that has ended with requests has succeeded."""
-        return await (await self.job()).status()
-
-    async def cancel(self) -> bool:
-        """Cancel the turn and roll it back. If it has ended with requests that are still open, they are dismissed.
-
-        Returns:
-            False if the turn has failed, or has succeeded and waits for nothing.
-        """
-        if await (job := await self.job()).cancel():
-            with suppress(ZmqAgentsError):  # the next turn also checks by itself
-                await wake(await started_turns(self.conversation._runtime, job.agent))
-            return True
-        view = await self.conversation._query(ConversationQuery(last=1))
-        return bool(view.requests) and view.turns[0]["id"] == self.id and await self.conversation._dismiss(self.id)
-
-    async def retry(self) -> bool:
-        """Queue a failed or cancelled turn again.
-
-        Returns:
-            False if the turn is in any other state.
-        """
-        return await (await self.job()).retry()
+def _check_against(view: ConversationView, request: TurnRequest) -> None:
+    if view.refusal:
+        raise ReplaceRefusedError(view.refusal)
+    if not request.replaces:  # which drops the open requests
+        requests = [load(InputRequest, one) for one in view.requests]
+        checked_input(load(TurnInput, request.input), requests, view.editable)
 
 
 def _input(text: str, files: Any, data: Any, answers: Mapping[str, Any] | None) -> TurnInput:
@@ -428,10 +463,26 @@ def _input(text: str, files: Any, data: Any, answers: Mapping[str, Any] | None) 
     return TurnInput(text, attached, data, answers)
 
 
-def _turn(given: TurnInput, turn_id: str | None) -> ConversationTurn:
-    message = ConversationTurn(dump(given), "" if turn_id is None else check_turn_id(turn_id))
-    load(TurnInput, message.input)  # a File with a field of the wrong type
-    return message
+def _turn(given: TurnInput, turn_id: str | None, context: Any, replaces: Any, *, force: bool) -> Message:
+    written = dump(given)
+    load(TurnInput, written)  # a File with a field of the wrong type
+    turn_id = "" if turn_id is None else check_turn_id(turn_id)
+    validation.check("force", force, bool, "True or False")
+    if context is not None:
+        validation.check("context", context, Mapping, "a dictionary of JSON data")
+    if given.answers is not None and (context or replaces is not None):
+        raise ValueError("answers take neither context nor replaces: they continue the turn that has asked")
+    if replaces is None and force:
+        raise ValueError("force=True needs replaces=")
+    if not context and replaces is None:  # workers of release 0.3.0 can take this one
+        return ConversationTurn(written, turn_id)
+    if replaces is not None and check_turn_id(replaces) == turn_id:
+        raise ValueError("a turn can't replace itself: give the new one another turn_id")
+    try:
+        context = to_jsonable_python(dict(context or {}))
+    except ValueError as error:
+        raise TypeError(f"context has to be JSON: {error}") from None
+    return ExtendedConversationTurn(written, turn_id, context, replaces or "", force)
 
 
 def _read(response: object) -> TurnResponse:

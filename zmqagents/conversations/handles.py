@@ -1,14 +1,34 @@
-"""The handle of a turn that a ``RemoteAgent`` has submitted."""
+"""The handle of a submitted turn, which ``Conversation`` and each ``RemoteAgent`` give their own types."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
+from autogen_core import AgentId
+
+from zmqagents.conversations import order
+from zmqagents.conversations.messages import (
+    ConversationDismissal,
+    ConversationQuery,
+    ConversationStop,
+    ConversationView,
+)
+from zmqagents.conversations.stopping import cannot_keep
+from zmqagents.errors import CallTimeoutError, SerializationError, StateError, UnsupportedError, ZmqAgentsError
+from zmqagents.runtime.durable.jobs.client import Retry
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
+from zmqagents.runtime.operations.requests import UNREACHABLE
+from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 ResponseT = TypeVar("ResponseT")
+
+MAX_QUERIES = 5
+KEEP_WAIT_S = 10.0  # for the job that keeps a stopped turn; later turns wait for it in any case
+KEEP_RETRY = Retry(attempts=3, backoff_s=0.5)
+KEEP_RETENTION_S = 60.0  # for its submitter to read the result
 
 
 def check_runtime(runtime: object) -> None:
@@ -20,49 +40,68 @@ def check_runtime(runtime: object) -> None:
         )
 
 
-class TurnJob(Generic[ResponseT]):
-    """A handle from ``RemoteAgent.submit`` or ``RemoteAgent.job``: a ``Job`` with the framework's own types."""
+async def is_hosted(runtime: ZmqAgentRuntime, type_name: str) -> bool:
+    """Whether a host of the type is known now."""
+    try:
+        await runtime.wait_for_agents(type_name, timeout_s=0)
+    except TimeoutError:
+        return False
+    return True
 
-    def __init__(self, job: Job, read_part: Callable[[Any], Any], read_response: Callable[[Any], ResponseT]) -> None:
-        self._job = job
-        self._read_part = read_part
-        self._read_response = read_response
-        self.id = job.id
 
-    async def parts(self, after: int = 0) -> AsyncIterator[JobPart]:
-        """Iterate over what the agent streams. Leaving the loop doesn't cancel the turn.
+async def query(runtime: ZmqAgentRuntime, agent: AgentId, message: ConversationQuery) -> ConversationView:
+    """Ask a conversation, without waiting for its running turn."""
+    for _ in range(MAX_QUERIES - 1):
+        try:
+            return cast("ConversationView", await runtime.send_message(message, agent))
+        except StateError as error:  # a turn was rolled back meanwhile, with the instance that has responded
+            if not error.executed:
+                raise
+    return cast("ConversationView", await runtime.send_message(message, agent))
 
-        Args:
-            after: The number of the last part already read, to resume after it.
-        """
-        async for part in self._job.parts(after):
-            yield replace(part, message=self._read_part(part.message))
+
+def needs_upgrade(feature: str, name: str) -> UnsupportedError:
+    """The error for a feature that the agent's worker is too old for."""
+    return UnsupportedError(f"{feature} needs zmqagents 0.4.0 or later in the workers that host {name!r}: upgrade them")
+
+
+def check_can_keep(view: ConversationView, name: str) -> None:
+    """Raises UnsupportedError unless the conversation takes ``keep=True``."""
+    if view.can_keep is None:
+        raise needs_upgrade("keep=True", name)
+    if not view.can_keep:
+        raise cannot_keep(name)
+
+
+class TurnHandle(Generic[ResponseT]):
+    """A turn that runs as a job. Its methods raise JobNotFoundError if there is no such job."""
+
+    id: str
+    _runtime: ZmqAgentRuntime | None
+    _job: Job | None
+    _read_response: Callable[[Any], ResponseT]
+
+    async def job(self) -> Job:
+        """Return the turn's job, for example to see its steps."""
+        assert self._job is not None  # noqa: S101 - a subclass that has none yet overrides this
+        return self._job
 
     async def result(self, timeout_s: float | None = None) -> ResponseT:
-        """Wait for the turn to finish, and return the agent's response.
+        """Wait for the turn to finish, and return its response.
 
         Args:
             timeout_s: How long to wait. A timeout doesn't cancel the turn.
 
         Raises:
-            JobCancelledError: The job was cancelled.
+            JobCancelledError: The turn was cancelled.
             JobFailedError: The job is a dead letter.
-            JobNotFoundError: There is no such job.
-            Exception: Whatever the handler raised in its last attempt.
+            Exception: What the agent raised in the last attempt.
         """
-        return self._read_response(await self._job.result(timeout_s))
+        return self._read_response(await (await self.job()).result(timeout_s))
 
     async def status(self) -> JobStatus:
-        """Return the turn's state, attempts and last error."""
-        return await self._job.status()
-
-    async def cancel(self) -> bool:
-        """Cancel the turn and roll it back.
-
-        Returns:
-            False if the turn has already succeeded or failed.
-        """
-        return await self._job.cancel()
+        """Return the job's state, attempts and last error. A turn that has ended with requests has succeeded."""
+        return await (await self.job()).status()
 
     async def retry(self) -> bool:
         """Queue a failed or cancelled turn again.
@@ -70,4 +109,85 @@ class TurnJob(Generic[ResponseT]):
         Returns:
             False if the turn is in any other state.
         """
-        return await self._job.retry()
+        return await (await self.job()).retry()
+
+    async def cancel(self, *, keep: bool = False) -> bool:
+        """Cancel the turn and roll it back. If it has ended with requests that are still open, they are dismissed.
+
+        Args:
+            keep: Don't roll it back: the model remembers the message, and the calls that had finished. This also works
+                for a turn that has failed.
+
+        Returns:
+            False if the turn has succeeded and waits for nothing, or has failed and is not kept.
+
+        Raises:
+            UnsupportedError: The agent or its worker can't keep a turn. Nothing has changed.
+        """
+        job, runtime = await self.job(), self._runtime
+        if runtime is None:
+            return await job.cancel()
+        if keep:
+            return await _stop(runtime, job)
+        if await job.cancel():
+            await _wake_next(runtime, job.agent)
+            return True
+        try:
+            view = await query(runtime, job.agent, ConversationQuery(last=1))
+        except SerializationError:  # a worker of release 0.2.0 has no open requests, and doesn't know the query
+            return False
+        if not view.requests or view.turns[0]["id"] != job.id:
+            return False
+        return bool(await runtime.send_message(ConversationDismissal(job.id), job.agent))
+
+
+async def _stop(runtime: ZmqAgentRuntime, job: Job) -> bool:
+    """``cancel(keep=True)``; see ``stopping.py``."""
+    status, agent = await job.status(), job.agent
+    has_host = False
+    if await is_hosted(runtime, agent.type):
+        with suppress(*UNREACHABLE):  # its worker has just been lost, and the next one gets the job
+            check_can_keep(await query(runtime, agent, ConversationQuery(stopping=job.id)), agent.type)
+            has_host = True
+    stop_id = order.stop_id(status)
+    stop = await runtime.submit(
+        ConversationStop(job.id), agent, job_id=stop_id, retry=KEEP_RETRY, retention_s=KEEP_RETENTION_S
+    )
+    is_cancelled = await job.cancel()
+    jobs = await order.jobs_in_line(runtime, agent)
+    is_behind = any(one.id == stop_id for one in jobs[1:])
+    if has_host and not is_behind:
+        with suppress(CallTimeoutError):
+            return bool(await stop.result(KEEP_WAIT_S))
+    return is_cancelled or status.state == "failed"
+
+
+async def _wake_next(runtime: ZmqAgentRuntime, agent: AgentId) -> None:
+    with suppress(ZmqAgentsError):  # the next turn also checks by itself
+        await order.wake(await order.jobs_in_line(runtime, agent))
+
+
+class TurnJob(TurnHandle[ResponseT]):
+    """A handle from ``RemoteAgent.submit`` or ``RemoteAgent.job``: a ``Job`` with the framework's own types."""
+
+    def __init__(
+        self,
+        job: Job,
+        read_part: Callable[[Any], Any],
+        read_response: Callable[[Any], ResponseT],
+        runtime: ZmqAgentRuntime | None = None,
+    ) -> None:
+        self.id = job.id
+        self._runtime = runtime
+        self._job = job
+        self._read_part = read_part
+        self._read_response = read_response
+
+    async def parts(self, after: int = 0) -> AsyncIterator[JobPart]:
+        """Iterate over what the agent streams. Leaving the loop doesn't cancel the turn.
+
+        Args:
+            after: The number of the last part already read, to resume after it.
+        """
+        async for part in (await self.job()).parts(after):
+            yield replace(part, message=self._read_part(part.message))

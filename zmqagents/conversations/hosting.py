@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import sys
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, fields, replace
 from importlib import import_module
 from typing import Any, TypeVar, cast
@@ -14,8 +14,10 @@ from autogen_core import Agent, AgentId
 
 from zmqagents.config import Concurrency
 from zmqagents.conversations.adapter import Adapter
-from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, TRANSCRIPT_KEY, ConversationAgent
+from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, TRANSCRIPT_KEY, ConversationAgent, Hosting, OptionsOf
+from zmqagents.conversations.history import StateFiles
 from zmqagents.conversations.source import AgentSource
+from zmqagents.conversations.transcript import Transcript
 from zmqagents.conversations.turn import agent_type
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.activations.persistence import Migrate, persistent
@@ -50,12 +52,18 @@ class HostOptions:
     version: int | None = None
     migrate: Migrate | None = None
     max_history: int = DEFAULT_MAX_HISTORY
+    stream: bool = True
+    options: OptionsOf | None = None
 
     def __post_init__(self) -> None:
         if type(self.max_history) is not int or self.max_history < 1:
             raise ConfigError(f"max_history={self.max_history!r}: write a number of turns, 1 or more")
         if self.migrate is not None and not callable(self.migrate):
             raise ConfigError(f"migrate={self.migrate!r:.80}: write a function that takes a state and its version")
+        if not isinstance(self.stream, bool):
+            raise ConfigError(f"stream={self.stream!r:.80}: write True or False")
+        if self.options is not None and not callable(self.options):
+            raise ConfigError(f"options={self.options!r:.80}: write a function that takes the turn and returns them")
 
 
 async def host(
@@ -73,6 +81,8 @@ async def host(
     version: int | None = None,
     migrate: Migrate | None = None,
     max_history: int = DEFAULT_MAX_HISTORY,
+    stream: bool = True,
+    options: OptionsOf | None = None,
 ) -> None:
     """Serve an agent of any framework to ``Conversation``. Several processes can host the same name.
 
@@ -90,6 +100,9 @@ async def host(
         version: The version of the agent's state, as in ``@persistent``.
         migrate: Takes the agent's state from an earlier version, and that version; returns the present shape.
         max_history: How many finished turns ``Conversation.history`` retains. It doesn't limit the model's context.
+        stream: If False, ``stream`` and ``submit`` don't make the model stream, as ``send`` never does.
+        options: A sync or async function that takes the ``TurnContext``, and returns further arguments for the
+            framework's run, such as ``deps``. It is called in each attempt.
 
     Raises:
         TypeError: No adapter takes the agent, or a part of it can't be isolated, persisted and rolled back.
@@ -99,21 +112,28 @@ async def host(
     limits = Concurrency(
         per_process=per_process, per_cluster=per_cluster, max_queued=max_queued, per_minute=per_minute, fair_by=fair_by
     )
-    options = HostOptions(limits, expire_s, version, migrate, max_history)
+    checked = HostOptions(limits, expire_s, version, migrate, max_history, stream, options)
     source = source_of(agent, adapter)
     name = source.first.name if name is None else name
     if not name or not isinstance(name, str):
         raise ValueError("host() needs a name, by which callers find the agent: pass name='support'")
     if unsupported := list(source.first.unsupported()):
         raise TypeError(f"{name!r} can't be hosted: {'; '.join(unsupported)}")
+    if options is not None and not source.first.takes_options:
+        raise ConfigError(f"options=: a run of {name!r} takes no further arguments; read current_turn() in its tools")
     special = [_REGISTRATIONS[cls.__module__] for cls in type(source.first).__mro__ if cls.__module__ in _REGISTRATIONS]
-    await (_imported(special[0]) if special else register)(runtime, source, name, options)
+    await (_imported(special[0]) if special else register)(runtime, source, name, checked)
 
 
-def warn_of_unsupported(source: AgentSource) -> None:
-    """For the ``host`` functions of earlier releases, which must not refuse what they took."""
-    for reason in source.first.unsupported():
-        logger.warning("hosting %r: %s", source.first.name, reason)
+def lenient(adapter: type[Adapter[Any]]) -> type[Adapter[Any]]:
+    """A subclass that only logs what is unsupported: the ``host`` functions of earlier releases took such agents."""
+
+    def unsupported(self: Adapter[Any]) -> Iterable[str]:
+        for reason in adapter.unsupported(self):
+            logger.warning("hosting %r: %s", self.name, reason)
+        return ()
+
+    return type(adapter.__name__, (adapter,), {"unsupported": unsupported})
 
 
 def source_of(agent: Any, adapter: Any) -> AgentSource:
@@ -162,6 +182,7 @@ async def register(
     """Register a subclass of ``base`` with these options."""
     takes_turns = source.is_shared and source.first.is_exclusive
     cls = limited(base, replace(options.limits, per_process=1) if takes_turns else options.limits)
+    cls.hosting = Hosting(options.stream, options.options)
     migrate = None if options.migrate is None else _migration(source.first, base.state_key, options.migrate)
     persistent(expire_s=options.expire_s, version=options.version, migrate=migrate)(cls)
     await cls.register(runtime, type_name or agent_type(name), lambda: cls(source, name, options.max_history))
@@ -189,12 +210,23 @@ def _migration(adapter: Adapter[Any], state_key: str, migrate: Migrate) -> Migra
         state = stored[state_key]
         if state is not None:
             state = await adapter.migrated(state, lambda shown: apply(shown, version))
-        waiting = stored.get(TRANSCRIPT_KEY, {}).get("waiting") or {}
-        if "before" in waiting:
-            waiting["before"] = await convert(waiting["before"], version)
         return {**stored, state_key: state}
 
-    return convert
+    async def convert_conversation(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
+        if TRANSCRIPT_KEY not in stored:
+            return await convert(stored, version)
+        transcript = Transcript.of(stored[TRANSCRIPT_KEY])
+        # `migrate` may drop files from the state, also in place, so the history first takes them back.
+        members = {key: value for key, value in stored.items() if key != TRANSCRIPT_KEY}
+        transcript = transcript.following(StateFiles(members), StateFiles(None), may_share=False)
+        waiting = transcript.waiting
+        if waiting is not None and "before" in waiting:
+            waiting = {**waiting, "before": await convert(waiting["before"], version)}
+        # `undo` is a difference from the state in its old shape.
+        transcript = replace(transcript, waiting=waiting, undo=None)
+        return {**await convert(members, version), TRANSCRIPT_KEY: transcript.stored()}
+
+    return convert_conversation
 
 
 def check_per_agent(per_agent: int | None) -> None:

@@ -102,6 +102,8 @@ class TurnResponse:
     """The tokens of the turn's model calls, in all its attempts."""
     output_type: str = field(default="", compare=False)
     """The name of the output's class, which tells the members of a union apart; empty for plain JSON data."""
+    truncated: bool = False
+    """Whether this repeats the response of a turn whose contents the history has dropped, in part or in full."""
 
 
 @dataclass(frozen=True)
@@ -118,10 +120,15 @@ class HistoryEntry:
     answers: Mapping[str, Any] | None = None
     requests: tuple[InputRequest, ...] = ()
     cancelled: bool = False
-    """Whether the turn was rolled back later, because its requests were dismissed."""
+    """Whether the turn was rolled back later, because it was replaced or its requests were dismissed."""
     usage: Usage = field(default=Usage(), compare=False)
     """The response's ``usage``; zero for an input."""
     output_type: str = field(default="", compare=False)
+    decisions: Mapping[str, Decision] = field(default_factory=dict, hash=False)
+    stopped: bool = False
+    """Whether the turn was stopped with ``keep=True``."""
+    truncated: bool = False
+    """Whether contents of the turn were dropped, to bound the history's size."""
 
 
 @dataclass(frozen=True)
@@ -211,6 +218,17 @@ class ConversationTurn:
 
 
 @dataclass
+class ExtendedConversationTurn:
+    """Asks for a turn with what release 0.4.0 has added. Earlier workers refuse this class, but would skip a field."""
+
+    input: dict[str, Any]
+    id: str = ""
+    context: dict[str, Any] = field(default_factory=dict)
+    replaces: str = ""
+    force: bool = False
+
+
+@dataclass
 class ConversationPart:
     """A ``TurnPart`` on the wire.
 
@@ -262,6 +280,11 @@ class ConversationQuery:
     """How many of the latest turns; None for all."""
     turn_id: str = ""
     """Asks for this turn instead."""
+    replaces: str = ""
+    """Asks whether this turn could be replaced now, with this ``force``."""
+    force: bool = False
+    stopping: str = ""
+    """Announces that this turn is about to be cancelled with ``keep=True``."""
 
 
 @dataclass
@@ -270,6 +293,12 @@ class ConversationView:
 
     turns: list[dict[str, Any]]
     requests: list[dict[str, Any]]
+    can_keep: bool | None = None
+    """Whether the agent takes ``keep=True``; None from a worker of release 0.3.0."""
+    editable: list[str] = field(default_factory=list)
+    """The ids of the open requests that take edited arguments."""
+    refusal: str = ""
+    """Why the turn can't be replaced."""
 
 
 @dataclass
@@ -280,9 +309,18 @@ class ConversationDismissal:
     """If set, only if this turn has made the requests."""
 
 
+@dataclass
+class ConversationStop:
+    """Keeps what a cancelled turn has finished, or dismisses its open requests and keeps the rest."""
+
+    turn_id: str = ""
+    """Empty for whichever turn has made the open requests."""
+
+
 RESPONSE_SERIALIZERS: list[JsonSerializer[Any]] = [
     JsonSerializer(ConversationPart),
     JsonSerializer(ConversationResponse),
     JsonSerializer(ConversationTurn),
+    JsonSerializer(ExtendedConversationTurn),
 ]
 """For a process that reads a job without having sent anything."""

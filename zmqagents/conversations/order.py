@@ -10,26 +10,51 @@ for as long as it lasts, and most turns list nothing.
 
 from __future__ import annotations
 
+import re
+import secrets
 from contextlib import suppress
 from datetime import datetime, timezone
+from typing import cast
 
 from autogen_core import AgentId
 
 from zmqagents.errors import JobError
-from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.durable.jobs.handle import Job, JobStatus
 from zmqagents.runtime.durable.jobs.steps import wait_for_signal
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 UNFINISHED = ("queued", "running", "waiting")
 
+_STOP_PREFIX = "keep the turn of "
+_STOP_ID = re.compile(_STOP_PREFIX + r"(\d{4}-\d\d-\d\dT[\d:.]{15}\+00:00) [0-9a-f]{8}")
 _SIGNAL = "earlier turn"
 _MIN_WAIT_S, _MAX_WAIT_S = 0.5, 30.0  # between checks without a signal, as after the earlier turn became a dead letter
 
 
-async def started_turns(runtime: ZmqAgentRuntime, agent: AgentId) -> list[Job]:
-    """The unfinished jobs that have had an attempt, oldest first."""
-    jobs = [job async for job in runtime.jobs(agent, state=UNFINISHED)]
-    return [job for job in reversed(jobs) if job.listed_status is not None and job.listed_status.started is not None]
+def stop_id(turn: JobStatus) -> str:
+    """An id for the job that keeps this turn. It gives that job the turn's place in the order."""
+    return f"{_STOP_PREFIX}{turn.submitted.isoformat(timespec='microseconds')} {secrets.token_hex(4)}"
+
+
+def is_turn(job: Job) -> bool:
+    """Whether a conversation's job is a turn, rather than the job that keeps a stopped one."""
+    return _STOP_ID.fullmatch(job.id) is None
+
+
+async def jobs_in_line(runtime: ZmqAgentRuntime, agent: AgentId) -> list[Job]:
+    """The unfinished jobs that later ones wait for, in their order: turns that have had an attempt, and stops."""
+    jobs = [job async for job in runtime.jobs(agent, state=UNFINISHED)][::-1]
+    return sorted((job for job in jobs if not is_turn(job) or _status(job).started is not None), key=_place)
+
+
+def _place(job: Job) -> tuple[datetime, bool]:
+    """A stop comes just before its turn, which it cancels."""
+    stop = _STOP_ID.fullmatch(job.id)
+    return (_status(job).submitted, True) if stop is None else (datetime.fromisoformat(stop[1]), False)
+
+
+def _status(job: Job) -> JobStatus:
+    return cast("JobStatus", job.listed_status)  # only listed jobs get here
 
 
 async def wake(jobs: list[Job]) -> None:
@@ -49,16 +74,16 @@ class TurnOrder:
         """The id of the turn that a call has to wait for; empty if there is none."""
         if self._is_clear or runtime.config.state is None:
             return ""
-        jobs = await started_turns(runtime, agent)
+        jobs = await jobs_in_line(runtime, agent)
         self._is_clear = not jobs
         return jobs[-1].id if jobs else ""
 
     async def wait_as_job(self, runtime: ZmqAgentRuntime, agent: AgentId, job_id: str) -> None:
         """Return when no earlier turn is unfinished. The job is suspended meanwhile."""
         while not self._is_clear:
-            jobs = await started_turns(runtime, agent)
+            jobs = await jobs_in_line(runtime, agent)
             own = next((job.listed_status for job in jobs[1:] if job.id == job_id), None)
-            if own is None:
+            if own is None:  # this job is the first; the next one starts once it has ended
                 self._is_clear = len(jobs) <= 1
                 await wake(jobs[1:])
                 return

@@ -1,15 +1,19 @@
-"""What the host persists of a conversation beside the agent's state: finished turns, and open requests."""
+"""What the host persists of a conversation beside the agent's state: finished turns, and open requests.
+
+An *exchange* is a turn with a message, and the turns that answer its requests. It is rolled back as a whole.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from datetime import datetime, timezone
+from itertools import takewhile
 from typing import Any
 
-from zmqagents.conversations.messages import HistoryEntry, InputRequest, TurnInput, TurnResponse, dump, load
-from zmqagents.conversations.turn import Turn, digest_of
-from zmqagents.errors import InputRequiredError, InvalidAnswerError, JobConflictError
+from zmqagents.conversations import history
+from zmqagents.conversations.differences import restore
+from zmqagents.conversations.history import StateFiles, StoredTurn
+from zmqagents.errors import JobConflictError, ReplaceRefusedError
 from zmqagents.runtime.serialization.state import JsonList
 
 MAX_RECENT = 16  # their responses are part of the conversation's state
@@ -17,104 +21,133 @@ MAX_RECENT = 16  # their responses are part of the conversation's state
 
 @dataclass(frozen=True)
 class Transcript:
-    """It is replaced, never changed, so a snapshot needs no copy."""
+    """It is replaced, never changed, so a snapshot needs no copy. A ``state`` is the agent's, in its stored form."""
 
     revision: int = 0
     """Counts the changes of the agent's state."""
-    turns: list[dict[str, Any]] = field(default_factory=list)
-    """The id, end time, input and response of each."""
+    turns: list[StoredTurn] = field(default_factory=list)
     waiting: dict[str, Any] | None = None
     """While requests are open. ``ids`` maps their ids to the adapter's, and ``key`` is the idempotency key of the turn
-    that answers. ``turns`` counts the turns that a dismissal rolls back, and ``before``, unless it is missing, is the
-    agent's state before them. ``paused`` has the input and the notes of a turn that has called ``ask``."""
+    that answers. ``turns`` counts the turns of the exchange, and ``before``, unless it is missing, is the agent's state
+    before them. ``paused`` has the input and the notes of a turn that has called ``ask``. ``context`` is optional."""
+    undo: dict[str, Any] | None = None
+    """After an exchange has ended: the number of its ``turns``, and the state ``before`` them as a difference."""
 
     @classmethod
     def of(cls, stored: Mapping[str, Any]) -> Transcript:
         """The inverse of ``stored``. It skips what a later release has added."""
-        return cls(stored.get("revision", 0), stored.get("latest_turns", [])[::-1], stored.get("waiting"))
+        turns = stored.get("latest_turns", [])[::-1]
+        return cls(stored.get("revision", 0), turns, stored.get("waiting"), stored.get("undo"))
 
     def stored(self) -> dict[str, Any]:
         """The newest turn comes first, next to the end of the agent's state, so that a turn changes one chunk."""
-        return {"revision": self.revision, "waiting": self.waiting, "latest_turns": JsonList(reversed(self.turns))}
+        members = {"revision": self.revision, "waiting": self.waiting, "undo": self.undo}
+        return {**members, "latest_turns": JsonList(reversed(self.turns))}
 
     @property
     def requests(self) -> list[dict[str, Any]]:
         """The open ones."""
         return [] if self.waiting is None else self.turns[-1]["response"]["requests"]
 
-    def find(self, turn_id: str) -> dict[str, Any] | None:
-        """A finished turn, unless it has left the history."""
-        return next((turn for turn in reversed(self.turns) if turn["id"] == turn_id), None)
+    def find(self, turn_id: str, state: Mapping[str, Any]) -> StoredTurn | None:
+        """A finished turn with all its contents, unless it has left the history."""
+        for index in reversed(range(len(self.turns))):
+            if self.turns[index]["id"] == turn_id:
+                return history.expanded(self.turns[index:], StateFiles(state), count=1)[0]
+        return None
 
-    def response_to(self, turn_id: str, given: Mapping[str, Any]) -> dict[str, Any] | None:
-        """None if the turn is new. Raises JobConflictError if its id was used for another input."""
-        known = self.find(turn_id)
-        if known is not None and known["input"] != given:
-            raise JobConflictError(f"turn {turn_id!r} exists with another message: use another turn_id")
-        return None if known is None else known["response"]
+    def latest(self, count: int, state: Mapping[str, Any]) -> list[StoredTurn]:
+        """The latest turns with all their contents, oldest first."""
+        return history.expanded(self.turns[-count:], StateFiles(state)) if count else []
 
-    def with_turn(
-        self, turn: Turn, given: TurnInput, response: TurnResponse, waiting: dict[str, Any], max_turns: int
-    ) -> Transcript:
-        """After a successful turn. Requests get ids of their own: a framework's may repeat, and fit a stale answer."""
-        ids = {digest_of([turn.idempotency_key, self.revision, one.id])[:16]: one.id for one in response.requests}
-        requests = tuple(replace(one, id=public) for public, one in zip(ids, response.requests, strict=True))
-        finished = datetime.now(timezone.utc).isoformat(timespec="milliseconds")
-        written = dump(replace(response, requests=requests))
-        turns = [*self.turns, {"id": turn.id, "finished": finished, "input": dump(given), "response": written}]
-        if len(turns) > max_turns + max_turns // 10:  # in batches, since this changes another chunk
-            del turns[:-max_turns]
-        return Transcript(self.revision + 1, turns, {**waiting, "ids": ids} if ids else None)
+    # -- rolling back --------------------------------------------------------------------------------------------------
 
-    def dismissed(self) -> Transcript:
-        """After the open requests were dropped."""
-        count = (self.waiting or {})["turns"]
-        cancelled = [{**turn, "cancelled": True} for turn in self.turns[-count:]]
+    @property
+    def exchange(self) -> list[StoredTurn]:
+        """The turns of the last exchange, if it can be rolled back."""
+        known = self.waiting or self.undo
+        return [] if known is None else self.turns[-known["turns"] :]
+
+    @property
+    def dismissed_turns(self) -> list[StoredTurn]:
+        """The turns at the end that were rolled back."""
+        return list(takewhile(lambda turn: turn.get("cancelled"), reversed(self.turns)))
+
+    def state_before(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        """The agent's state before ``exchange``. Raises ReplaceRefusedError."""
+        if self.undo is None:
+            before: Mapping[str, Any] = (self.waiting or {}).get("before", state)
+            return before
+        try:
+            return dict(restore(state, self.undo["before"]))
+        except (LookupError, TypeError):
+            raise ReplaceRefusedError("the last turn can't be replaced: the state was edited since") from None
+
+    def rolled_back(self) -> Transcript:
+        """After ``exchange`` was dismissed or replaced."""
+        count = len(self.exchange)
+        cancelled = [{**turn, "cancelled": True} for turn in self.exchange]
         return Transcript(self.revision + 1, self.turns[:-count] + cancelled)
 
+    def without_requests(self, undo: dict[str, Any]) -> Transcript:
+        """After the open requests were dismissed with ``keep=True``."""
+        last = self.turns[-1]
+        response = {name: value for name, value in last["response"].items() if name != "requests"}
+        turns = [*self.turns[:-1], {**last, "response": response, "stopped": True}]
+        return Transcript(self.revision + 1, turns, None, undo)
 
-def check_input(given: TurnInput, requests: Sequence[InputRequest]) -> None:
-    """Raises InputRequiredError or InvalidAnswerError unless the conversation can take this input now."""
-    ids = ", ".join(repr(request.id) for request in requests)
-    if given.answers is None:
-        if requests:
-            raise InputRequiredError(f"the conversation waits for answers to {ids}: answer or dismiss them first")
-        return
-    if not requests:
-        raise InvalidAnswerError("the conversation has no open request: it was answered or dismissed already")
-    if given.answers.keys() != {request.id for request in requests}:
-        raise InvalidAnswerError(f"answer exactly the open requests {ids}, not {list(given.answers)!r:.200}")
-    for request in requests:
-        if request.kind == "approval" and not isinstance(answer := given.answers[request.id], bool):
-            raise InvalidAnswerError(f"request {request.id!r} is an approval: answer True or False, not {answer!r:.80}")
+    # -- size ----------------------------------------------------------------------------------------------------------
+
+    def appended(self, turn: StoredTurn, max_turns: int, *, may_share: bool) -> Transcript:
+        """With another finished turn, and without ``waiting`` and ``undo``."""
+        turns = self.turns
+        if may_share and "output" in turn["response"]:
+            turns = history.with_shared_output(turns, turn["response"]["output"])
+        turns = [*turns, turn]
+        if len(turns) > max_turns + max_turns // 10:  # in batches, since this changes another chunk
+            del turns[:-max_turns]
+        return Transcript(self.revision + 1, turns)
+
+    def following(self, old: StateFiles, new: StateFiles, *, may_share: bool) -> Transcript:
+        """After the agent's state has changed, with the files that it has gained or lost."""
+        return replace(self, turns=[history.with_files_in(turn, old, new, may_share=may_share) for turn in self.turns])
+
+    def bounded(self, max_bytes: int, state: StateFiles) -> Transcript:
+        """With at most this many bytes of contents, apart from the newest turn and those of release 0.3.0."""
+        total_bytes = sum(turn.get("bytes", 0) for turn in self.turns)
+        if total_bytes <= max_bytes:
+            return self
+        excess_bytes = total_bytes - max_bytes + max_bytes // 10  # in batches, as above
+        return replace(self, turns=history.truncated(self.turns, excess_bytes, state, is_forced=False))
+
+    def reduced(self, excess_bytes: int, state: StateFiles) -> Transcript | None:
+        """Smaller, for a conversation that is over the size limit of states; None if nothing is left to drop."""
+        turns = history.truncated(self.turns, excess_bytes, state, is_forced=True)
+        if turns != self.turns:
+            return replace(self, turns=turns)
+        return None if self.undo is None else replace(self, undo=None)
 
 
-def entries_of(turn: Mapping[str, Any]) -> list[HistoryEntry]:
-    """The two sides of a finished turn."""
-    common = {"turn_id": turn["id"], "finished": turn["finished"], "cancelled": turn.get("cancelled", False)}
-    response = {**turn["response"], "data": turn["response"].get("output")}
-    return [
-        load(HistoryEntry, {**turn["input"], **common, "role": "user"}),
-        load(HistoryEntry, {**response, **common, "role": "assistant"}),
-    ]
+def conflict(turn_id: str) -> JobConflictError:
+    """The error for an id that was used for another request."""
+    return JobConflictError(f"turn {turn_id!r} exists with another message: use another turn_id")
 
 
 class RecentTurns:
-    """The responses, in the framework's own form, to the latest calls of a ``RemoteAgent`` that had a turn id.
+    """Caches the responses, in the framework's own form, to the latest turns of a ``RemoteAgent`` that had an id.
 
-    The runtime's deduplication of calls doesn't fit: it needs a store, and it replays failures, whereas a turn that was
-    rolled back must run again under its id.
+    In a conversation of release 0.2.0, which has no transcript, they are the only record of those turns.
     """
 
     def __init__(self, state: Mapping[str, Any]) -> None:
         self._turns: list[list[Any]] = list(state.get("recent", ()))
 
     def response_to(self, turn_id: str, digest: str) -> Any:
-        """None if the turn is new. Raises ValueError if the id was used for another message."""
+        """None if it is not cached. Raises JobConflictError if the id was used for another message."""
         for known_id, known_digest, response in self._turns:
             if known_id == turn_id:
                 if known_digest != digest:
-                    raise ValueError(f"turn {turn_id!r} exists with another message: use another turn_id")
+                    raise conflict(turn_id)
                 return response
         return None
 

@@ -1,0 +1,191 @@
+"""Whether a conversation can take a request, and where its turn starts. Nothing here changes the conversation."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from zmqagents.conversations.adapter import TurnResult
+from zmqagents.conversations.context import TurnContext, TurnNotes
+from zmqagents.conversations.messages import (
+    ConversationTurn,
+    Decision,
+    ExtendedConversationTurn,
+    InputRequest,
+    TurnInput,
+    TurnPart,
+    dump,
+    load,
+)
+from zmqagents.conversations.transcript import Transcript
+from zmqagents.errors import InputRequiredError, InvalidAnswerError, ReplaceRefusedError
+
+_DECISION_KEYS = frozenset({"approved", "reason", "arguments"})
+
+
+@dataclass(frozen=True)
+class NativeTurn:
+    """The part of a ``RemoteAgent``'s request that is in its framework's own types."""
+
+    digest: str
+    """Identifies its messages."""
+    run: Callable[[Any, TurnContext], Awaitable[tuple[TurnResult, Any]]]
+    """Replaces ``Adapter.run``. It also returns the framework's own response, as data that a state can hold."""
+    answered: Collection[str] = ()
+    """The adapter's ids of the requests that its messages answer."""
+
+
+@dataclass(frozen=True)
+class TurnRequest:
+    """A request for a turn, whichever message has brought it."""
+
+    input: Mapping[str, Any]
+    """A dumped ``TurnInput``, as its caller has sent it."""
+    id: str = ""
+    """Empty if it needs no deduplication."""
+    context: Mapping[str, Any] = field(default_factory=dict)
+    replaces: str = ""
+    force: bool = False
+    send: Callable[[TurnPart], Awaitable[None]] | None = None
+    can_wait: bool = False
+    """Whether the caller waits for an earlier turn if the response names one. Other calls overtake a retry."""
+    native: NativeTurn | None = None
+
+    @classmethod
+    def of(cls, message: ConversationTurn | ExtendedConversationTurn | str) -> TurnRequest:
+        """The request in a message."""
+        if isinstance(message, str):
+            return cls(dump(TurnInput(message)))
+        if isinstance(message, ConversationTurn):
+            return cls(message.input, message.id, can_wait=True)
+        return cls(message.input, message.id, message.context, message.replaces, message.force, can_wait=True)
+
+    @property
+    def extras(self) -> dict[str, Any]:
+        """What distinguishes it from another request with the same input."""
+        return {name: value for name, value in (("context", self.context), ("replaces", self.replaces)) if value}
+
+
+@dataclass(frozen=True)
+class TurnStart:
+    """Where an admitted turn starts."""
+
+    given: TurnInput
+    """For the history: it has the callers' request ids, and each approval is True or False."""
+    transcript: Transcript
+    state: Any
+    """The adapter's. If the turn replaces another, this and ``transcript`` are rolled back."""
+
+    @property
+    def waiting(self) -> Mapping[str, Any]:
+        """What the transcript has on the requests that the turn answers; empty for a message."""
+        return self.transcript.waiting or {}
+
+    def resumed(self) -> tuple[TurnInput, TurnNotes | None]:
+        """The input for the adapter, and the notes of the paused turn that it continues."""
+        given, waiting = self.given, self.waiting
+        if given.answers is None:
+            return given, None
+        answers = {waiting["ids"][public]: answer for public, answer in given.answers.items()}
+        decisions = {waiting["ids"][public]: decision for public, decision in given.decisions.items()}
+        if "paused" not in waiting:
+            return replace(given, answers=answers, decisions=decisions), None
+        # A tool has called `ask`, so the paused turn's own input runs again.
+        paused = load(TurnInput, waiting["paused"]["input"])
+        return replace(paused, decisions={**paused.decisions, **decisions}), TurnNotes.of(waiting["paused"], answers)
+
+
+def admitted_input(request: TurnRequest, transcript: Transcript, *, can_edit_arguments: bool) -> TurnInput:
+    """The request's input, if the conversation can take it now. Raises what ``checked_input`` does."""
+    given = load(TurnInput, request.input)
+    open_ids = (transcript.waiting or {}).get("ids", {}).values()
+    if request.native is not None and any(request_id in request.native.answered for request_id in open_ids):
+        return given  # the framework checks its own answers
+    requests = [load(InputRequest, one) for one in transcript.requests]
+    return checked_input(given, requests, editable_requests(transcript) if can_edit_arguments else ())
+
+
+def editable_requests(transcript: Transcript) -> list[str]:
+    """The ids of the open approvals of tool calls. ``ask`` returns only True or False, so it takes no arguments."""
+    if "paused" in (transcript.waiting or {}):
+        return []
+    return [one["id"] for one in transcript.requests if one.get("kind") == "approval" and one.get("tool")]
+
+
+def checked_input(given: TurnInput, requests: Sequence[InputRequest], editable: Collection[str]) -> TurnInput:
+    """The input with each answer to an approval split into True or False and its ``Decision``.
+
+    Raises:
+        InputRequiredError: It is a message, and requests are open.
+        InvalidAnswerError: Its answers don't match the open requests.
+    """
+    ids = ", ".join(repr(request.id) for request in requests)
+    if given.answers is None:
+        if requests:
+            raise InputRequiredError(f"the conversation waits for answers to {ids}: answer or dismiss them first")
+        return given
+    if not requests:
+        raise InvalidAnswerError("the conversation has no open request: it was answered or dismissed already")
+    if given.answers.keys() != {request.id for request in requests}:
+        raise InvalidAnswerError(f"answer exactly the open requests {ids}, not {list(given.answers)!r:.200}")
+    answers = dict(given.answers)
+    decisions = {}
+    for request in requests:
+        answer = answers[request.id]
+        if request.kind != "approval" or isinstance(answer, bool):
+            continue
+        decision = _decision_in(answer, request.id, is_editable=request.id in editable)
+        answers[request.id] = answer["approved"]
+        if decision != Decision():
+            decisions[request.id] = decision
+    return replace(given, answers=answers, decisions=decisions)
+
+
+def _decision_in(answer: Any, request_id: str, *, is_editable: bool) -> Decision:
+    if not isinstance(answer, dict) or not isinstance(answer.get("approved"), bool) or answer.keys() - _DECISION_KEYS:
+        raise InvalidAnswerError(
+            f"request {request_id!r} is an approval: answer True or False, or an object with 'approved' and optionally"
+            f" 'reason' and 'arguments', not {answer!r:.80}"
+        )
+    reason, arguments = answer.get("reason"), answer.get("arguments")
+    if not isinstance(reason, str | None):
+        raise InvalidAnswerError(f"the reason for request {request_id!r} has to be a string, not {reason!r:.80}")
+    if not isinstance(arguments, dict | None):
+        raise InvalidAnswerError(f"the arguments for request {request_id!r} have to be an object")
+    if arguments is not None and not answer["approved"]:
+        raise InvalidAnswerError(f"request {request_id!r} is rejected, so it takes no arguments")
+    if arguments is not None and not is_editable:
+        raise InvalidAnswerError(
+            f"the arguments of request {request_id!r} can't be edited: that works for the tool approvals of Pydantic AI"
+            " and LangGraph, on workers of zmqagents 0.4.0 or later, and not for ask()"
+        )
+    return Decision(reason or "", arguments)
+
+
+def check_replaceable(transcript: Transcript, turn_id: str, *, force: bool) -> bool:
+    """Whether replacing this turn of the history rolls back ``transcript.exchange``. Raises ReplaceRefusedError."""
+    for turns in (transcript.exchange, transcript.dismissed_turns):
+        if any(turn["id"] == turn_id for turn in turns):
+            # Release 0.3.0 noted neither a turn's size nor its tools.
+            if not force and any(turn.get("tools") or "bytes" not in turn for turn in turns):
+                raise needs_force(turn_id)
+            return not turns[-1].get("cancelled")
+    if transcript.turns and transcript.turns[-1]["id"] == turn_id:
+        raise ReplaceRefusedError(
+            f"turn {turn_id!r} can't be replaced, because the state before it is not stored: it ran on zmqagents 0.3.0,"
+            " or the state was migrated since, or is near its size limit"
+        )
+    raise not_the_last(turn_id)
+
+
+def needs_force(turn_id: str) -> ReplaceRefusedError:
+    """The error for replacing a turn in which tools have finished."""
+    return ReplaceRefusedError(
+        f"tools have finished in turn {turn_id!r}, and the model would forget and might repeat them: pass force=True"
+    )
+
+
+def not_the_last(turn_id: str) -> ReplaceRefusedError:
+    """The error for replacing an earlier or unknown turn."""
+    return ReplaceRefusedError(f"only the last turn can be replaced, and that is not {turn_id!r}")

@@ -1,0 +1,244 @@
+"""The stored form of finished turns, and what keeps it small.
+
+A turn is a dictionary with its ``id``, the time when it ``finished``, its ``input`` and its ``response``. These members
+are optional:
+
+===================== ==================================================================================================
+``cancelled``         It was rolled back later.
+``stopped``           It was stopped with ``keep=True``.
+``bytes``             Its size with all contents. Turns of release 0.3.0 lack it, and don't count toward the bound.
+``tools``             A tool has finished in it.
+``digest``            Identifies its request, if ``input`` doesn't: that had a context, say, or was dropped.
+``native``            Identifies the framework's own messages, if a ``RemoteAgent`` has sent it.
+``truncated``         Contents were dropped.
+``output_difference`` Replaces its output, in terms of the next turn that has one: a graph may return its state.
+===================== ==================================================================================================
+
+A file that the agent's state holds has ``in_state`` instead of its content. Turns are replaced, never changed.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
+from typing import Any, TypeAlias
+
+from zmqagents.conversations.differences import difference, restore
+from zmqagents.conversations.messages import HistoryEntry, load
+
+StoredTurn: TypeAlias = dict[str, Any]
+
+LARGE_BYTES = 1 << 10  # smaller files and outputs are not worth sharing, and are the last to be dropped
+_SIDES = ("input", "response")
+_MAX_PREFIX_CHARS = 256  # of a data URL
+_ABSENT_URL = "about:blank"  # of a file without its content: every release requires either
+
+
+def size_of(value: Any) -> int:
+    """The length of its JSON."""
+    return len(json.dumps(value))
+
+
+def request_digest(given: Mapping[str, Any], extras: Mapping[str, Any]) -> str:
+    """Identifies a turn's input together with its context and options, whatever the order of their keys."""
+    return hashlib.blake2b(json.dumps([given, extras], sort_keys=True).encode(), digest_size=16).hexdigest()
+
+
+def is_same_request(turn: StoredTurn, given: Mapping[str, Any], extras: Mapping[str, Any]) -> bool:
+    """Whether this request repeats that of an ``expanded`` turn."""
+    if "digest" in turn:
+        return bool(turn["digest"] == request_digest(given, extras))
+    return not extras and turn["input"] == given
+
+
+def entries_of(turn: StoredTurn) -> list[HistoryEntry]:
+    """The two sides of an ``expanded`` turn."""
+    flags = {flag: turn.get(flag, False) for flag in ("cancelled", "stopped", "truncated")}
+    common = {"turn_id": turn["id"], "finished": turn["finished"], **flags}
+    response = {**turn["response"], "data": turn["response"].get("output")}
+    return [
+        load(HistoryEntry, {**turn["input"], **common, "role": "user"}),
+        load(HistoryEntry, {**response, **common, "role": "assistant"}),
+    ]
+
+
+# -- sharing -----------------------------------------------------------------------------------------------------------
+
+
+class StateFiles:
+    """The values in an agent's state that may be files. It searches the state only when it is asked for one.
+
+    A key names a value by its length and checksum rather than its place, which any turn may change.
+    """
+
+    def __init__(self, state: Any) -> None:
+        self._state = state
+        self._found: dict[str, str | bytes | None] = {}
+
+    @cached_property
+    def _values(self) -> list[str | bytes]:
+        return list(_large_values(self._state))
+
+    def find(self, key: str) -> str | bytes | None:
+        """The value with this key, if the state has it."""
+        if key not in self._found:
+            length = int(key.partition(" ")[0])
+            self._found[key] = next((one for one in self._values if len(one) == length and _key(one) == key), None)
+        return self._found[key]
+
+    def key_of(self, content: str) -> str | None:
+        """The key of the value that holds this Base64 content, if there is one."""
+        for value in self._values:
+            encoded_chars = len(value) if isinstance(value, str) else (len(value) + 2) // 3 * 4
+            if 0 <= encoded_chars - len(content) <= _MAX_PREFIX_CHARS and _as_base64(value) == content:
+                return _key(value)
+        return None
+
+
+def _large_values(state: Any) -> Iterator[str | bytes]:
+    unvisited = [state]
+    while unvisited:
+        value = unvisited.pop()
+        if isinstance(value, str | bytes):
+            if len(value) >= LARGE_BYTES // 2:  # bytes are shorter than their Base64
+                yield value
+        elif isinstance(value, dict):
+            unvisited += value.values()
+        elif isinstance(value, list | tuple):
+            unvisited += value
+
+
+def _key(value: str | bytes) -> str:
+    return f"{len(value)} {zlib.crc32(value if isinstance(value, bytes) else value.encode(errors='replace'))}"
+
+
+def _as_base64(value: str | bytes) -> str:
+    if isinstance(value, bytes):
+        return base64.b64encode(value).decode()
+    content = value.partition(";base64,")[2] if value.startswith("data:") else value
+    return content.replace("-", "+").replace("_", "/")
+
+
+def with_files_in(turn: StoredTurn, old: StateFiles, new: StateFiles, *, may_share: bool) -> StoredTurn:
+    """The turn after the agent's state has changed: it holds the large files that the ``new`` state lacks."""
+    for side in _SIDES:
+        files = turn[side].get("files")
+        if not files or "bytes" not in turn:
+            continue
+        moved = []
+        for file in files:
+            has_left_state = "in_state" in file and new.find(file["in_state"]) is None
+            held = _with_content(file, old) if has_left_state else file
+            is_large = len(held.get("content") or "") >= LARGE_BYTES
+            key = new.key_of(held["content"]) if may_share and is_large else None
+            moved.append(held if key is None else {**_without_content(held), "in_state": key})
+        turn = {**turn, side: {**turn[side], "files": moved}}
+    return turn
+
+
+def _with_contents(side: dict[str, Any], state: StateFiles) -> dict[str, Any]:
+    return {**side, "files": [_with_content(file, state) for file in side["files"]]} if "files" in side else side
+
+
+def _with_content(file: dict[str, Any], state: StateFiles) -> dict[str, Any]:
+    """The file keeps its ``in_state`` if that is gone, as after a worker of release 0.3.0 has trimmed the state."""
+    value = state.find(file["in_state"]) if "in_state" in file else None
+    if value is None:
+        return file
+    return {"media_type": file["media_type"], "content": _as_base64(value), "url": None, "name": file.get("name")}
+
+
+def _without_content(file: dict[str, Any]) -> dict[str, Any]:
+    return {"media_type": file["media_type"], "url": _ABSENT_URL, "name": file.get("name")}
+
+
+def with_shared_output(turns: list[StoredTurn], output: Any) -> list[StoredTurn]:
+    """The turns before one with this output is appended: the latest large output is stored in terms of it."""
+    index = next((index for index in reversed(range(len(turns))) if _has_output(turns[index])), None)
+    if index is None or turns[index].get("bytes", 0) < LARGE_BYTES or "output" not in turns[index]["response"]:
+        return turns
+    response = dict(turns[index]["response"])
+    earlier = response.pop("output")
+    change = difference(output, earlier)
+    earlier_bytes = size_of(earlier)
+    if earlier_bytes < LARGE_BYTES or 2 * size_of(change) > earlier_bytes:
+        return turns
+    return [*turns[:index], {**turns[index], "response": response, "output_difference": change}, *turns[index + 1 :]]
+
+
+def _has_output(turn: StoredTurn) -> bool:
+    return "output" in turn["response"] or "output_difference" in turn
+
+
+def expanded(turns: Sequence[StoredTurn], state: StateFiles, count: int | None = None) -> list[StoredTurn]:
+    """The first ``count`` of the latest turns, with their own outputs and files."""
+    result = []
+    output = None
+    for index in reversed(range(len(turns))):
+        turn = dict(turns[index])
+        if "output_difference" in turn:
+            turn["response"] = {**turn["response"], "output": restore(output, turn.pop("output_difference"))}
+        output = turn["response"].get("output", output)
+        if count is not None and index >= count:
+            continue
+        for side in _SIDES:
+            turn[side] = _with_contents(turn[side], state)
+            if any("in_state" in file for file in turn[side].get("files", ())):
+                turn["truncated"] = True
+        result.append(turn)
+    return result[::-1]
+
+
+# -- dropping ----------------------------------------------------------------------------------------------------------
+
+
+def truncated(turns: list[StoredTurn], excess_bytes: int, state: StateFiles, *, is_forced: bool) -> list[StoredTurn]:
+    """The turns without that many bytes of contents: first large files and data, then the rest, the oldest first.
+
+    The newest turn and those of release 0.3.0 lose nothing, unless ``is_forced`` because the state wouldn't fit.
+    """
+    result = list(turns)
+    for keeps_text in (True, False):
+        for index, turn in enumerate(result):
+            if excess_bytes <= 0:
+                return result
+            is_newest = index == len(result) - 1
+            if not is_forced and (is_newest or "bytes" not in turn):
+                continue
+            sides = {side: _reduced(turn[side], keeps_text=keeps_text, is_newest=is_newest) for side in _SIDES}
+            if "output_difference" not in turn and all(sides[side] == turn[side] for side in _SIDES):
+                continue
+            # No older turn depends on this output any more, since the oldest go first.
+            after = {key: value for key, value in turn.items() if key != "output_difference"}
+            after |= {**sides, "truncated": True}
+            if "digest" not in turn and sides["input"] != turn["input"]:
+                after["digest"] = request_digest(_with_contents(turn["input"], state), {})
+            if "bytes" not in turn:
+                after["tools"] = True  # release 0.3.0 didn't note it
+            after["bytes"] = size_of(after)
+            excess_bytes -= (turn.get("bytes") or size_of(turn)) - after["bytes"]
+            result[index] = after
+    return result
+
+
+def _reduced(side: Mapping[str, Any], *, keeps_text: bool, is_newest: bool) -> dict[str, Any]:
+    """An input or a response with less content. The requests of the newest turn may be open."""
+    result: dict[str, Any] = {}
+    for name, value in side.items():
+        if name in ("usage", "output_type") or (name == "requests" and is_newest):
+            result[name] = value
+        elif name == "answers" and not keeps_text:
+            result[name] = {}  # it tells an answer from a message
+        elif name == "files" and keeps_text:
+            result[name] = [_without_content(file) if _is_large_file(file) else file for file in value]
+        elif keeps_text and (name not in ("data", "output") or size_of(value) < LARGE_BYTES):
+            result[name] = value
+    return result
+
+
+def _is_large_file(file: Mapping[str, Any]) -> bool:
+    return "in_state" in file or len(file.get("content") or "") >= LARGE_BYTES

@@ -1,0 +1,143 @@
+"""Finds the state of a turn that was stopped with ``keep=True``.
+
+A cancelled job commits nothing. So the caller first stores a second job, a ``ConversationStop``, which takes the turn's
+place in the order, and only then cancels the turn. That job commits what the adapter's ``stopped`` returns:
+
+- If the turn was running in this process, its adapter was asked as it was cancelled. That covers unrecorded calls too.
+- If it was queued for a retry, or its worker was lost, its stored steps are replayed, and no other step starts.
+
+*Rejected:* storing the state after each tool call, which would cost every turn for the few that are stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+from autogen_core import CancellationToken
+
+from zmqagents._tasks import create_task
+from zmqagents.conversations.adapter import Adapter
+from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.messages import Usage
+from zmqagents.conversations.turn import Turn, digest_of
+from zmqagents.errors import UnsupportedError
+from zmqagents.runtime.durable.jobs.handle import Job, JobStep
+from zmqagents.runtime.durable.jobs.steps import MAX_NAME_CHARS
+
+logger = logging.getLogger("zmqagents")
+
+MAX_STOPPED = 100  # states that wait for their job; one that is dropped is replayed instead
+SETTLE_S = 0.05  # for the framework to note the last replayed result
+MAX_IDLE_S = 5.0  # for a replay to reach its next step, as when it starts an MCP server first
+
+_REVISION = re.compile(r" @\d+(?=/|$)")
+_path: ContextVar[str] = ContextVar("zmqagents_replayed_step", default="")
+
+
+def cannot_keep(name: str) -> UnsupportedError:
+    """The error for an adapter without ``stopped``."""
+    return UnsupportedError(f"{name!r} can't keep a stopped turn: keep=True works for Pydantic AI and LangGraph")
+
+
+def journal_name(name: str) -> str:
+    """A step's name in a form that the job's journal takes."""
+    if len(name) > MAX_NAME_CHARS // 2 or not name.isprintable():
+        return f"{name[:32]!a:.80} {digest_of(name)}"
+    return name
+
+
+async def has_finished_tools(job: Job) -> bool:
+    """Whether a tool may have finished in a turn that did not succeed."""
+    return bool(await job.steps())
+
+
+@dataclass(frozen=True)
+class StoppedTurn:
+    """What is kept of a turn."""
+
+    state: Any
+    usage: Usage
+    has_finished_tools: bool
+
+    @classmethod
+    async def of(cls, adapter: Adapter[Any], turn: TurnContext) -> StoppedTurn:
+        """Ask the adapter, whose run has ended."""
+        return cls(await adapter.stopped(turn), turn.usage, turn.has_finished_tools)
+
+
+class StoppedTurns:
+    """Hands the states of cancelled turns to the jobs that commit them. A cancellation ends the agent's activation."""
+
+    def __init__(self) -> None:
+        self._turns: OrderedDict[tuple[str, str], StoppedTurn] = OrderedDict()
+
+    async def add(self, adapter: Adapter[Any], turn: TurnContext) -> None:
+        """A turn has just been cancelled."""
+        try:
+            self._turns[turn.identity.conversation, turn.identity.id] = await StoppedTurn.of(adapter, turn)
+        except Exception:  # it must not replace the cancellation; the job that commits tries again
+            logger.exception("the state of the stopped turn %r can't be taken", turn.identity.id)
+        if len(self._turns) > MAX_STOPPED:
+            self._turns.popitem(last=False)
+
+    def take(self, turn: Turn) -> StoppedTurn | None:
+        """Remove and return the turn's state, if this process has it."""
+        return self._turns.pop((turn.conversation, turn.id), None)
+
+
+class StoredSteps:
+    """Stands in for the journal in a replay: a stored step returns its result, and any other never returns."""
+
+    def __init__(self, steps: Iterable[JobStep]) -> None:
+        self._results = {_REVISION.sub("", one.name): one.result for one in steps}
+        self._changed = asyncio.Event()
+        self._is_blocked = False
+
+    @classmethod
+    async def of(cls, job: Job) -> StoredSteps:
+        """Those of a turn's job."""
+        return cls(await job.steps())
+
+    async def step(self, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
+        """See ``zmqagents.step``."""
+        path = _path.get() + journal_name(name)
+        self._changed.set()
+        if path in self._results:
+            return self._results[path]
+        if any(known.startswith(f"{path}/") for known in self._results):
+            previous = _path.set(f"{path}/")
+            try:
+                return await function()
+            finally:
+                _path.reset(previous)
+        self._is_blocked = True
+        return await asyncio.get_running_loop().create_future()
+
+    async def replay(self, adapter: Adapter[Any], turn: TurnContext, caller: CancellationToken) -> StoppedTurn:
+        """Run the turn as far as its records go."""
+        if self._results or turn.notes.steps:  # else an agent without steps would run for real
+            watcher = create_task(self._abort_when_idle(turn))
+            try:
+                with suppress(Exception):  # a stored failure is raised again
+                    await turn.run(lambda: adapter.run(turn), caller)
+            except asyncio.CancelledError:
+                if not watcher.done():
+                    raise
+            finally:
+                watcher.cancel()
+        return await StoppedTurn.of(adapter, turn)
+
+    async def _abort_when_idle(self, turn: TurnContext) -> None:
+        with suppress(asyncio.TimeoutError):
+            while True:
+                self._changed.clear()
+                await asyncio.wait_for(self._changed.wait(), SETTLE_S if self._is_blocked else MAX_IDLE_S)
+        turn.token.abort()
