@@ -33,12 +33,25 @@ class BlockingConversation:
         files: Iterable[File] = (),
         data: Any = None,
         answers: Mapping[str, Any] | None = None,
+        context: Mapping[str, Any] | None = None,
+        replaces: str | None = None,
+        force: bool = False,
         turn_id: str | None = None,
         timeout_s: float | None = None,
     ) -> TurnResponse:
         """Take a turn as a call, as ``Conversation.send`` does. Ctrl-C cancels it."""
         return self._run(
-            lambda chat: chat.send(text, files=files, data=data, answers=answers, turn_id=turn_id, timeout_s=timeout_s)
+            lambda chat: chat.send(
+                text,
+                files=files,
+                data=data,
+                answers=answers,
+                context=context,
+                replaces=replaces,
+                force=force,
+                turn_id=turn_id,
+                timeout_s=timeout_s,
+            )
         )
 
     def submit(
@@ -48,6 +61,9 @@ class BlockingConversation:
         files: Iterable[File] = (),
         data: Any = None,
         answers: Mapping[str, Any] | None = None,
+        context: Mapping[str, Any] | None = None,
+        replaces: str | None = None,
+        force: bool = False,
         turn_id: str | None = None,
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
@@ -60,6 +76,9 @@ class BlockingConversation:
                 files=files,
                 data=data,
                 answers=answers,
+                context=context,
+                replaces=replaces,
+                force=force,
                 turn_id=turn_id,
                 retry=retry,
                 retention_s=retention_s,
@@ -85,9 +104,9 @@ class BlockingConversation:
         )
         return BlockingTurn(self._connect, turn)
 
-    def dismiss(self) -> bool:
-        """Drop the open requests, and roll back the turns that have led to them. Returns False if none was open."""
-        return self._run(Conversation.dismiss)
+    def dismiss(self, *, keep: bool = False) -> bool:
+        """Drop the open requests, as ``Conversation.dismiss`` does. Returns False if none was open."""
+        return self._run(lambda chat: chat.dismiss(keep=keep))
 
     def history(self, last: int | None = None) -> list[HistoryEntry]:
         """Return the input and the response of each finished turn, or of the ``last`` ones, oldest first."""
@@ -139,9 +158,9 @@ class BlockingTurn:
         """Return the job's state, attempts and last error."""
         return self._run(SubmittedTurn.status)
 
-    def cancel(self) -> bool:
-        """Cancel the turn and roll it back, as ``SubmittedTurn.cancel`` does."""
-        return self._run(SubmittedTurn.cancel)
+    def cancel(self, *, keep: bool = False) -> bool:
+        """Cancel the turn, and roll it back unless ``keep``, as ``SubmittedTurn.cancel`` does."""
+        return self._run(lambda turn: turn.cancel(keep=keep))
 
     def retry(self) -> bool:
         """Queue a failed or cancelled turn again. Returns False if it is in any other state."""

@@ -72,6 +72,14 @@ class Adapter(ABC, Generic[AgentT]):
         To abort the turn, the host cancels the task. If this raises, the conversation stays as it was.
         """
 
+    async def replay(self, turn: TurnContext) -> None:
+        """Recover a stopped turn's progress for ``stopped``, if that turn was not running in this process.
+
+        By default this runs the turn, in which recorded steps return and all others never do, until the host cancels
+        it. Override it if ``run`` would do work outside steps.
+        """
+        await self.run(turn)
+
     async def stopped(self, turn: TurnContext) -> Any:
         """Return the state after a turn that the user has stopped with ``keep=True``.
 
@@ -82,8 +90,8 @@ class Adapter(ABC, Generic[AgentT]):
         The host calls it in one of two situations:
 
         - ``run(turn)`` was cancelled, on this adapter and with this same ``turn``, and its tasks have ended. So ``run``
-          keeps its progress in the adapter as it goes. That run may have been a replay, in which the recorded steps
-          returned their results and all others never returned. It may have been cancelled before its first statement.
+          keeps its progress in the adapter as it goes. Or ``replay(turn)`` has taken its place. If the turn has
+          finished nothing, neither may have begun.
           If ``turn.input`` has answers, ``turn.state`` still holds the requests that they answer.
         - The open requests that ``run`` had returned are dismissed. ``run`` is not called, ``turn.state`` is the state
           that holds those requests, and ``turn.input`` is ``TurnInput(answers={})``. None of the tools that wait runs.

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from zmqagents.conversations.adapter import TurnResult
-from zmqagents.conversations.context import TurnContext, TurnNotes
+from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.messages import (
     ConversationTurn,
     Decision,
@@ -18,6 +18,7 @@ from zmqagents.conversations.messages import (
     dump,
     load,
 )
+from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.transcript import Transcript
 from zmqagents.errors import InputRequiredError, InvalidAnswerError, ReplaceRefusedError
 
@@ -103,14 +104,16 @@ def admitted_input(request: TurnRequest, transcript: Transcript, *, can_edit_arg
     if request.native is not None and any(request_id in request.native.answered for request_id in open_ids):
         return given  # the framework checks its own answers
     requests = [load(InputRequest, one) for one in transcript.requests]
-    return checked_input(given, requests, editable_requests(transcript) if can_edit_arguments else ())
+    return checked_input(given, requests, editable_requests(transcript, can_edit_arguments=can_edit_arguments))
 
 
-def editable_requests(transcript: Transcript) -> list[str]:
-    """The ids of the open approvals of tool calls. ``ask`` returns only True or False, so it takes no arguments."""
-    if "paused" in (transcript.waiting or {}):
-        return []
-    return [one["id"] for one in transcript.requests if one.get("kind") == "approval" and one.get("tool")]
+def editable_requests(transcript: Transcript, *, can_edit_arguments: bool) -> list[str]:
+    """The ids of the open approvals that take other arguments."""
+    waiting = transcript.waiting or {}
+    if "paused" in waiting:  # a tool's own `ask` returns only True or False, but an adapter's may apply arguments
+        return [public for public, path in waiting["ids"].items() if path in waiting["paused"].get("editable", ())]
+    approvals = [one for one in transcript.requests if one.get("kind") == "approval" and one.get("tool")]
+    return [one["id"] for one in approvals] if can_edit_arguments else []
 
 
 def checked_input(given: TurnInput, requests: Sequence[InputRequest], editable: Collection[str]) -> TurnInput:

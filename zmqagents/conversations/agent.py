@@ -14,7 +14,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field, is_dataclass, replace
 from datetime import datetime, timezone
 from enum import Enum
-from functools import partial
 from typing import Any, ClassVar, NamedTuple, TypeAlias, cast
 
 from autogen_core import AgentInstantiationContext, MessageContext, RoutedAgent, rpc
@@ -27,6 +26,7 @@ from zmqagents.conversations.admission import TurnRequest, TurnStart
 from zmqagents.conversations.context import PausedError, TurnContext
 from zmqagents.conversations.differences import difference
 from zmqagents.conversations.history import StateFiles
+from zmqagents.conversations.journal import StepStore, TurnJournal
 from zmqagents.conversations.messages import (
     ConversationDismissal,
     ConversationPart,
@@ -40,6 +40,7 @@ from zmqagents.conversations.messages import (
     TurnInput,
     TurnPart,
     TurnResponse,
+    Usage,
     dump,
 )
 from zmqagents.conversations.order import TurnOrder
@@ -61,7 +62,7 @@ from zmqagents.errors import (
 from zmqagents.runtime.activations.persistence import state_version_of
 from zmqagents.runtime.calls.streaming import send_part
 from zmqagents.runtime.context import running_handler
-from zmqagents.runtime.durable.jobs.steps import is_recording, step
+from zmqagents.runtime.durable.jobs.steps import is_recording
 from zmqagents.runtime.limits.concurrency import concurrency, interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.serialization.state import FrozenState, encode_state
@@ -172,9 +173,8 @@ class ConversationAgent(HostedAgent):
         else:
             count = self._max_history if message.last is None else min(message.last, self._max_history)
             turns = transcript.latest(count, state)
-        view = ConversationView(turns, transcript.requests, can_keep=adapter.can_keep)
-        if adapter.can_edit_arguments:
-            view.editable = admission.editable_requests(transcript)
+        editable = admission.editable_requests(transcript, can_edit_arguments=adapter.can_edit_arguments)
+        view = ConversationView(turns, transcript.requests, adapter.can_keep, editable)
         if message.replaces:
             try:
                 await self._check_replaceable(message.replaces, force=message.force)
@@ -297,8 +297,8 @@ class ConversationAgent(HostedAgent):
     async def _run_turn(self, request: TurnRequest, start: TurnStart, ctx: MessageContext) -> Outcome:
         """Run the adapter, and replace the snapshot if it succeeds or asks."""
         adapter = await self._ready_adapter(start.state)
-        store_step = partial(_store_step, self._transcript.revision) if is_recording() else None
-        turn = self._context(request, request.id or ctx.message_id, start, store_step)
+        journal = TurnJournal(self._transcript.revision) if is_recording() else None
+        turn = self._context(request, request.id or ctx.message_id, start, journal)
         self.hosting.stopped.take(turn.identity)  # that of an earlier attempt is outdated now
         is_paused = False
         self._is_in_turn = True
@@ -326,7 +326,7 @@ class ConversationAgent(HostedAgent):
             self._recent.add(request.id, request.native.digest, native)
         return Outcome(written, native)
 
-    def _context(self, request: TurnRequest, turn_id: str, start: TurnStart, store_step: Any) -> TurnContext:
+    def _context(self, request: TurnRequest, turn_id: str, start: TurnStart, journal: StepStore | None) -> TurnContext:
         origin = "" if start.given.answers is None else start.waiting["key"]
         context = start.waiting.get("context", request.context)
         resumed, notes = start.resumed()
@@ -336,11 +336,15 @@ class ConversationAgent(HostedAgent):
             start.state,
             self.token_class(),
             send=request.send,
-            store_step=store_step,
+            journal=journal,
             notes=notes,
             is_streaming=self.hosting.stream and has_reader(),
             reported=self.hosting.reported,
+            on_usage=self._count_tokens,
         )
+
+    def _count_tokens(self, usage: Usage) -> None:
+        self._cluster._count_tokens(self.id.type, usage.input_tokens, usage.output_tokens)  # noqa: SLF001
 
     async def _work(self, adapter: Adapter[Any], turn: TurnContext, request: TurnRequest) -> tuple[TurnResult, Any]:
         await self._set_options(turn)
@@ -458,7 +462,7 @@ class ConversationAgent(HostedAgent):
         self, request: TurnRequest, turn_id: str, start: TurnStart, steps: stopping.StoredSteps, ctx: MessageContext
     ) -> StoppedTurn:
         adapter = await self._ready_adapter(start.state)
-        turn = self._context(request, turn_id, start, steps.step)
+        turn = self._context(request, turn_id, start, steps)
         self._was_aborted = True
         await self._set_options(turn)
         return await steps.replay(adapter, turn, ctx.cancellation_token)
@@ -548,11 +552,6 @@ def has_reader() -> bool:
     """Whether the running handler's parts go anywhere. Those of a job do, since a reader may come later."""
     handler = running_handler()
     return handler is not None and handler.parts is not None
-
-
-async def _store_step(revision: int, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
-    """The revision is part of the name: if a call has overtaken a retry, the records were made for another history."""
-    return await step(f"{stopping.journal_name(name)} @{revision}", function)
 
 
 def _type_name(output: Any) -> str:

@@ -15,7 +15,7 @@ import asyncio
 import logging
 import re
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -26,11 +26,12 @@ from autogen_core import CancellationToken
 from zmqagents._tasks import create_task
 from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.journal import TurnJournal
 from zmqagents.conversations.messages import Usage
-from zmqagents.conversations.turn import Turn, digest_of
+from zmqagents.conversations.notes import TurnNotes
+from zmqagents.conversations.turn import Turn
 from zmqagents.errors import UnsupportedError
 from zmqagents.runtime.durable.jobs.handle import Job, JobStep
-from zmqagents.runtime.durable.jobs.steps import MAX_NAME_CHARS
 
 logger = logging.getLogger("zmqagents")
 
@@ -38,20 +39,13 @@ MAX_STOPPED = 100  # states that wait for their job; one that is dropped is repl
 SETTLE_S = 0.05  # for the framework to note the last replayed result
 MAX_IDLE_S = 5.0  # for a replay to reach its next step, as when it starts an MCP server first
 
-_REVISION = re.compile(r" @\d+(?=/|$)")
-_path: ContextVar[str] = ContextVar("zmqagents_replayed_step", default="")
+_REVISION = re.compile(r" @(\d+)$")
+_names: ContextVar[tuple[str, ...]] = ContextVar("zmqagents_replayed_steps", default=())
 
 
 def cannot_keep(name: str) -> UnsupportedError:
     """The error for an adapter without ``stopped``."""
     return UnsupportedError(f"{name!r} can't keep a stopped turn: keep=True works for Pydantic AI and LangGraph")
-
-
-def journal_name(name: str) -> str:
-    """A step's name in a form that the job's journal takes."""
-    if len(name) > MAX_NAME_CHARS // 2 or not name.isprintable():
-        return f"{name[:32]!a:.80} {digest_of(name)}"
-    return name
 
 
 async def has_finished_tools(job: Job) -> bool:
@@ -93,11 +87,15 @@ class StoppedTurns:
         return self._turns.pop((turn.conversation, turn.id), None)
 
 
-class StoredSteps:
+class StoredSteps(TurnJournal):
     """Stands in for the journal in a replay: a stored step returns its result, and any other never returns."""
 
-    def __init__(self, steps: Iterable[JobStep]) -> None:
-        self._results = {_REVISION.sub("", one.name): one.result for one in steps}
+    def __init__(self, steps: Sequence[JobStep]) -> None:
+        # If a call has overtaken a retry, there are steps for several revisions, and the latest attempt's count.
+        revisions = [int(found[1]) for one in steps if (found := _REVISION.search(one.name))]
+        super().__init__(max(revisions, default=0))
+        self._results = {one.name: one.result for one in steps}
+        self._paused = TurnNotes()
         self._changed = asyncio.Event()
         self._is_blocked = False
 
@@ -106,28 +104,49 @@ class StoredSteps:
         """Those of a turn's job."""
         return cls(await job.steps())
 
-    async def step(self, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
-        """See ``zmqagents.step``."""
-        path = _path.get() + journal_name(name)
+    async def step(self, name: str, function: Callable[[], Awaitable[Any]], *, is_tool: bool) -> Any:
+        """See StepStore."""
+        names = (*_names.get(), name)
+        stored_path = "/".join(map(self.stored_name, names))
         self._changed.set()
-        if path in self._results:
-            return self._results[path]
-        if any(known.startswith(f"{path}/") for known in self._results):
-            previous = _path.set(f"{path}/")
+        if stored_path in self._results:
+            return self._results[stored_path]
+        # A step that only groups calls is entered for the sake of its finished ones. An unfinished tool never is.
+        if not is_tool and self._has_results_in(names):
+            previous = _names.set(names)
             try:
                 return await function()
             finally:
-                _path.reset(previous)
+                _names.reset(previous)
         self._is_blocked = True
         return await asyncio.get_running_loop().create_future()
 
+    def _has_results_in(self, names: tuple[str, ...]) -> bool:
+        prefix = "/".join(map(self.stored_name, names)) + "/"
+        is_stored = any(path.startswith(prefix) for path in self._results)
+        return is_stored or self._paused.has_steps_in("/".join(names) + "/")
+
+    def discard(self) -> None:
+        """Nothing is stored anyway."""
+
+    async def release(self, paths: Iterable[tuple[str, ...]]) -> None:
+        """There is no next attempt."""
+
+    def add_note(self, note: Any) -> None:
+        """Nothing is stored."""
+
+    async def notes(self) -> list[Any]:
+        """See StepStore."""
+        return []
+
     async def replay(self, adapter: Adapter[Any], turn: TurnContext, caller: CancellationToken) -> StoppedTurn:
         """Run the turn as far as its records go."""
+        self._paused = turn.notes
         if self._results or turn.notes.steps:  # else an agent without steps would run for real
             watcher = create_task(self._abort_when_idle(turn))
             try:
                 with suppress(Exception):  # a stored failure is raised again
-                    await turn.run(lambda: adapter.run(turn), caller)
+                    await turn.run(lambda: adapter.replay(turn), caller)
             except asyncio.CancelledError:
                 if not watcher.done():
                     raise

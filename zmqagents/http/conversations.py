@@ -48,12 +48,28 @@ class Attachment(Struct, forbid_unknown_fields=True):
 
 
 class TurnBody(Struct, forbid_unknown_fields=True):
-    """Either a message, with any of text, files and data, or the answers to all open requests, by their ids."""
+    """Either a message, with any of text, files and data, or the answers to all open requests, by their ids.
+
+    A message may have a `context` for tools, and may name the last turn in `replaces`, with `force` if tools have
+    finished in it. An approval takes true, false, or an object with `approved` and a `reason` or `arguments`.
+    """
 
     text: str | UnsetType = UNSET
     files: list[Attachment] | UnsetType = UNSET
     data: Any = UNSET
+    context: dict[str, Any] | UnsetType = UNSET
+    replaces: str | UnsetType = UNSET
+    force: bool | UnsetType = UNSET
     answers: dict[str, Any] | UnsetType = UNSET
+
+    def options(self, turn_id: str) -> dict[str, Any]:
+        """The further arguments for ``Conversation.submit``. Raises ProblemError."""
+        if self.replaces is not UNSET and check_id("replaces", self.replaces) == turn_id:
+            raise invalid_field("replaces", "a turn can't replace itself")
+        if self.force is True and self.replaces is UNSET:
+            raise invalid_field("force", "it needs `replaces`")
+        given = {"context": self.context, "replaces": self.replaces, "force": self.force}
+        return {name: value for name, value in given.items() if value is not UNSET}
 
     def as_input(self) -> TurnInput:
         """Raises ProblemError."""
@@ -61,7 +77,9 @@ class TurnBody(Struct, forbid_unknown_fields=True):
             attached = () if self.files is UNSET else self.files
             files = tuple(File(one.media_type, one.content, one.url, one.name) for one in attached)
             return TurnInput("" if self.text is UNSET else self.text, files, None if self.data is UNSET else self.data)
-        if any(value is not UNSET for value in (self.text, self.files, self.data)):
+        if any(
+            value is not UNSET for value in (self.text, self.files, self.data, self.context, self.replaces, self.force)
+        ):
             raise invalid_field("answers", "a turn has either a message or answers, not both")
         return TurnInput(answers=self.answers)
 
@@ -117,7 +135,8 @@ class ConversationRoutes:
 
     async def _submit(self, request: Request) -> Response:
         chat, turn_id = self._open_turn(request)
-        job = await self._service.submit(chat, turn_id, (await read_struct(request, TurnBody)).as_input())
+        body = await read_struct(request, TurnBody)
+        job = await self._service.submit(chat, turn_id, body.as_input(), **body.options(turn_id))
         location = app_path(request, "conversations", chat.name, request.path_params["id"], "turns", turn_id)
         return json_response(await document_of(job, response_of), 202, {"location": location})
 
@@ -126,12 +145,15 @@ class ConversationRoutes:
 
     async def _cancel(self, request: Request) -> Response:
         chat, turn_id = self._open_turn(request)
+        keep = request.query_params.get("keep", "false")
+        if keep not in ("true", "false"):
+            raise invalid_field("keep", "write true or false")
         try:
-            is_cancelled = await chat.turn(turn_id).cancel()
+            is_cancelled = await chat.turn(turn_id).cancel(keep=keep == "true")
         except JobNotFoundError:  # requests stay open for longer than jobs are retained
             if not (entries := await history_since(chat, turn_id)):
                 raise
-            is_cancelled = len(entries) == 2 and await chat.dismiss()
+            is_cancelled = len(entries) == 2 and await chat.dismiss(keep=keep == "true")
         document = await _turn_document(chat, turn_id)
         if not is_cancelled and document.state != "cancelled":
             raise ProblemError("job-finished", "the turn has finished")
@@ -161,11 +183,14 @@ async def _turn_document(chat: Conversation, turn_id: str) -> JobDocument:
     entries = await history_since(chat, turn_id)
     if entries:
         last = entries[1]
-        response = TurnResponse(last.text, last.data, last.files, last.requests)
+        response = TurnResponse(
+            last.text, last.data, last.files, last.requests, last.usage, last.output_type, last.truncated
+        )
         document = document or JobDocument(turn_id, "succeeded", 1, last.finished, last.finished, [], response)
-        if last.cancelled:
-            document.state, document.response = "cancelled", UNSET
-            document.error = ProblemError("cancelled", "its requests were dismissed").document()
+        if last.stopped or (last.cancelled and last.requests):  # a replaced turn has succeeded all the same
+            document.state = "cancelled"
+            document.response = UNSET
+            document.error = ProblemError("cancelled", "it was stopped, or its requests were dismissed").document()
     if document is None:
         raise JobNotFoundError(turn_id)
     return document

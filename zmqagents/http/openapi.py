@@ -73,7 +73,13 @@ class OpenApiDocument:
         fields = self._schemas["TurnBody"].pop("properties")
         answers = {"answers": fields.pop("answers")}
         closed = {"type": "object", "minProperties": 1, "additionalProperties": False}
-        forms = [{**closed, "properties": properties} for properties in (fields, answers)]
+        message = {
+            **closed,
+            "properties": fields | {"replaces": _ID},
+            "anyOf": [{"required": [name]} for name in ("text", "files", "data")],
+            "dependentRequired": {"force": ["replaces"]},
+        }
+        forms = [message, {**closed, "properties": answers}]
         self._schemas["TurnBody"] = {"description": TurnBody.__doc__, "anyOf": forms}
         self._paths: dict[str, dict[str, Any]] = {}
 
@@ -143,6 +149,8 @@ class OpenApiDocument:
         path, accepted = f"{base}/turns/{{turn}}", {"202": _accepted(turn, f"{name}.turns", "id", "turn")}
         self._operation(f"PUT {path}", f"{name}.turns.submit", "Submit a turn, once.", accepted, body=_ref("TurnBody"))
         self._add_job(path, f"{name}.turns", "turn", turn, {kind: _ref(c.__name__) for c, kind in PART_EVENTS.items()})
+        keep = _parameter("query", "keep", {"type": "boolean"}, "The model remembers the message and finished calls.")
+        self._paths[path]["delete"]["parameters"].append(keep)
 
     def _add_job(self, path: str, name: str, noun: str, job: Schema, parts: Mapping[str, Schema]) -> None:
         found = {"200": _json(f"The {noun}.", job)}

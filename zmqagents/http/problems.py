@@ -30,6 +30,7 @@ STATUSES = {
     "id-reused": 409,
     "input-required": 409,
     "invalid-answer": 409,
+    "not-replaceable": 409,
     "job-finished": 409,
     "too-many-signals": 409,
     "cancelled": 409,
@@ -53,13 +54,20 @@ _UNAVAILABLE = (
     errors.StateError,
     errors.StoreError,
 )
+_ANSWER_RULES = (
+    "answer exactly the open requests, and approvals with true, false, or an object with `approved`; not every request"
+    " takes edited arguments"
+)
+_REPLACE_RULES = "only the last turn can be replaced, and only with `force` if tools have finished in it"
 _MEANINGS: tuple[tuple[Any, str, str], ...] = (
     (errors.JobNotFoundError, "not-found", "there is no such job or turn; it may have expired"),
     (errors.JobConflictError, "id-reused", "this id was used for another message"),
     (errors.JobFinishedError, "job-finished", "the job has finished"),
     (errors.JobCancelledError, "cancelled", "it was cancelled"),
     (errors.InputRequiredError, "input-required", "the conversation waits for the answers to its open requests"),
-    (errors.InvalidAnswerError, "invalid-answer", "answer exactly the open requests, and approvals with true or false"),
+    (errors.InvalidAnswerError, "invalid-answer", _ANSWER_RULES),
+    (errors.ReplaceRefusedError, "not-replaceable", _REPLACE_RULES),
+    (errors.UnsupportedError, "not-implemented", "this agent, or the release of its worker, lacks this feature"),
     (errors.MessageTooLargeError, "too-large", "the message is over the cluster's size limit"),
     (errors.BackpressureError, "queue-full", "the agent's queue is full"),
     (MessageDroppedException, "forbidden", "the message was rejected"),
@@ -73,6 +81,7 @@ _JOB_OUTCOMES = (
     errors.InputRequiredError,
     errors.InvalidAnswerError,
     errors.JobConflictError,
+    errors.ReplaceRefusedError,
 )
 _WITHOUT_JOBS = ("has no store for jobs", "can't run jobs", "upgrade it to zmqagents")
 

@@ -23,6 +23,7 @@ from zmqagents.conversations import (
     TurnResponse,
 )
 from zmqagents.conversations.messages import ConversationPart, ConversationResponse, TurnPart, load
+from zmqagents.conversations.order import is_turn
 from zmqagents.http.access import USER, check_id, user_key
 from zmqagents.http.bodies import encode_json, invalid_field, plain_payload
 from zmqagents.http.jobs import UNFINISHED
@@ -58,9 +59,9 @@ class ConversationService:
 
     async def jobs_of(self, chat: Conversation, states: tuple[str, ...] | None = UNFINISHED) -> list[Job]:
         """Its turns in these states, oldest first."""
-        return [job async for job in self.runtime.jobs(await chat.agent_id(), state=states)][::-1]
+        return [job async for job in self.runtime.jobs(await chat.agent_id(), state=states) if is_turn(job)][::-1]
 
-    async def submit(self, chat: Conversation, turn_id: str, given: TurnInput) -> Job:
+    async def submit(self, chat: Conversation, turn_id: str, given: TurnInput, **options: Any) -> Job:
         """Store a turn, once per id. Raises ProblemError, or what ``Conversation.submit`` does."""
         if given.answers is None and not (given.text or given.files or given.data is not None):
             raise invalid_field("", "the message is empty")
@@ -76,6 +77,7 @@ class ConversationService:
             turn_id=turn_id,
             retry=self.settings.retry,
             retention_s=self.settings.retention_s,
+            **options,
         )
         return await turn.job()
 

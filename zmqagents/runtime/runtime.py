@@ -593,6 +593,10 @@ class ZmqAgentRuntime(AgentRuntime):
         running = self._lifecycle.joined
         return running is None or await running.agent_operations.may_exist(agent_key(agent))
 
+    def _count_tokens(self, agent_type: str, input_tokens: int, output_tokens: int) -> None:
+        self._registry.counts.input_tokens[agent_type] += input_tokens
+        self._registry.counts.output_tokens[agent_type] += output_tokens
+
     def _require_known(self, agent: AgentId) -> None:
         if not self._registry.catalog.factories.hosts(agent.type):
             raise AgentNotFound(f"Agent with name {agent.type} not found.")

@@ -119,7 +119,8 @@ class TaskView:
             if current.state == "failed":
                 message = self.message(f"{current.job.id}:error", Role.ROLE_AGENT, [Part(text=current.error)])
         else:
-            state = _STATES["cancelled" if self.entries[-1].cancelled else "succeeded"]
+            last = self.entries[-1]
+            state = _STATES["cancelled" if last.cancelled or last.stopped else "succeeded"]
         timestamp = Timestamp()
         timestamp.FromDatetime(self.entries[-1].finished if current is None else current.updated)
         return TaskStatus(state=state, message=message, timestamp=timestamp)

@@ -90,6 +90,8 @@ class StatsCollector:
             store_reachable=self._record.store_access.is_reachable,
             split_from=self._liveness.split_from,
             dead_letters=dict(counts.dead_letters),
+            input_tokens=dict(counts.input_tokens),
+            output_tokens=dict(counts.output_tokens),
             has_agent=asked.agent in self._catalog.instances,
             runs=None if asked.runs is None else counts.runs.since(asked.runs),
             held=counts.watchdog.found(),

@@ -265,6 +265,9 @@ class Counts:
         """Calls that wait for a process that has their agent, by agent type."""
         self.dead_letters: Counter[str] = Counter()
         """By topic type."""
+        self.input_tokens: Counter[str] = Counter()
+        self.output_tokens: Counter[str] = Counter()
+        """Of the model calls of hosted agents, by agent type."""
 
     def loop_turned(self, late_s: float) -> None:
         """Record a tick of the event loop's periodic timer, and its delay."""

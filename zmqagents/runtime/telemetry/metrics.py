@@ -84,6 +84,7 @@ def metrics_of(stats: Stats) -> list[Metric]:
             "Undeliverable events.",
             _by("messaging.destination.name", stats.dead_letters),
         ),
+        Metric("zmqagents.tokens", "{token}", MetricKind.COUNTER, "Tokens of hosted agents' models.", _tokens(stats)),
         Metric(
             "zmqagents.event_loop.lag",
             "s",
@@ -120,6 +121,14 @@ def _backlogs(backlogs: list[Backlog]) -> list[Metric]:
         _gauge("zmqagents.jobs.oldest_age", "s", "How long the oldest durable message has been due.", ages),
         _gauge("zmqagents.jobs.blocked", "{job}", "Durable messages that no live host can handle.", blocked),
     ]
+
+
+def _tokens(stats: Stats) -> dict[Attributes, float]:
+    return {
+        ((AGENT, agent_type), ("gen_ai.token.type", kind)): count
+        for kind, counts in (("input", stats.input_tokens), ("output", stats.output_tokens))
+        for agent_type, count in counts.items()
+    }
 
 
 def _call(row: Row) -> Attributes:
