@@ -19,7 +19,6 @@ from zmqagents.runtime.cluster.process import LoopEnd, enter, require_native_thr
 from zmqagents.runtime.context import caller_of, until
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.inspection.statistics import StatsCollector
-from zmqagents.runtime.legacy.chunks import hosts_read_chunks
 from zmqagents.runtime.operations.flow_control import StartupQueue
 from zmqagents.runtime.telemetry.prometheus import PrometheusPage
 from zmqagents.runtime.telemetry.tracing import outside_of_spans
@@ -254,7 +253,7 @@ class Lifecycle:
         self._stopped.set()
 
     def _hosts_read_chunks(self, key: AgentKey) -> bool:
-        return self.running is not None and hosts_read_chunks(self.running.node, key)
+        return self.running is not None and self.running.view.hosts_read_chunks(key)
 
     async def _wait_until_free(self, key: AgentKey) -> None:
         if self.running is not None:

@@ -26,6 +26,7 @@ from zmqagents.runtime.calls.streaming import PartTransmitter
 from zmqagents.runtime.cluster.application import RuntimeApplication
 from zmqagents.runtime.cluster.membership import Cluster
 from zmqagents.runtime.cluster.presence import MemberRecord, has_withdrawn
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.dispatcher import Deduplicator, Dispatcher
 from zmqagents.runtime.dispatch.inbox import Inbox, Receipts
 from zmqagents.runtime.dispatch.interventions import Interventions
@@ -40,7 +41,6 @@ from zmqagents.runtime.durable.execution.withdrawal import Withdrawal
 from zmqagents.runtime.durable.expiry import Expiry
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
-from zmqagents.runtime.durable.hosts.homes import Homes
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.server import JobServer
 from zmqagents.runtime.durable.reminder_rows import ReminderRows
@@ -245,6 +245,7 @@ class Services:
             counts=registry.counts,
         )
         self.operations = Operations(driver, self.client, config.max_message_bytes)
+        self.view = ClusterView(self.node, self.operations, self.record.refresh, self.client.where)
         self.agent_operations = AgentOperations(
             config,
             driver,
@@ -280,7 +281,7 @@ class Services:
         rows = None if store is None else ReminderRows(store)
         self.liveness = Liveness(self.node, store, self.cluster.refuses, self.background)
         self._announcements = Announcements(self.node, operations, records, int(config.event_retention_s * 1_000))
-        homes = Homes(self.node, self.client, operations, self.record.refresh, self.liveness)
+        view = self.view
         codec = Codec(registry.payloads, registry.exceptions, config.max_message_bytes)
         parts = PartBuffers(codec.encode, codec.max_bytes)
         services = AttemptServices(
@@ -297,22 +298,30 @@ class Services:
         )
         storages = [storage for storage in (records, rows) if storage is not None]
         executor = Executor(
-            services, homes, self.client, operations, storages, catalog=registry.catalog, tasks=self.background
+            services,
+            view,
+            self.client,
+            operations,
+            storages,
+            liveness=self.liveness,
+            catalog=registry.catalog,
+            tasks=self.background,
         )
         create_scheduler = partial(
             Scheduler,
-            homes,
+            view,
             self.client,
             operations,
             executor,
             self.background,
             records=records,
+            liveness=self.liveness,
             group_of=self.turns.group_of,
             store_identity=states.store_identity,
             send_as_call=partial(send_as_call, self.client, codec),
         )
         scheduler, events, upkeep = self._wire_stored_events(records, create_scheduler)
-        migration = None if rows is None else ReminderMigration(homes, operations, scheduler, rows, records)
+        migration = None if rows is None else ReminderMigration(view, operations, scheduler, rows, records)
         self.withdrawal = None
         if store is not None and not config.guest:
             self.withdrawal = Withdrawal(
@@ -325,9 +334,10 @@ class Services:
                 tasks=self.background,
             )
         self.durable = DurableService(
-            homes,
+            view,
             operations,
             self.background,
+            liveness=self.liveness,
             store=store,
             records=records,
             scheduler=scheduler,
@@ -335,9 +345,9 @@ class Services:
             events=events,
             upkeep=upkeep,
             formats=migration,
-            job_server=JobServer(homes, operations, scheduler, codec, records, announcements=self._announcements),
+            job_server=JobServer(view, operations, scheduler, codec, records, announcements=self._announcements),
             jobs=JobClient(
-                homes,
+                view,
                 operations,
                 LongPolls(self.node, operations, self.background),
                 codec,
@@ -350,7 +360,7 @@ class Services:
             reminders=ReminderService(
                 config,
                 registry.payloads,
-                homes,
+                view,
                 operations,
                 scheduler,
                 records=records,

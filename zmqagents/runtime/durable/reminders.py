@@ -19,7 +19,7 @@ from zmqagents.errors import StateError, StateStoreError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime import validation
-from zmqagents.runtime.durable.hosts.homes import Homes
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.reminder_rows import ReminderRow, ReminderRows
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, encode
@@ -92,7 +92,7 @@ class ReminderService:
         self,
         config: RuntimeConfig,
         payloads: PayloadRegistry,
-        homes: Homes,
+        view: ClusterView,
         operations: Operations,
         scheduler: Scheduler,
         *,
@@ -104,8 +104,8 @@ class ReminderService:
         self._telemetry = telemetry
         self._config = config
         self._payloads = payloads
-        self._homes = homes
-        self._node = homes.node
+        self._view = view
+        self._node = view.node
         self._operations = operations
         self._scheduler = scheduler
         self._records = records
@@ -121,8 +121,8 @@ class ReminderService:
         """Have ``message`` sent to the agent; returns the reminder's name."""
         name = check_text("the reminder's name", secrets.token_hex(8) if name is None else name)
         in_ms, every_ms = validation.as_delay_ms(in_s), validation.as_milliseconds("every_s", every_s or 0)
-        home = await self._homes.home_of(agent)
-        record = self._node.membership.get(home)
+        home = await self._view.home_of(agent)
+        record = self._view.member(home)
         type_name, content_type, payload = self._payloads.encode(message, record.readable if record is not None else {})
         check_size(payload, self._config.max_message_bytes, record)
         trace = self._telemetry.link() if every_ms else self._telemetry.carrier()
@@ -132,7 +132,7 @@ class ReminderService:
 
     async def cancel(self, agent: AgentKey, name: str) -> bool:
         """Delete a reminder; returns whether there was one."""
-        home = await self._homes.home_of(agent)
+        home = await self._view.home_of(agent)
         return await self._ask(home, CANCEL_REMINDER, (agent, str(name)))
 
     async def of(self, agent: AgentKey) -> list[Reminder]:
@@ -144,7 +144,7 @@ class ReminderService:
                 one.every_ms / 1_000 or None,
                 one.type_name,
             )
-            for one in await self._ask(await self._homes.home_of(agent), REMINDERS, agent)
+            for one in await self._ask(await self._view.home_of(agent), REMINDERS, agent)
         ]
 
     async def _ask(self, home: NodeId, operation: OperationSpec[ArgumentT, ResultT], argument: ArgumentT) -> ResultT:

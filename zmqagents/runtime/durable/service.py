@@ -10,11 +10,12 @@ from zmqagents.errors import StateError, StoreError, ZmqAgentsError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import Phase
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.events.publisher import DurableEvents
 from zmqagents.runtime.durable.events.upkeep import EventUpkeep
 from zmqagents.runtime.durable.execution.attempt import current_attempt
 from zmqagents.runtime.durable.execution.executor import Executor
-from zmqagents.runtime.durable.hosts.homes import Homes
+from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.server import JobServer
 from zmqagents.runtime.durable.reminders import ReminderFormats, ReminderService
@@ -40,10 +41,11 @@ class DurableService:
 
     def __init__(
         self,
-        homes: Homes,
+        view: ClusterView,
         operations: Operations,
         tasks: Tasks,
         *,
+        liveness: Liveness,
         store: Store | None,
         records: MessageStore | None,
         scheduler: Scheduler,
@@ -55,8 +57,9 @@ class DurableService:
         jobs: JobClient,
         reminders: ReminderService,
     ) -> None:
-        self._homes = homes
-        self._node = homes.node
+        self._view = view
+        self._liveness = liveness
+        self._node = view.node
         self._operations = operations
         self._tasks = tasks
         self._store = store
@@ -85,11 +88,11 @@ class DurableService:
 
     async def forget(self, agent: AgentKey) -> None:
         """Delete all that the agent owns but its state, which its host deletes."""
-        home = await self._homes.home_of(agent)
-        if not self._homes.lacks_jobs(home):
+        home = await self._view.home_of(agent)
+        if not self._view.lacks_jobs(home):
             own = current_attempt.get()
             await self.jobs.at_home(agent, FORGET_MESSAGES, (agent, own.key if own else ""))
-        elif home not in self._node.directory.quiet:
+        elif not self._view.is_quiet(home):
             with suppress(StateError):  # it has no store
                 for reminder in await self.reminders.of(agent):
                     await self.reminders.cancel(agent, reminder.name)
@@ -163,7 +166,7 @@ class DurableService:
         """The runtime begins to stop: start nothing more."""
         self.scheduler.close()
         self.executor.close()
-        self._homes.liveness.announce_stop()
+        self._liveness.announce_stop()
 
     async def stop(self) -> None:
         """End all tasks, and serve no more requests."""

@@ -10,9 +10,9 @@ import asyncio
 
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.calls.client import Call, RpcClient
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
-from zmqagents.runtime.durable.hosts.homes import Homes
 from zmqagents.runtime.durable.reminder_rows import ReminderRows
 from zmqagents.runtime.durable.reminders import REMIND, RemindRequest
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
@@ -45,14 +45,14 @@ class ReminderMigration:
 
     def __init__(
         self,
-        homes: Homes,
+        view: ClusterView,
         operations: Operations,
         scheduler: Scheduler,
         rows: ReminderRows,
         records: MessageStore | None,
     ) -> None:
-        self._homes = homes
-        self._node = homes.node
+        self._view = view
+        self._node = view.node
         self._operations = operations
         self._scheduler = scheduler
         self._rows = rows
@@ -72,9 +72,7 @@ class ReminderMigration:
 
     def _records_for(self, agent_type: str) -> MessageStore | None:
         """None if the type's reminders have to be rows."""
-        directory = self._node.directory
-        hosts = (host for host in directory.claimants(agent_type) if host not in directory.quiet)
-        return None if any(map(self._homes.lacks_jobs, hosts)) else self._records
+        return None if self._view.needs_reminder_rows(agent_type) else self._records
 
     async def take_over(self, agent_type: str) -> None:
         """The type's hosts have changed: migrate the rows whose home is this process, or else schedule them."""
@@ -96,8 +94,8 @@ class ReminderMigration:
 
     async def _hand_back(self, agent_type: str, records: MessageStore) -> None:
         """A host that reads only rows has joined after a migration: set each reminder again, at its home."""
-        hosts = self._node.directory.hosts(agent_type)
-        if self._node.node_id != min((host for host in hosts if not self._homes.lacks_jobs(host)), default=None):
+        hosts = self._view.hosts(agent_type)
+        if self._node.node_id != min((host for host in hosts if not self._view.lacks_jobs(host)), default=None):
             return
         async for page in records.in_queue(queue_of(agent_type)):
             for key in (one.key for one in page if one.kind is Kind.REMINDER):
@@ -106,10 +104,10 @@ class ReminderMigration:
                     await records.delete([key] if self._records_for(agent_type) is None else [])
 
     def _is_running(self, reminder: DurableMessage) -> bool:
-        return reminder.state == "running" and self._homes.is_member(reminder.runner)
+        return reminder.state == "running" and self._view.is_member(reminder.runner)
 
     async def _set_again(self, one: DurableMessage | None) -> None:
         if one is not None:
             in_ms, payload = one.due_ms - self._rows.clock.now_ms(), decode_body(one.body or b"").message
             request = RemindRequest(one.agent, one.id, in_ms, one.every_ms, *payload)
-            await self._operations.ask(await self._homes.home_of(one.agent), REMIND, request, timeout_s=RESPONSE_S)
+            await self._operations.ask(await self._view.home_of(one.agent), REMIND, request, timeout_s=RESPONSE_S)

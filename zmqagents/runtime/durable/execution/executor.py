@@ -18,11 +18,11 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.cluster.presence import has_withdrawn
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.ordering import Lanes
 from zmqagents.runtime.durable.execution.attempt import Attempt, AttemptServices, Dispatch, Interruption
 from zmqagents.runtime.durable.execution.parts import JOB_PARTS
-from zmqagents.runtime.durable.hosts.heartbeats import POLL_S, RunnerStatus
-from zmqagents.runtime.durable.hosts.homes import Homes
+from zmqagents.runtime.durable.hosts.heartbeats import POLL_S, Liveness, RunnerStatus
 from zmqagents.runtime.durable.store.message import DurableMessage
 from zmqagents.runtime.durable.store.schema import split_key
 from zmqagents.runtime.durable.store.storage import Storage, Swap
@@ -175,17 +175,19 @@ class Executor:
     def __init__(
         self,
         services: AttemptServices,
-        homes: Homes,
+        view: ClusterView,
         client: RpcClient,
         operations: Operations,
         storages: Iterable[Storage],
         *,
+        liveness: Liveness,
         catalog: Catalog,
         tasks: Tasks,
     ) -> None:
         self._catalog = catalog
         self._services = services
-        self._homes = homes
+        self._view = view
+        self._liveness = liveness
         self._client = client
         self._storages = {storage.name: storage for storage in storages}
         self._tasks = tasks
@@ -214,8 +216,8 @@ class Executor:
     ) -> DurableMessage | None:
         """Make an attempt, or wait for the one under way. Returns what the store holds then; raises StoreError."""
         key = message.key
-        if has_withdrawn(self._homes.node.record, message.agent):
-            self._homes.node.agents.send_home(message.agent)
+        if has_withdrawn(self._view.node.record, message.agent):
+            self._view.node.agents.send_home(message.agent)
             return message
         if key not in self._attempts:
             if self._closed or not self._returned.admit(message):
@@ -242,7 +244,7 @@ class Executor:
     async def _run(self, attempt: Attempt, storage: Storage, asked: DurableMessage) -> DurableMessage | None:
         if self._last_spawned is attempt:
             self._last_spawned = None
-        node = self._homes.node
+        node = self._view.node
         holds_agent = node.agents.enter_active(asked.agent)  # it must not move, also if the request is abandoned
         try:
             async with AsyncExitStack() as reservation:
@@ -271,11 +273,11 @@ class Executor:
         self, attempt: Attempt, storage: Storage, message: DurableMessage, reservation: AsyncExitStack
     ) -> Swap:
         """Whether the attempt may start, and the latest record. Waits while another side of a split has the agent."""
-        liveness = self._homes.liveness
+        liveness = self._liveness
         while True:
             status = await liveness.status_of(message) if message.state == "running" else None
             # If this process is the runner, the store applied its start, but the response was lost.
-            if status is RunnerStatus.WITHDRAWN or (status and message.runner == self._homes.node.node_id):
+            if status is RunnerStatus.WITHDRAWN or (status and message.runner == self._view.node.node_id):
                 applied, latest = await storage.swap(message, message.released(storage.clock.now_ms()))
                 if not applied or latest is None:
                     return Swap(applied=False, latest=latest)
@@ -303,13 +305,13 @@ class Executor:
     def _return(self, attempt: Attempt) -> None:
         """Give a message that has not started back to its home, which may send it here again."""
         attempt.interrupt(Interruption.STOP)
-        if not self._homes.node.directory.is_keyless(attempt.agent):
+        if not self._view.is_keyless(attempt.agent):
             self._returned.add(self._asked[attempt.key])
 
     async def _serve_run(self, request: RunRequest) -> RunResponse:
         if request.store != self._services.states.store_identity:
             raise StateError(
-                f"{self._homes.node.record.instance_id} doesn't use the store that holds it: give all processes that"
+                f"{self._view.node.record.instance_id} doesn't use the store that holds it: give all processes that"
                 " host the agent's type the same setting `state`"
             )
         latest = await self.run(self._storages[request.storage], request.message)
@@ -338,7 +340,7 @@ class Executor:
                 attempt.interrupt(Interruption.STOP)
 
     def release_misplaced(self) -> None:
-        """Hosts have changed: leave the queued attempts of agents that don't exist yet to their new homes."""
+        """Hosts have changed: leave the queued attempts of agents that don't exist yet to their new view."""
         if self._attempts:
             self._tasks.spawn(self._release_misplaced(), self._tasks.context)
 
@@ -354,10 +356,10 @@ class Executor:
                 return
             await asyncio.sleep(pause_s)
             for agent in filter(self._is_misplaced, agents):
-                self._homes.node.agents.retire(agent)
+                self._view.node.agents.retire(agent)
 
     def _is_misplaced(self, agent: AgentKey) -> bool:
-        node, catalog = self._homes.node, self._catalog
+        node, catalog = self._view.node, self._catalog
         if agent in catalog.instances or agent in catalog.arrived or catalog.is_activating(agent):
             return False
         is_routed_here = agent_type_of(agent) in node.directory.mixed  # it may need this host's release
@@ -392,7 +394,7 @@ class Executor:
             suspects = stalled
 
     def _is_stuck_here(self, agent: AgentKey, parent: AgentKey) -> bool:
-        node = self._homes.node
+        node = self._view.node
         return agent == parent or all(host == node.node_id for host in node.directory.hosts(agent_type_of(agent)))
 
     async def interrupt_all(self) -> None:

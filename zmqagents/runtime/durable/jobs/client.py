@@ -15,12 +15,11 @@ from zmqagents._tasks import create_task
 from zmqagents.errors import CallTimeoutError, JobNotFoundError, StateError, StateStoreError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
-from zmqagents.protocol.wire.records import LONG_POLLS, RUNS_STEPS
 from zmqagents.runtime import validation
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.context import current_deadline_s
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
 from zmqagents.runtime.durable.execution.attempt import current_steps
-from zmqagents.runtime.durable.hosts.homes import Homes
 from zmqagents.runtime.durable.jobs.server import (
     JOB_STATUS,
     POLL_S,
@@ -124,7 +123,7 @@ class JobClient:
 
     def __init__(
         self,
-        homes: Homes,
+        view: ClusterView,
         operations: Operations,
         long_polls: LongPolls,
         codec: Codec,
@@ -135,12 +134,12 @@ class JobClient:
         has_store: bool,
         timeout_s: float | None,
     ) -> None:
-        self.homes = homes
+        self.view = view
         self.operations = operations
         self.long_polls = long_polls
         self.codec = codec
         self.turns = turns
-        self._node = homes.node
+        self._node = view.node
         self._interventions = interventions
         self._telemetry = telemetry
         self._has_store = has_store
@@ -175,7 +174,7 @@ class JobClient:
             message = await self._interventions.on_send(message, context, recipient)
             if message is DROPPED:
                 raise MessageDroppedException
-        payload = self.codec.encode(message, self._node.membership.get(await self._home_of(agent)))
+        payload = self.codec.encode(message, self.view.member(await self._home_of(agent)))
         self._check_hosts(agent, options)
         body = Body(payload, None if sender is None else str(sender), self._telemetry.carrier(), self._node.node_id)
         await self.ask(
@@ -193,13 +192,13 @@ class JobClient:
         )
 
     def _check_hosts(self, agent: AgentKey, options: JobOptions) -> None:
-        directory, agent_type = self._node.directory, agent_type_of(agent)
-        for host in directory.hosts(agent_type):
-            if host not in directory.quiet and self.homes.lacks_jobs(host):
-                raise self.homes.unsupported(host, agent)
-            if options.attempt_timeout_ms and host not in directory.quiet and self._lacks_steps(host):
+        agent_type = agent_type_of(agent)
+        for host in self.view.hosts(agent_type):
+            if not self.view.is_quiet(host) and self.view.lacks_jobs(host):
+                raise self.view.unsupported(host, agent)
+            if options.attempt_timeout_ms and not self.view.is_quiet(host) and self.view.lacks_steps(host):
                 raise self._too_old(host, agent, "attempt_timeout_s")
-        if directory.home(agent) is None and agent_type not in self._unhosted:
+        if self.view.home(agent) is None and agent_type not in self._unhosted:
             self._unhosted.add(agent_type)
             logger.warning("no process hosts agent type %r: its jobs wait in the store until one does", agent_type)
 
@@ -234,11 +233,10 @@ class JobClient:
 
     async def locate(self, request: JobRequest, seen: DurableMessage | None) -> tuple[DurableMessage, NodeId]:
         """The job, and the process that has its parts. Waits while it is at no host and still as ``seen``."""
-        home = self.homes.known_home(request.agent)
-        record = None if home is None else self._node.membership.get(home)
-        if record is not None and LONG_POLLS not in record.features:  # release 0.2.0 has to be polled
+        home = self.view.known_home(request.agent)
+        if home is not None and self.view.lacks_long_polls(home):
             job = (await self.follow(request)).job
-            return job, record.node_id if job.state == "queued" else job.runner
+            return job, home if job.state == "queued" else job.runner
         report = await self.follow(replace(request, wait=True, seen=0 if seen is None else seen.version))
         is_queued = report.job.status == "queued"  # a waiting job's parts are still with its last runner
         return report.job, report.host if is_queued else report.job.runner
@@ -269,12 +267,12 @@ class JobClient:
     def _stand_in(self, agent: AgentKey) -> NodeId | None:
         """A responsive process with the store, if the home is silent."""
         node, now_s = self._node, asyncio.get_running_loop().time()
-        home = node.directory.home(agent)
+        home = self.view.home(agent)
         if home is None or home == node.node_id or node.reach_of(home, now_s).standing != "busy":
             return None
         if self._has_store:
             return node.node_id
-        hosts = (host for host in node.directory.hosts(agent_type_of(agent)) if not self.homes.lacks_jobs(host))
+        hosts = (host for host in self.view.hosts(agent_type_of(agent)) if not self.view.lacks_jobs(host))
         return next((host for host in hosts if node.reach_of(host, now_s).standing != "busy"), None)
 
     async def _ask(self, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
@@ -282,7 +280,7 @@ class JobClient:
         while True:
             home = await self._home_of(agent)
             try:
-                if self._lacks_steps(home):
+                if self.view.lacks_steps(home):
                     return await self._ask_older_home(home, agent, operation, request)
                 return await self._send(home, operation, request)
             except UNREACHABLE:
@@ -295,9 +293,11 @@ class JobClient:
         self, home: NodeId, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT
     ) -> T:
         """Release 0.2.0 lacks some operations, and can't read a job that has steps. A newer process stands in."""
-        hosts = self._node.directory.hosts(agent_type_of(agent))
+        hosts = self.view.hosts(agent_type_of(agent))
         own = self._node.node_id if self._has_store else None
-        newer = next((host for host in hosts if not self._lacks_steps(host) and not self.homes.lacks_jobs(host)), own)
+        newer = next(
+            (host for host in hosts if not self.view.lacks_steps(host) and not self.view.lacks_jobs(host)), own
+        )
         if operation.code not in _NEED_STEPS:
             try:
                 return await self._send(home, operation, request)
@@ -312,23 +312,19 @@ class JobClient:
         is_long = isinstance(request, JobRequest) and request.wait
         return await (self.long_polls if is_long else self.operations).ask(node_id, operation, request)
 
-    def _lacks_steps(self, node_id: NodeId) -> bool:
-        record = self._node.membership.get(node_id)
-        return record is not None and RUNS_STEPS not in record.features
-
     def _too_old(self, node_id: NodeId, agent: AgentKey, feature: str) -> StateError:
         label = self._node.label(node_id)
         return StateError(f"{label} hosts {agent!r} but lacks {feature}: upgrade it to zmqagents 0.3.0", peer=label)
 
     async def _home_of(self, agent: AgentKey) -> NodeId:
-        home = self.homes.known_home(agent)
+        home = self.view.known_home(agent)
         if home is None and self._has_store:
             return self._node.node_id
         try:
-            home = home or await self.homes.home_of(agent)
+            home = home or await self.view.home_of(agent)
         except AgentNotFound as error:
             hinted = AgentNotFound(f"{error} With the setting `state`, a caller needs no host for jobs.")
             raise mark_unavailable(hinted, agent_type_of(agent)) from None
-        if self.homes.lacks_jobs(home):
-            raise self.homes.unsupported(home, agent)
+        if self.view.lacks_jobs(home):
+            raise self.view.unsupported(home, agent)
         return home

@@ -15,9 +15,9 @@ from msgspec import Struct
 from zmqagents.errors import CallTimeoutError, JobConflictError, SerializationError, StateError, ZmqAgentsError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.execution.executor import CANCEL_S, CHECK_SIGNALS, INTERRUPT_JOB
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
-from zmqagents.runtime.durable.hosts.homes import Homes
 from zmqagents.runtime.durable.scheduler.scheduler import MESSAGE_STORED, Scheduler
 from zmqagents.runtime.durable.store.journal_records import Signal, not_found, read_history, store_signal
 from zmqagents.runtime.durable.store.message import (
@@ -235,7 +235,7 @@ class JobServer:
 
     def __init__(
         self,
-        homes: Homes,
+        view: ClusterView,
         operations: Operations,
         scheduler: Scheduler,
         codec: Codec,
@@ -244,7 +244,7 @@ class JobServer:
         announcements: Announcements,
     ) -> None:
         self._announcements = announcements
-        self._homes = homes
+        self._view = view
         self._operations = operations
         self._scheduler = scheduler
         self._codec = codec
@@ -261,7 +261,7 @@ class JobServer:
     def _records(self) -> MessageStore:
         if self._optional_records is None:
             raise StateError(
-                f"{self._homes.node.record.instance_id} has no store for jobs: set `state` (ZMQAGENTS_STATE) to an"
+                f"{self._view.node.record.instance_id} has no store for jobs: set `state` (ZMQAGENTS_STATE) to an"
                 " SQLite, Redis or PostgreSQL URL in all processes that host the agent's type. A custom store needs the"
                 " methods of zmqagents.state.RecordStore"
             )

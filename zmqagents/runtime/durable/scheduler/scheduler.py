@@ -22,12 +22,12 @@ from msgspec.structs import replace
 from zmqagents.errors import StoreError, ZmqAgentsError
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
-from zmqagents.protocol.wire.records import BACKLOGS
 from zmqagents.runtime.calls.client import RpcClient
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.blocked import BlockedWork
 from zmqagents.runtime.durable.execution.attempt import Dispatch
 from zmqagents.runtime.durable.execution.executor import INTERRUPT_JOB, RUN_MESSAGE, DispatchOrder, Executor, RunRequest
-from zmqagents.runtime.durable.hosts.homes import Homes
+from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, DueBatch
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
@@ -244,20 +244,22 @@ class Scheduler:
 
     def __init__(
         self,
-        homes: Homes,
+        view: ClusterView,
         client: RpcClient,
         operations: Operations,
         executor: Executor,
         tasks: Tasks,
         *,
         records: MessageStore | None,
+        liveness: Liveness,
         group_of: Callable[[AgentKey], Hashable],
         store_identity: str,
         relay: EventDeliverer | None,
         send_as_call: Dispatch,
     ) -> None:
-        self._homes = homes
-        self._node = homes.node
+        self._view = view
+        self._liveness = liveness
+        self._node = view.node
         self._client = client
         self._operations = operations
         self._executor = executor
@@ -272,19 +274,19 @@ class Scheduler:
         self._hosts: dict[str, NodeId] = {}
         """By key: the process that has been asked for an attempt."""
         self._queues: dict[tuple[str, str], DueQueue] = {}
-        self.watchers = Watchers(self._node.node_id, self._home_of)
-        self._order = DispatchOrder(self._node.node_id, self._node.directory.is_keyless)
+        self.watchers = Watchers(self._view.own, self._home_of)
+        self._order = DispatchOrder(self._view.own, self._view.is_keyless)
         self._warned_s = -math.inf
         self.closed = False
         operations.serve(DUE_MESSAGES, self._receive)
 
     def is_home(self, agent: AgentKey) -> bool:
         """Whether this process schedules the agent's messages."""
-        return not self.closed and self._node.directory.home(agent) == self._node.node_id
+        return not self.closed and self._view.home(agent) == self._view.own
 
     def _home_of(self, agent: AgentKey) -> NodeId | None:
-        home = self._node.directory.home(agent)
-        return None if self.closed and home == self._node.node_id else home
+        home = self._view.home(agent)
+        return None if self.closed and home == self._view.own else home
 
     def is_ours(self, message: DurableMessage) -> bool:
         """Whether this process schedules the message."""
@@ -318,28 +320,23 @@ class Scheduler:
 
     def is_leader(self, agent_type: str) -> bool:
         """Whether this process reads the type's queue for the other hosts, or has to read it for itself."""
-        leader = self._node.directory.home(f"{agent_type}/")
-        return leader is None or leader == self._node.node_id or not self._reads_backlogs(leader)
+        leader = self._view.leader(agent_type)
+        return leader is None or leader == self._view.own or not self._view.reads_backlogs(leader)
 
     def may_use_backlogs(self, agent_type: str) -> bool:
         """Whether every host that runs the type's jobs reads backlogs."""
-        hosts = self._node.directory.claimants(agent_type)
-        return all(self._reads_backlogs(host) or self._homes.lacks_jobs(host) for host in hosts)
-
-    def _reads_backlogs(self, node_id: NodeId) -> bool:
-        record = self._node.membership.get(node_id)
-        return record is not None and BACKLOGS in record.features
+        return self._view.may_use_backlogs(agent_type)
 
     def share(self, batch: DueBatch) -> None:
         """Send each other host its part of what the leader has read."""
-        directory = self._node.directory
-        if directory.home(f"{batch.agent_type}/") != self._node.node_id:
+        view = self._view
+        if view.leader(batch.agent_type) != self._view.own:
             return
-        by_host: dict[NodeId | None, list[DurableMessage]] = {host: [] for host in directory.hosts(batch.agent_type)}
+        by_host: dict[NodeId | None, list[DurableMessage]] = {host: [] for host in view.hosts(batch.agent_type)}
         for message in batch.messages:
-            by_host.setdefault(directory.home(message.agent), []).append(message)
+            by_host.setdefault(view.home(message.agent), []).append(message)
         for host, messages in by_host.items():
-            if host is not None and host != self._node.node_id and self._reads_backlogs(host):
+            if host is not None and host != self._view.own and self._view.reads_backlogs(host):
                 self._notify_peer(host, DUE_MESSAGES, replace(batch, messages=messages))
 
     async def _receive(self, batch: DueBatch) -> None:
@@ -379,7 +376,7 @@ class Scheduler:
     def _is_here(self, agent: AgentKey) -> bool:
         """Whether this process is the agent's home, and probably its host."""
         host = self._node.agents.known(agent)
-        is_here = host == self._node.node_id or (host is None and not self._node.directory.is_keyless(agent))
+        is_here = host == self._view.own or (host is None and not self._view.is_keyless(agent))
         return is_here and self.is_home(agent)
 
     def written(self, storage: Storage, message: DurableMessage) -> None:
@@ -401,8 +398,8 @@ class Scheduler:
     async def announce(self, storage: Storage, message: DurableMessage) -> None:
         """As ``written``, for a request that may have reached a former home. The present one is notified."""
         self.written(storage, message)
-        home = self._node.directory.home(message.agent)
-        if home is None or home == self._node.node_id or self._homes.lacks_jobs(home):
+        home = self._view.home(message.agent)
+        if home is None or home == self._view.own or self._view.lacks_jobs(home):
             return
         if storage.name == MessageStore.name:
             with suppress(asyncio.TimeoutError, ZmqAgentsError, *UNREACHABLE):  # its next sweep finds the message
@@ -488,8 +485,8 @@ class Scheduler:
 
     async def _dispatch(self, storage: Storage, message: DurableMessage) -> DurableMessage | None:
         """A message that would overtake another is returned unchanged: waiting here could block its agent's move."""
-        homes, client, agent = self._homes, self._client, message.agent
-        if message.state == "running" and homes.liveness.is_reachable(message):
+        view, client, agent = self._view, self._client, message.agent
+        if message.state == "running" and self._liveness.is_reachable(message):
             self._order.hold(message)
             if not self._may_go(message, message.runner):
                 return message
@@ -504,9 +501,9 @@ class Scheduler:
                 return await storage.get(message.key)
             if not self._may_go(message, host.node_id):
                 return message
-            if homes.lacks_jobs(host.node_id):
+            if view.lacks_jobs(host.node_id):
                 if message.kind is not Kind.REMINDER:
-                    raise homes.unsupported(host.node_id, agent)
+                    raise view.unsupported(host.node_id, agent)
                 return await self._executor.run(storage, message, self._send_as_call)
             request = self._request(storage, message)
             outcome = await self._operations.send(host, RUN_MESSAGE, request, agent=agent, type_name=type_name)
@@ -515,7 +512,7 @@ class Scheduler:
             if not route.should_retry(host.node_id, outcome):
                 raise client.failure(outcome, agent, host)
         try:
-            is_next = self._may_go(message, self._node.node_id)
+            is_next = self._may_go(message, self._view.own)
             return await self._executor.run(storage, message) if is_next else message
         finally:
             client.left(agent)

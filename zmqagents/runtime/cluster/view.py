@@ -1,0 +1,153 @@
+"""The cluster as durable work sees it: where agents are at home, and what each member's release supports.
+
+Every check of durable work for an earlier release is here. A member announces what it supports as features in its
+record (SPEC.md section 8.4).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+
+from zmqagents.errors import RuntimeNotStartedError, StateError
+from zmqagents.protocol.node import Node
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import (
+    BACKLOGS,
+    CHUNKED_STATES,
+    LONG_POLLS,
+    RUNS_JOBS,
+    RUNS_STEPS,
+    HostedType,
+    Phase,
+    Record,
+)
+from zmqagents.runtime.operations.requests import Operations
+
+
+class ClusterView:
+    """The members as this process knows them. ``where`` waits for a host of an agent, as calls do."""
+
+    def __init__(
+        self,
+        node: Node,
+        operations: Operations,
+        refresh_record: Callable[[], None],
+        where: Callable[[AgentKey], Awaitable[NodeId]],
+    ) -> None:
+        self.node = node
+        self.own = node.node_id
+        self._directory = node.directory
+        self._membership = node.membership
+        self._operations = operations
+        self._refresh_record = refresh_record
+        self._where = where
+        # Each job asks these several times, so they are not wrapped.
+        self.home: Callable[[AgentKey], NodeId | None] = node.directory.home
+        """The process that schedules an agent's durable messages; None if its type has no host."""
+        self.hosts: Callable[[str], Mapping[NodeId, HostedType]] = node.directory.hosts
+        """The processes that can take new agents of a type."""
+        self.member: Callable[[NodeId], Record | None] = node.membership.get
+        """The record of a process that has neither left nor been declared dead."""
+        self.is_keyless: Callable[[AgentKey], bool] = node.directory.is_keyless
+        """Whether any host of the agent's type may take its messages."""
+
+    # -- members -----------------------------------------------------------------------------------------------
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this process has joined, and is not leaving."""
+        return self.node.record.phase is Phase.ACTIVE
+
+    @property
+    def version(self) -> int:
+        """A number that changes whenever hosts or subscriptions do."""
+        return self._directory.version
+
+    def members(self) -> list[Record]:
+        """The records of all live members."""
+        return list(self._membership.live())
+
+    def is_member(self, node_id: NodeId) -> bool:
+        """Whether it is this process, or one that has neither left nor been declared dead."""
+        return node_id == self.own or self.member(node_id) is not None
+
+    def is_quiet(self, node_id: NodeId) -> bool:
+        """Whether it is a quiet member; see ``Directory.quiet``."""
+        return node_id in self._directory.quiet
+
+    # -- hosts and homes ---------------------------------------------------------------------------------------
+
+    def claimants(self, agent_type: str) -> Mapping[NodeId, HostedType]:
+        """As ``hosts``, with the processes that take no new agents but may still have some."""
+        return self._directory.claimants(agent_type)
+
+    def is_hosted(self, agent_type: str) -> bool:
+        """Whether any process has the type, or a registered instance of it."""
+        return self._directory.process_count(agent_type) > 0
+
+    def pinned_at(self, agent: AgentKey) -> NodeId | None:
+        """The process that has registered the agent as an instance."""
+        return self._directory.pinned_at(agent)
+
+    def leader(self, agent_type: str) -> NodeId | None:
+        """The host that does for a type what one can do for all: the home of its empty key."""
+        return self.home(f"{agent_type}/")
+
+    def known_home(self, agent: AgentKey) -> NodeId | None:
+        """As ``home``, with what this process has just registered. Raises RuntimeNotStartedError after a stop."""
+        if self._operations.is_closed:
+            raise RuntimeNotStartedError("the runtime was stopped; its jobs and reminders remain in the store")
+        self._refresh_record()
+        return self.home(agent)
+
+    async def home_of(self, agent: AgentKey) -> NodeId:
+        """As ``home``, but waits for a host of the agent's type."""
+        where = await self._where(agent)
+        return self.home(agent) or where
+
+    # -- earlier releases --------------------------------------------------------------------------------------
+
+    def supports(self, node_id: NodeId, feature: str) -> bool:
+        """Whether it is a member that announces the feature."""
+        record = self.member(node_id)
+        return record is not None and feature in record.features
+
+    def lacks(self, node_id: NodeId, feature: str) -> bool:
+        """Whether it is a member that doesn't announce the feature. Asking one that is gone fails by itself."""
+        record = self.member(node_id)
+        return record is not None and feature not in record.features
+
+    def lacks_jobs(self, node_id: NodeId) -> bool:
+        """Whether it is of release 0.1.0, or not Python: it makes no attempts, and reads reminders only as rows."""
+        return self.lacks(node_id, RUNS_JOBS)
+
+    def lacks_steps(self, node_id: NodeId) -> bool:
+        """Whether it is of release 0.2.0 or earlier, which can't read a job that has steps."""
+        return self.lacks(node_id, RUNS_STEPS)
+
+    def lacks_long_polls(self, node_id: NodeId) -> bool:
+        """Whether it is of release 0.2.0 or earlier, which has to be polled for a job's progress."""
+        return self.lacks(node_id, LONG_POLLS)
+
+    def reads_backlogs(self, node_id: NodeId) -> bool:
+        """Whether it is a member that reads backlogs and a leader's batches, which release 0.2.0 doesn't."""
+        return self.supports(node_id, BACKLOGS)
+
+    def may_use_backlogs(self, agent_type: str) -> bool:
+        """Whether every host that runs the type's jobs reads backlogs."""
+        return all(self.reads_backlogs(host) or self.lacks_jobs(host) for host in self.claimants(agent_type))
+
+    def needs_reminder_rows(self, agent_type: str) -> bool:
+        """Whether a host of the type reads reminders only as rows."""
+        return any(self.lacks_jobs(host) and not self.is_quiet(host) for host in self.claimants(agent_type))
+
+    def hosts_read_chunks(self, agent: AgentKey) -> bool:
+        """Whether every process that might load the agent's state can read it in chunks, which 0.1.0 can't."""
+        older = (record for record in self._membership.live() if CHUNKED_STATES not in record.features)
+        return not any(agent_type_of(agent) in record.types or agent in record.pinned for record in older)
+
+    def unsupported(self, node_id: NodeId, agent: AgentKey) -> StateError:
+        """The error for a host that ``lacks_jobs``."""
+        label = self.node.label(node_id)
+        text = f"{label} hosts {agent!r} but can't run jobs: that takes zmqagents 0.2.0 or later, in Python"
+        return StateError(f"{text}. Host the agent in such a process, or use send_message", peer=label)
