@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from zmqagents.protocol.wire.ids import agent_type_of
-from zmqagents.runtime.durable.reminder_rows import ReminderRow
 from zmqagents.runtime.durable.retention import delete_agent
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import (
@@ -26,6 +25,7 @@ from zmqagents.runtime.durable.store.schema import (
 )
 from zmqagents.runtime.durable.store.storage import MessageStore, by_prefix, message_of, new_version
 from zmqagents.runtime.inspection.stored import unfinished
+from zmqagents.runtime.legacy.reminders import ReminderRow
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
 from zmqagents.state.store import Store
 

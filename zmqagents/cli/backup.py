@@ -29,8 +29,8 @@ from zmqagents.cli.session import CommandError
 from zmqagents.cli.state_actions import agents_of, reminders_of
 from zmqagents.cli.store import StoreTarget
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable import reminder_rows as reminders
 from zmqagents.runtime.durable.store.schema import reminder_row_of
+from zmqagents.runtime.legacy import reminders
 from zmqagents.runtime.serialization.state import join_state, split_state
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord

@@ -221,17 +221,13 @@ class Lifecycle:
                 self._page = PrometheusPage(config.metrics, running.stats.take_elsewhere)
             self._loop_end = LoopEnd(asyncio.get_running_loop(), self._loop_closed)
             running.record.refresh()
-            await running.liveness.open()
-            await running.durable.start()
+            await running.durable.open()
             await running.cluster.join(running.application)
         except BaseException as error:
             await self._abort(error)
             raise
         self.joined = running
-        running.durable.hosts_changed()
-        running.liveness.start()
-        if running.withdrawal is not None:
-            running.withdrawal.start()
+        running.durable.start()
         self._watch = create_task(self._watch_loop(running))
         self.startup_queue.open()
 
@@ -243,7 +239,6 @@ class Lifecycle:
         if running is not None:
             running.tasks.close()
             await running.durable.stop()
-            running.liveness.close()
             await running.cluster.leave(0.0)
             await running.durable.events.close()
         await self._close_store()
@@ -257,7 +252,7 @@ class Lifecycle:
 
     async def _wait_until_free(self, key: AgentKey) -> None:
         if self.running is not None:
-            await self.running.liveness.wait_until_free(key)
+            await self.running.durable.liveness.wait_until_free(key)
 
     async def _close_store(self) -> None:
         self._registry.catalog.abandon_activations()
@@ -448,7 +443,6 @@ class Lifecycle:
             )
             await running.handoff.packers.cancel_all()
         await running.durable.stop()
-        running.liveness.close()
         self.joined, self._has_left = None, True
         _abandon_calls(running)
         running.handoff.log_lost_states()

@@ -6,7 +6,6 @@ import logging
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 
 from autogen_core import AgentRuntime, InterventionHandler
 from opentelemetry.trace import TracerProvider
@@ -31,23 +30,8 @@ from zmqagents.runtime.dispatch.dispatcher import Deduplicator, Dispatcher
 from zmqagents.runtime.dispatch.inbox import Inbox, Receipts
 from zmqagents.runtime.dispatch.interventions import Interventions
 from zmqagents.runtime.dispatch.ordering import Causality, Quarantine
-from zmqagents.runtime.durable.events.outbox import EventRecords, EventRelay, Outbox
-from zmqagents.runtime.durable.events.publisher import DurableEvents
-from zmqagents.runtime.durable.events.upkeep import EventServer, EventUpkeep
-from zmqagents.runtime.durable.execution.attempt import AttemptServices
-from zmqagents.runtime.durable.execution.executor import Executor
-from zmqagents.runtime.durable.execution.parts import PartBuffers
-from zmqagents.runtime.durable.execution.withdrawal import Withdrawal
-from zmqagents.runtime.durable.expiry import Expiry
-from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers
-from zmqagents.runtime.durable.hosts.heartbeats import Liveness
-from zmqagents.runtime.durable.jobs.client import JobClient
-from zmqagents.runtime.durable.jobs.server import JobServer
-from zmqagents.runtime.durable.reminder_rows import ReminderRows
-from zmqagents.runtime.durable.reminders import ReminderService
-from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.service import DurableService
-from zmqagents.runtime.durable.store.storage import Codec, MessageStore, clock_of
+from zmqagents.runtime.durable.wiring import Core, wire_durable
 from zmqagents.runtime.events.dead_letters import DeadLetter, DeadLetters
 from zmqagents.runtime.events.delivery import EventDelivery, Suspects
 from zmqagents.runtime.events.publisher import Publisher
@@ -55,7 +39,7 @@ from zmqagents.runtime.events.recipients import RecipientFinder
 from zmqagents.runtime.events.subscriptions import SubscriptionHandoff, Subscriptions
 from zmqagents.runtime.inspection.inspector import INSPECT, Inspector
 from zmqagents.runtime.inspection.statistics import STATS, StatsCollector
-from zmqagents.runtime.legacy.reminders import ReminderMigration, send_as_call
+from zmqagents.runtime.legacy.reminders import RowReminders, send_as_call
 from zmqagents.runtime.limits.cluster_limits import RateLimiter, SlotLeases
 from zmqagents.runtime.limits.concurrency import TypeLimits
 from zmqagents.runtime.limits.turns import DeadlockDetector, Turns
@@ -72,16 +56,13 @@ from zmqagents.state import open_store
 logger = logging.getLogger("zmqagents")
 
 
-# -- teams ---------------------------------------------------------------------------------------------------------
-# Unregisters the agent types of AgentChat teams that were garbage-collected.
-#
-# Each team registers types and subscriptions of its own, and AutoGen has no way to remove them. A server that creates a
-# team per visitor would hold every conversation, and publish an ever larger record. They are removed when the next team
-# starts, not in the finalizer, which may run in any thread.
-
-
 class Teams:
-    """The teams that use one runtime."""
+    """Unregisters the agent types of AgentChat teams that were garbage-collected.
+
+    Each team registers types and subscriptions of its own, and AutoGen has no way to remove them. A server that creates
+    a team per visitor would hold every conversation, and publish an ever larger record. They are removed when the next
+    team starts, not in the finalizer, which may run in any thread.
+    """
 
     def __init__(self, catalog: Catalog, subscriptions: Subscriptions) -> None:
         self._catalog = catalog
@@ -94,9 +75,9 @@ class Teams:
         unused: list[AgentKey] = []
         for _ in range(len(self._dropped)):
             keys = self._dropped.popleft()
-            if node is not None and any(
-                one is not None and one.running for one in map(node.agents.activations.get, keys)
-            ):
+            residents = () if node is None else map(node.agents.activations.get, keys)
+            is_running = any(resident is not None and resident.running for resident in residents)
+            if is_running:  # a run outlasts its team object if the caller has abandoned it
                 self._dropped.append(keys)
             else:
                 unused += keys
@@ -104,10 +85,10 @@ class Teams:
             self._remove(unused, node)
 
     def _remove(self, agents: Sequence[AgentKey], node: Node | None) -> None:
-        types, subscriptions = set(map(agent_type_of, agents)), self._subscriptions
-        for identity, entry in subscriptions.entries().items():
+        types = set(map(agent_type_of, agents))
+        for identity, entry in self._subscriptions.entries().items():
             if entry.agent_type in types:
-                subscriptions.remove(identity)
+                self._subscriptions.remove(identity)
         for key in agents:
             if node is not None:
                 node.agents.retire(key)
@@ -115,12 +96,8 @@ class Teams:
             self._catalog.factories.remove(agent_type_of(key))
 
 
-# -- registry ------------------------------------------------------------------------------------------------------
-# What has been registered with a runtime. It outlives a stop. ``wiring.py`` passes its parts to their users.
-
-
 class Registry:
-    """The agents, subscriptions, serializers, exceptions and hooks of one runtime."""
+    """The agents, subscriptions, serializers, exceptions and hooks of one runtime. They outlive a stop."""
 
     def __init__(
         self,
@@ -141,18 +118,16 @@ class Registry:
             intervention_handlers, self.telemetry, self.log, intervene_incoming=config.intervene_incoming
         )
         self.store = None if config.state is None else open_store(config.state)
+        self.record_store = self.store if self.store is not None and self.store.has_records else None
+        """The store, if it has records: a custom one may have only rows."""
         self.catalog = Catalog(Factories(runtime, self.log), self.store, config.max_message_bytes)
         self.subscriptions = Subscriptions()
         self.exceptions = ExceptionRegistry(exceptions)
         self.on_dead_letter = on_dead_letter
         self.unhandled = unhandled
         self.limits: dict[str, TypeLimits] = {}
-        """Of the agent types that have concurrency limits."""
+        """The concurrency limits of each agent type that has any."""
         self.counts = Counts()
-
-
-# -- wiring --------------------------------------------------------------------------------------------------------
-# Constructs the parts of a runtime that live from one start to the next stop, and connects them.
 
 
 class Services:
@@ -175,7 +150,8 @@ class Services:
         self._quarantine = Quarantine()
         self._wire_dispatch()
         self._wire_calls()
-        self._wire_durable()
+        self._wire_limits()
+        self.durable = self._wire_durable()
         self._wire_events()
         self.stats = StatsCollector(
             self.driver,
@@ -184,14 +160,11 @@ class Services:
             self.client.queues,
             startup_queue,
             self.turns,
-            backlogs=self.durable.sweeper.backlogs,
+            backlogs=self.durable.backlogs,
             record=self.record,
-            liveness=self.liveness,
+            liveness=self.durable.liveness,
         )
-        self.operations.serve(STATS, self.stats.serve)
-        self.operations.serve(
-            INSPECT, Inspector(registry.catalog, registry.counts.runs, self.turns, registry.store).serve
-        )
+        self._serve_operations()
         self._conflicts = ConflictLog(self.node)
         self.application = RuntimeApplication(
             self.node,
@@ -204,7 +177,9 @@ class Services:
         )
 
     def _wire_dispatch(self) -> None:
-        config, registry, catalog = self._config, self._registry, self._registry.catalog
+        config = self._config
+        registry = self._registry
+        catalog = registry.catalog
         self.causality = Causality(self.driver)
         self.turns = Turns(self.node, registry.limits)
         self._releases = ReleaseMonitor(self.driver)
@@ -231,7 +206,9 @@ class Services:
             self.handoff.retire_idle(config.idle_s)
 
     def _wire_calls(self) -> None:
-        config, registry, driver = self._config, self._registry, self.driver
+        config = self._config
+        registry = self._registry
+        driver = self.driver
         self.client = RpcClient(
             config,
             driver,
@@ -245,6 +222,7 @@ class Services:
             counts=registry.counts,
         )
         self.operations = Operations(driver, self.client, config.max_message_bytes)
+        self._long_polls = LongPolls(self.node, self.operations, self.background)
         self.view = ClusterView(self.node, self.operations, self.record.refresh, self.client.where)
         self.agent_operations = AgentOperations(
             config,
@@ -266,155 +244,58 @@ class Services:
             payloads=registry.payloads,
             exceptions=registry.exceptions,
         )
-        deadlocks = DeadlockDetector(self.node, self.turns, self.operations)
-        self.tasks.sentinel.add_done_callback(lambda _: deadlocks.close())
-        leases = SlotLeases(self.node, self.turns, self.operations)
-        self.tasks.sentinel.add_done_callback(lambda _: leases.close())
-        store = registry.store if registry.store is not None and registry.store.has_records else None
-        self._rates = RateLimiter(self.node, self.turns, self.operations, store)
+
+    def _wire_limits(self) -> None:
+        self._deadlocks = DeadlockDetector(self.node, self.turns, self.operations)
+        self._leases = SlotLeases(self.node, self.turns, self.operations)
+        self._rates = RateLimiter(self.node, self.turns, self.operations, self._registry.record_store)
+        self.tasks.sentinel.add_done_callback(lambda _: self._deadlocks.close())
+        self.tasks.sentinel.add_done_callback(lambda _: self._leases.close())
         self.tasks.sentinel.add_done_callback(lambda _: self._rates.close())
 
-    def _wire_durable(self) -> None:
-        config, registry, operations = self._config, self._registry, self.operations
-        store, states = registry.store, registry.catalog.states
-        records = MessageStore(store) if store is not None and store.has_records else None
-        rows = None if store is None else ReminderRows(store)
-        self.liveness = Liveness(self.node, store, self.cluster.refuses, self.background)
-        self._announcements = Announcements(self.node, operations, records, int(config.event_retention_s * 1_000))
-        view = self.view
-        codec = Codec(registry.payloads, registry.exceptions, config.max_message_bytes)
-        parts = PartBuffers(codec.encode, codec.max_bytes)
-        services = AttemptServices(
-            self.node,
-            self.dispatcher,
-            states,
-            codec,
-            parts,
-            self._quarantine,
-            self.dead_letters,
-            self.tasks,
-            self._announcements,
-            registry.telemetry,
-        )
-        storages = [storage for storage in (records, rows) if storage is not None]
-        executor = Executor(
-            services,
-            view,
-            self.client,
-            operations,
-            storages,
-            liveness=self.liveness,
+    def _wire_durable(self) -> DurableService:
+        registry = self._registry
+        core = Core(
+            config=self._config,
+            driver=self.driver,
+            view=self.view,
+            record=self.record,
+            refuses=self.cluster.refuses,
+            client=self.client,
+            operations=self.operations,
+            long_polls=self._long_polls,
+            dispatcher=self.dispatcher,
+            quarantine=self._quarantine,
+            turns=self.turns,
             catalog=registry.catalog,
-            tasks=self.background,
-        )
-        create_scheduler = partial(
-            Scheduler,
-            view,
-            self.client,
-            operations,
-            executor,
-            self.background,
-            records=records,
-            liveness=self.liveness,
-            group_of=self.turns.group_of,
-            store_identity=states.store_identity,
-            send_as_call=partial(send_as_call, self.client, codec),
-        )
-        scheduler, events, upkeep = self._wire_stored_events(records, create_scheduler)
-        migration = None if rows is None else ReminderMigration(view, operations, scheduler, rows, records)
-        self.withdrawal = None
-        if store is not None and not config.guest:
-            self.withdrawal = Withdrawal(
-                self.driver,
-                store,
-                states.store_identity,
-                self.record,
-                operations,
-                executor=executor,
-                tasks=self.background,
-            )
-        self.durable = DurableService(
-            view,
-            operations,
-            self.background,
-            liveness=self.liveness,
-            store=store,
-            records=records,
-            scheduler=scheduler,
-            executor=executor,
-            events=events,
-            upkeep=upkeep,
-            formats=migration,
-            job_server=JobServer(view, operations, scheduler, codec, records, announcements=self._announcements),
-            jobs=JobClient(
-                view,
-                operations,
-                LongPolls(self.node, operations, self.background),
-                codec,
-                self.turns,
-                interventions=registry.interventions,
-                telemetry=registry.telemetry,
-                has_store=records is not None,
-                timeout_s=config.call_timeout_s,
-            ),
-            reminders=ReminderService(
-                config,
-                registry.payloads,
-                view,
-                operations,
-                scheduler,
-                records=records,
-                rows=rows,
-                formats=migration,
-                telemetry=registry.telemetry,
-            ),
-        )
-        self._expiry = Expiry(self.node, registry.catalog, scheduler, self.background, self.handoff.drop)
-
-    def _wire_stored_events(
-        self, store: MessageStore | None, create_scheduler: Callable[..., Scheduler]
-    ) -> tuple[Scheduler, DurableEvents, EventUpkeep | None]:
-        """The scheduler delivers stored events through their relay, and their upkeep uses the scheduler."""
-        config, registry, node, operations = self._config, self._registry, self.node, self.operations
-        states, clock = registry.catalog.states, clock_of(registry.store)
-        announcements, retention_ms = self._announcements, self._announcements.retention_ms
-        writes = Tasks(self.driver.changed)  # they continue while this process leaves
-        identity = states.store_identity if store else None
-        records = EventRecords(node, operations, clock, identity, config.max_message_bytes)
-        outbox, subscribers = Outbox(node.node_id, records, states, writes), Subscribers(node, clock, retention_ms)
-        relay = (
-            EventRelay(
-                self.driver, store, records, outbox, registry.payloads, self.dead_letters, liveness=self.liveness
-            )
-            if store
-            else None
-        )
-        scheduler, upkeep = create_scheduler(relay=relay), None
-        if store and relay:
-            EventServer(operations, store, scheduler, subscribers)
-            upkeep = EventUpkeep(
-                node, store, records, subscribers, scheduler=scheduler, relay=relay, announcements=announcements
-            )
-        events = DurableEvents(
-            node,
-            operations,
-            records,
-            outbox,
-            subscribers,
-            announcements=announcements,
-            upkeep=upkeep,
+            drop=self.handoff.drop,
             dead_letters=self.dead_letters,
-            tasks=writes,
+            payloads=registry.payloads,
+            exceptions=registry.exceptions,
+            interventions=registry.interventions,
+            telemetry=registry.telemetry,
+            tasks=self.tasks,
+            background=self.background,
+            store=registry.store,
+            record_store=registry.record_store,
+            create_legacy=RowReminders,
+            send_as_call=send_as_call,
         )
-        return scheduler, events, upkeep
+        return wire_durable(core)
 
     def _wire_events(self) -> None:
-        config, registry, storage = self._config, self._registry, self.durable.events
+        config = self._config
+        registry = self._registry
+        storage = self.durable.events
+        self._suspects = Suspects(self.node, self.operations, storage, self._quarantine, self.dispatcher.lanes)
+        self._recipients = RecipientFinder(
+            config, self.node, registry.subscriptions, registry.payloads, self.operations
+        )
         self._events = EventDelivery(
             self.driver,
             self.dispatcher,
             self.tasks,
-            suspects=Suspects(self.node, self.operations, storage, self._quarantine, self.dispatcher.lanes),
+            suspects=self._suspects,
             storage=storage,
             dead_letters=self.dead_letters,
             payloads=registry.payloads,
@@ -424,7 +305,7 @@ class Services:
         self.publisher = Publisher(
             config,
             self.driver,
-            RecipientFinder(config, self.node, registry.subscriptions, registry.payloads, self.operations),
+            self._recipients,
             self._events,
             self.record.refresh,
             storage=storage,
@@ -439,6 +320,25 @@ class Services:
             self.node, registry.subscriptions, self.operations, self.tasks, self.record.invalidate
         )
 
+    def _serve_operations(self) -> None:
+        """Register every operation that this process serves."""
+        registry = self._registry
+        inspector = Inspector(registry.catalog, registry.counts.runs, self.turns, registry.store)
+        handlers = [
+            *self._long_polls.handlers(),
+            *self.agent_operations.handlers(),
+            *self._deadlocks.handlers(),
+            *self._leases.handlers(),
+            *self._rates.handlers(),
+            *self.durable.handlers(),
+            *self._suspects.handlers(),
+            *self._recipients.handlers(),
+            *self.subscriptions.handlers(),
+            STATS.served_by(self.stats.serve),
+            INSPECT.served_by(inspector.serve),
+        ]
+        self.operations.serve(handlers, self.agent_operations.agent_handlers())
+
     def _cluster_changed(self) -> None:
         """Our registrations or the hosts have changed. There is no caller to raise to, and sending must continue."""
         try:
@@ -450,11 +350,11 @@ class Services:
         self.turns.hosts_changed()
         self._rates.hosts_changed()
         self.durable.hosts_changed()
-        self._expiry.poll()
 
     async def finish_handoff(self, patience_s: float) -> None:
         """Wait while idle agents are being handed over, unless none has migrated for ``patience_s``."""
-        agents, migrated = self.node.agents, -1
+        agents = self.node.agents
+        migrated = -1
         while agents.is_handing_over and agents.migrated > migrated:
             migrated = agents.migrated
             await self.driver.wait_until(lambda: not agents.is_handing_over or agents.migrated > migrated, patience_s)  # noqa: B023

@@ -48,7 +48,7 @@ def store(engine_url):
 @pytest.fixture
 def pass_days(monkeypatch):
     """Advances the stores' clocks."""
-    monkeypatch.setattr("zmqagents.runtime.durable.expiry.MAX_PAUSE_S", 0.02)
+    monkeypatch.setattr("zmqagents.runtime.durable.housekeeping.MAX_AGENT_EXPIRY_S", 0.02)
     days, now_us = [], StoreClock.now_us
     monkeypatch.setattr(StoreClock, "now_us", lambda clock: now_us(clock) + sum(days) * DAY_S * 10**6)
     return days.append

@@ -72,7 +72,7 @@ async def test_new_jobs_do_not_overtake_those_that_a_stopping_host_returns(clust
 
 
 async def test_job_stored_by_a_former_home_runs_without_a_sweep(cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr("zmqagents.runtime.durable.scheduler.sweeper.SWEEP_S", NEVER_S)
+    monkeypatch.setattr("zmqagents.runtime.durable.housekeeping.SWEEP_S", NEVER_S)
     hosts = [await cluster.host(Serial, state=f"sqlite://{tmp_path}/jobs.db") for _ in range(2)]
     caller = await cluster.host()
     await eventually(lambda: all(joined_peers(one) == 2 for one in (*hosts, caller)))

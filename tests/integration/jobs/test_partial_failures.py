@@ -48,7 +48,7 @@ async def test_job_beyond_split_is_taken_over_only_when_its_worker_is_killed(clu
     await worker.report("started")
     jobs = await submit_two(caller)
     other = await cluster.host(Serial, state=url, seeds=[])
-    await eventually(lambda: other._lifecycle.running.liveness.split_from)
+    await eventually(lambda: other._lifecycle.running.durable.liveness.split_from)
     assert started == []
     worker.signal(signal.SIGKILL)
     assert [await within(other.job(SERIAL, job.id).result()) for job in jobs] == ["A", "B"]

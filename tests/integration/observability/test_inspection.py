@@ -20,7 +20,8 @@ from zmqagents.admin.inspection import ClusterInspector, InspectingRuntime
 from zmqagents.cli.main import app
 from zmqagents.cli.store import StoreTarget
 from zmqagents.protocol.wire.frames import Operation
-from zmqagents.runtime.durable.scheduler import reader, sweeper
+from zmqagents.runtime.durable import housekeeping
+from zmqagents.runtime.durable.scheduler import reader
 from zmqagents.runtime.inspection import stored
 
 pytestmark = pytest.mark.integration
@@ -35,7 +36,7 @@ def url(tmp_path):
 
 @pytest.fixture
 async def host(cluster, url, monkeypatch):
-    monkeypatch.setattr(sweeper, "SWEEP_S", 0.1)
+    monkeypatch.setattr(housekeeping, "SWEEP_S", 0.1)
     monkeypatch.setattr(reader, "LEADER_GRACE_MS", NEVER_S * 1_000)
     Analyst.gate = asyncio.Event()
     yield await cluster.host(Analyst, state=url, instance_id="worker-1")

@@ -41,7 +41,7 @@ class WiredCluster(Cluster):
 
     def stop_heartbeats(self, runtime: ZmqAgentRuntime) -> None:
         """It no longer shows in the store that it is alive."""
-        runtime._lifecycle.running.liveness._store = None
+        runtime._lifecycle.running.durable.liveness._store = None
 
 
 def delay(source: ZmqAgentRuntime, destination: ZmqAgentRuntime, delay_s: float) -> None:

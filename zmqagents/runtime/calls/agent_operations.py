@@ -31,6 +31,7 @@ from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.operations.flow_control import check_size
 from zmqagents.runtime.operations.requests import (
     UNREACHABLE,
+    Handler,
     OperationCall,
     OperationHandler,
     Operations,
@@ -112,7 +113,10 @@ class SchemaDirectory:
         self._ask_agent = ask_agent
         self._known: dict[str, dict[NodeId, TypeSchemas]] = {}
         """By type, and by the newest host of each release. A host's classes never change."""
-        operations.serve(DESCRIBE, self._describe)
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [DESCRIBE.served_by(self._describe)]
 
     async def schemas_of(self, agent_type: str) -> TypeSchemas:
         """See ``ZmqAgentRuntime.message_schemas``."""
@@ -250,11 +254,17 @@ class AgentOperations:
         self._payloads = payloads
         self._releases = releases
         self._operations = operations
-        operations.serve(MAY_EXIST, self._may_exist_here)
         self.schemas = SchemaDirectory(
             driver.node, operations, catalog, payloads, partial(self.ask, Operation.MESSAGES)
         )
-        operations.services.update({code: OperationHandler(partial(self._perform, code)) for code in _SERVED})
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [MAY_EXIST.served_by(self._may_exist_here), *self.schemas.handlers()]
+
+    def agent_handlers(self) -> dict[int, OperationHandler]:
+        """The operations that it serves for an agent, by wire code."""
+        return {code: OperationHandler(partial(self._perform, code)) for code in _SERVED}
 
     async def ask(self, operation: Operation, key: AgentKey, state: Any = None) -> Any:
         """Perform an operation on an agent; ``state`` is the argument of LOAD_STATE. Raises what it raises there."""

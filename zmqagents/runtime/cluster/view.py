@@ -72,7 +72,7 @@ class ClusterView:
         return node_id == self.own or self.member(node_id) is not None
 
     def is_quiet(self, node_id: NodeId) -> bool:
-        """Whether it is a quiet member; see ``Directory.quiet``."""
+        """Whether it is a lightweight peer, such as a .NET process."""
         return node_id in self._directory.quiet
 
     # -- hosts and homes ---------------------------------------------------------------------------------------
@@ -80,6 +80,10 @@ class ClusterView:
     def claimants(self, agent_type: str) -> Mapping[NodeId, HostedType]:
         """As ``hosts``, with the processes that take no new agents but may still have some."""
         return self._directory.claimants(agent_type)
+
+    def hosts_digest(self, agent_type: str) -> bytes:
+        """A hash of the type's hosts and their weights."""
+        return self._directory.view(agent_type)
 
     def is_hosted(self, agent_type: str) -> bool:
         """Whether any process has the type, or a registered instance of it."""

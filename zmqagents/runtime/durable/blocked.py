@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 
-from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import NodeId, agent_type_of
 from zmqagents.protocol.wire.records import HostedType
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.store.message import DurableMessage
 from zmqagents.runtime.durable.store.schema import blocked_queue_of
 from zmqagents.runtime.durable.store.storage import PAGE, MessageStore
@@ -25,14 +25,15 @@ class BlockedWork:
     """The blocked messages in the store. ``announce`` schedules one that was released."""
 
     def __init__(
-        self, node: Node, store: MessageStore, announce: Callable[[MessageStore, DurableMessage], Awaitable[None]]
+        self, view: ClusterView, store: MessageStore, announce: Callable[[DurableMessage], Awaitable[None]]
     ) -> None:
-        self._node = node
+        self._view = view
         self._store = store
         self._announce = announce
         self._hosts: dict[str, dict[NodeId, HostedType]] = {}
         """By type: its hosts at the last scan."""
         self._rescans_s: dict[str, float] = {}
+        """By type: when it is scanned again after a change."""
 
     async def release_own(self, agent_type: str, is_ours: Callable[[DurableMessage], bool]) -> None:
         """A home does this before it reads the type's queue, or later jobs would overtake. Raises StoreError."""
@@ -46,15 +47,19 @@ class BlockedWork:
     async def release_runnable(self, agent_types: Collection[str]) -> None:
         """Release what the homes have missed, in the types whose hosts have changed. Raises StoreError."""
         now_s = asyncio.get_running_loop().time()
-        hosts = {name: dict(self._node.directory.claimants(name)) for name in agent_types}
+        hosts = {name: dict(self._view.claimants(name)) for name in agent_types}
         changed = {name for name in agent_types if self._hosts.get(name) != hosts[name]}
-        later = {name: at_s for name, at_s in self._rescans_s.items() if at_s > now_s}
-        for agent_type in await self._with_work(changed | (self._rescans_s.keys() - later.keys()), MAX_NUMBER):
+        # A process that has not heard of the change yet may block more, so each type is scanned once again later.
+        rescans = {name for name, at_s in self._rescans_s.items() if at_s <= now_s}
+        for agent_type in await self._with_work(changed | rescans, MAX_NUMBER):
             runnable: list[DurableMessage] = []
             async for page in self._store.in_queue(blocked_queue_of(agent_type)):
                 runnable += filter(self._may_run, page)
             await self._release(runnable)
-        self._hosts, self._rescans_s = hosts, later | dict.fromkeys(changed, now_s + RESCAN_S)
+        # Only now, so that a scan that fails is repeated.
+        self._hosts = hosts
+        self._rescans_s = {name: at_s for name, at_s in self._rescans_s.items() if name not in rescans}
+        self._rescans_s.update(dict.fromkeys(changed, now_s + RESCAN_S))
 
     async def release_overdue(self, agent_types: Collection[str]) -> None:
         """Release what has waited too long. Raises StoreError."""
@@ -73,18 +78,18 @@ class BlockedWork:
         return [agent_type for agent_type, size in zip(agent_types, sizes, strict=True) if size.length]
 
     def _may_run(self, message: DurableMessage) -> bool:
-        directory, agent_type = self._node.directory, agent_type_of(message.agent)
+        """A registered instance or a host of an earlier release announces no classes, so only an attempt can tell."""
         version = 0 if message.blocked is None else message.blocked.state_version
-        return bool(directory.pinned_at(message.agent)) or any(
+        return bool(self._view.pinned_at(message.agent)) or any(
             hosted.release is None or (hosted.handles(message.type_name) and hosted.release.state_version >= version)
-            for hosted in directory.hosts(agent_type).values()
+            for hosted in self._view.hosts(agent_type_of(message.agent)).values()
         )
 
     async def _release(self, messages: list[DurableMessage]) -> None:
         changes = [(message, message.unblocked()) for message in messages]
-        changes.sort(key=lambda change: (change[1].due_ms, change[1].created_us))
+        changes.sort(key=lambda change: (change[1].due_ms, change[1].created_us))  # their original order
         for start in range(0, len(changes), PAGE):
             swaps = await asyncio.gather(*(self._store.swap(*change) for change in changes[start : start + PAGE]))
             for applied, latest in swaps:
                 if applied and latest is not None:
-                    await self._announce(self._store, latest)
+                    await self._announce(latest)

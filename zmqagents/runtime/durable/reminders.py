@@ -1,6 +1,6 @@
 """Reminders: durable messages that have a name, may repeat, and leave no outcome (SPEC.md section 8.4).
 
-They are records where every host of their type can read records, and rows otherwise (``reminder_rows.py``).
+They are records where every host of their type can read records, and rows otherwise (``legacy/reminders.py``).
 """
 
 from __future__ import annotations
@@ -8,10 +8,9 @@ from __future__ import annotations
 import secrets
 from datetime import datetime, timezone
 from types import NoneType
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from zmqagents._text import check_text
 from zmqagents.config import RuntimeConfig
@@ -20,18 +19,19 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime import validation
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.reminder_rows import ReminderRow, ReminderRows
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, encode
-from zmqagents.runtime.durable.store.schema import key_of, reminder_row_of
-from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, RetryPolicy, encode
+from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.operations.flow_control import check_size
-from zmqagents.runtime.operations.requests import Operations, OperationSpec
+from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
 ArgumentT = TypeVar("ArgumentT")
 ResultT = TypeVar("ResultT")
+
+LATEST_MS = 2 * 10**14  # the year 8307: release 0.1.0 stored any time, also one that no record can hold
+RETRY = RetryPolicy(attempts=8)  # the last attempt comes about two minutes after the first
 
 
 class Reminder(NamedTuple):
@@ -72,21 +72,29 @@ REMINDERS = OperationSpec[AgentKey, list[_Listed]](Operation.REMINDERS, str, lis
 CANCEL_REMINDER = OperationSpec[tuple[AgentKey, str], bool](Operation.CANCEL_REMINDER, tuple[str, str], bool)
 
 
-class ReminderFormats(Protocol):
-    """Decides between rows and records; see ``legacy/reminders.py``."""
+def new_reminder(
+    agent: AgentKey, name: str, body: Body, *, created_us: int, due_ms: int, every_ms: int
+) -> DurableMessage:
+    """A reminder before its first attempt."""
+    type_name, _, payload = body.message
+    return DurableMessage(
+        Kind.REMINDER,
+        agent,
+        name,
+        type_name,
+        created_us=created_us,
+        due_ms=min(max(due_ms, 0), LATEST_MS),
+        size_bytes=len(payload),
+        retry=RETRY,
+        retention_ms=0,
+        every_ms=min(max(every_ms, 0), LATEST_MS),
+        planned_ms=due_ms,
+        body=encode(body),
+    )
 
-    async def storage_for(self, reminder: DurableMessage) -> MessageStore | ReminderRows:
-        """Where a new reminder goes."""
 
-    async def take_over(self, agent_type: str) -> None:
-        """The type's hosts have changed: schedule the rows whose home is this process."""
-
-
-class ReminderService:
-    """Sets, lists and cancels reminders at their agents' homes, and serves that as a home.
-
-    ``rows`` and ``formats`` are None without a store, and ``records`` also if the store has none.
-    """
+class ReminderClient:
+    """Sets, lists and cancels reminders at their agents' homes."""
 
     def __init__(
         self,
@@ -94,33 +102,19 @@ class ReminderService:
         payloads: PayloadRegistry,
         view: ClusterView,
         operations: Operations,
-        scheduler: Scheduler,
-        *,
-        records: MessageStore | None,
-        rows: ReminderRows | None,
-        formats: ReminderFormats | None,
         telemetry: Telemetry,
     ) -> None:
-        self._telemetry = telemetry
         self._config = config
         self._payloads = payloads
         self._view = view
-        self._node = view.node
         self._operations = operations
-        self._scheduler = scheduler
-        self._records = records
-        self._optional_rows = rows
-        self._formats = formats
-        operations.serve(REMIND, self._store)
-        operations.serve(REMINDERS, self._list)
-        operations.serve(CANCEL_REMINDER, self._delete)
-
-    # -- for any agent -----------------------------------------------------------------------------------------
+        self._telemetry = telemetry
 
     async def add(self, agent: AgentKey, message: Any, in_s: float, every_s: float | None, name: str | None) -> str:
         """Have ``message`` sent to the agent; returns the reminder's name."""
         name = check_text("the reminder's name", secrets.token_hex(8) if name is None else name)
-        in_ms, every_ms = validation.as_delay_ms(in_s), validation.as_milliseconds("every_s", every_s or 0)
+        in_ms = validation.as_delay_ms(in_s)
+        every_ms = validation.as_milliseconds("every_s", every_s or 0)
         home = await self._view.home_of(agent)
         record = self._view.member(home)
         type_name, content_type, payload = self._payloads.encode(message, record.readable if record is not None else {})
@@ -154,50 +148,78 @@ class ReminderService:
         except StoreError as error:
             raise StateStoreError(str(error), committed=error.committed) from error
 
-    # -- as a home ---------------------------------------------------------------------------------------------
+
+class LegacyReminders(Protocol):
+    """The reminders that have to be rows; see ``legacy/reminders.py``."""
 
     @property
-    def _rows(self) -> ReminderRows:
-        if self._optional_rows is None:
-            raise StateError(
-                f"{self._node.record.instance_id} has no store for reminders: give all processes that host the agent's"
-                " type the setting `state`"
-            )
-        return self._optional_rows
+    def scheduler(self) -> Scheduler:
+        """Runs them."""
+
+    async def put(self, reminder: DurableMessage) -> bool:
+        """Store and schedule a new reminder if it has to be a row. Returns False if it is to be a record."""
+
+    async def of(self, agent: AgentKey) -> list[DurableMessage]:
+        """The agent's rows."""
+
+    def deleted(self, agent: AgentKey, names: list[str]) -> None:
+        """The rows of these reminders have been deleted."""
+
+    async def take_over(self, agent_type: str) -> None:
+        """The type's hosts have changed: migrate or schedule the rows whose home is this process."""
+
+
+class ReminderServer:
+    """Serves reminders as their home. ``scheduler`` is None if the store has no records."""
+
+    def __init__(self, legacy: LegacyReminders, scheduler: Scheduler | None) -> None:
+        self._legacy = legacy
+        self._scheduler = scheduler
+        # In the direction of a migration, which may be under way.
+        self._storages = [one.storage for one in (legacy.scheduler, scheduler) if one is not None]
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [REMIND.served_by(self._store), REMINDERS.served_by(self._list), CANCEL_REMINDER.served_by(self._delete)]
 
     async def _store(self, given: RemindRequest) -> None:
-        rows = self._rows
-        due_ms = max(rows.clock.now_ms() + validation.as_delay_ms(given.in_ms / 1_000), 0)
-        every_ms = validation.as_milliseconds("every_s", given.every_ms / 1_000)
-        payload = given.type_name, given.content_type, given.payload
-        row = ReminderRow(given.agent, given.name, due_ms, every_ms, *payload, due_ms)
-        reminder = replace(
-            row.reminder(), created_us=rows.clock.now_us(), body=encode(Body(payload, trace=given.trace))
+        clock = self._storages[0].clock
+        reminder = new_reminder(
+            given.agent,
+            given.name,
+            Body((given.type_name, given.content_type, given.payload), trace=given.trace),
+            created_us=clock.now_us(),
+            due_ms=max(clock.now_ms() + validation.as_delay_ms(given.in_ms / 1_000), 0),
+            every_ms=validation.as_milliseconds("every_s", given.every_ms / 1_000),
         )
-        storage = rows if self._formats is None else await self._formats.storage_for(reminder)
-        await self._scheduler.announce(storage, await storage.put(reminder))
+        if not await self._legacy.put(reminder) and self._scheduler is not None:
+            await self._scheduler.announce(await self._scheduler.storage.put(reminder))
 
     async def _delete(self, argument: tuple[AgentKey, str]) -> bool:
         agent, name = argument
-        key, found = key_of(agent, Kind.REMINDER, name), False
-        for storage in (self._rows, self._records):  # in the direction of a migration, which may be under way
-            if storage is not None and (reminder := await storage.get(key)) is not None:
+        key = key_of(agent, Kind.REMINDER, name)
+        was_pending = False
+        for storage in self._storages:
+            if (reminder := await storage.get(key)) is not None:
                 await storage.delete([key])
-                found |= reminder.is_pending
-        return found
+                was_pending |= reminder.is_pending
+        return was_pending
 
     async def _list(self, agent: AgentKey) -> list[_Listed]:
-        found = {one.id: one for one in await self._rows_of(agent)}
-        if self._records is not None:
-            async for page in self._records.with_prefix(key_of(agent, Kind.REMINDER, "")):
+        found = {one.id: one for one in await self._legacy.of(agent)}
+        if self._scheduler is not None:
+            async for page in self._scheduler.storage.with_prefix(key_of(agent, Kind.REMINDER, "")):
                 found.update((one.id, one) for one in page if one.is_pending)
         return [_Listed(name, one.due_ms, one.every_ms, one.type_name) for name, one in sorted(found.items())]
 
-    async def _rows_of(self, agent: AgentKey) -> list[DurableMessage]:
-        pages = self._rows.with_prefix(reminder_row_of(agent, ""))
-        return [one async for page in pages for one in page if one.agent == agent]
 
-    def rows_deleted(self, agent: AgentKey, names: list[str]) -> None:
-        """The rows of these reminders have been deleted."""
-        for name in names:
-            self._rows.observe(key_of(agent, Kind.REMINDER, name), None)
+def refuse_reminders(instance_id: str) -> list[Handler]:
+    """The handlers of a process without a store, in place of ``ReminderServer``."""
+
+    async def refuse(_request: object) -> NoReturn:
+        raise StateError(
+            f"{instance_id} has no store for reminders: give all processes that host the agent's type the setting"
+            " `state`"
+        )
+
+    return [Handler(spec, refuse) for spec in (REMIND, REMINDERS, CANCEL_REMINDER)]

@@ -1,176 +1,241 @@
-"""The durable work of one started runtime: its lifecycle, and taking over queues when hosts change."""
+"""The durable work of one started runtime: its lifecycle, taking over queues when hosts change, and forgetting."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from contextlib import suppress
+from dataclasses import dataclass
 from types import NoneType
 
 from zmqagents.errors import StateError, StoreError, ZmqAgentsError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
-from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.events.publisher import DurableEvents
-from zmqagents.runtime.durable.events.upkeep import EventUpkeep
 from zmqagents.runtime.durable.execution.attempt import current_attempt
 from zmqagents.runtime.durable.execution.executor import Executor
+from zmqagents.runtime.durable.execution.withdrawal import Withdrawal
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
+from zmqagents.runtime.durable.housekeeping import AgentExpiry, EventUpkeep, Housekeeper, Sweeper
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.server import JobServer
-from zmqagents.runtime.durable.reminders import ReminderFormats, ReminderService
+from zmqagents.runtime.durable.reminders import LegacyReminders, ReminderClient
 from zmqagents.runtime.durable.retention import delete_agent
-from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.scheduler.sweeper import Sweeper
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler, SchedulerServices
 from zmqagents.runtime.durable.store.message import DurableMessage
-from zmqagents.runtime.durable.store.storage import MessageStore
-from zmqagents.runtime.operations.requests import UNREACHABLE, Operations, OperationSpec
+from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
+from zmqagents.runtime.telemetry.stats import Backlog
 from zmqagents.state import Store
 
 RETRY_S = 1.0
 
-
 FORGET_MESSAGES = OperationSpec[tuple[AgentKey, str], None](
     Operation.FORGET_MESSAGES, tuple[str, str], NoneType, background=True
 )
+"""Its argument is the agent, and the key of a message whose handler must go on, since it is the caller."""
 
 
+@dataclass(frozen=True, slots=True)
+class RecordWork:
+    """The parts that exist only if the store has records."""
+
+    scheduler: Scheduler
+    sweeper: Sweeper
+    upkeep: EventUpkeep
+    job_server: JobServer
+
+
+class StoreWork:
+    """What a process with a store does as a home. ``records`` is None for a custom store that has only rows."""
+
+    def __init__(
+        self, services: SchedulerServices, store: Store, records: RecordWork | None, legacy: LegacyReminders
+    ) -> None:
+        self._services = services
+        self._view = services.view
+        self._store = store
+        self.records = records
+        self._legacy = legacy
+        self._schedulers = [legacy.scheduler] if records is None else [records.scheduler, legacy.scheduler]
+        self._seen_version = -1
+        self._placements: dict[str, object] = {}
+        """Who hosted each of our types when its queue was last read."""
+        self._stale: set[str] = set()
+        """The types that have yet to be taken over."""
+        self._taking_over: asyncio.Task[None] | None = None
+        self._is_closed = False
+
+    def hosts_changed(self) -> None:
+        """Read the queues of our types again if their homes may have changed."""
+        if self._view.version == self._seen_version or not self._view.is_active:
+            return
+        self._seen_version = self._view.version
+        placements = self._current_placements()
+        changed = [name for name, placement in placements.items() if self._placements.get(name) != placement]
+        # A type whose instance another process has registered too stays: we may become its home again.
+        still_pinned = set(map(agent_type_of, self._view.node.record.pinned))
+        unregistered = self._placements.keys() - placements.keys() - still_pinned
+        self._placements = placements
+        if self.records is not None:
+            self._reschedule(self.records, changed)
+        if unregistered:
+            for scheduler in self._schedulers:
+                scheduler.remove_types(unregistered)
+        self._stale = (self._stale | set(changed)) - unregistered
+        if self._stale and (self._taking_over is None or self._taking_over.done()):
+            self._taking_over = self._services.tasks.spawn(self._take_over(), self._services.tasks.context)
+
+    def _current_placements(self) -> dict[str, object]:
+        """For each type that has agents at home here, all that determines its homes."""
+        view = self._view
+        pins: dict[str, set[AgentKey]] = {}
+        for agent in view.node.record.pinned:
+            if view.home(agent) == view.own:
+                pins.setdefault(agent_type_of(agent), set()).add(agent)
+        return {
+            name: (view.hosts_digest(name), set(view.claimants(name)), pins.get(name))
+            for name in view.node.record.types.keys() | pins.keys()
+        }
+
+    def _reschedule(self, records: RecordWork, changed: Collection[str]) -> None:
+        records.upkeep.wake()
+        if records.scheduler.watchers.stand_ins:  # their jobs may have a home now, also of a type that isn't ours
+            records.scheduler.watchers.homes_changed()
+        for agent_type in changed:
+            records.scheduler.queue(agent_type).rescan()  # at once, so that new jobs don't overtake stored ones
+        if self._placements:
+            records.sweeper.start(list(self._placements))
+
+    async def _take_over(self) -> None:
+        while self._stale and not self._is_closed:
+            if self.records is not None:
+                self.records.scheduler.watchers.homes_changed()
+            self._services.executor.release_misplaced()
+            stale = self._stale
+            self._stale = set()
+            for agent_type in stale:
+                try:
+                    await self._legacy.take_over(agent_type)
+                except (ZmqAgentsError, *UNREACHABLE) as error:  # the store is down, or a reminder's home has gone
+                    self._services.warn(error)
+                    self._stale.add(agent_type)
+                    await asyncio.sleep(RETRY_S)
+
+    async def forget(self, agent: AgentKey, spared: str) -> None:
+        """Delete all that the agent owns but its state, and stop its handlers except that of the key ``spared``."""
+        records = self.records
+        running: list[DurableMessage] = []
+
+        async def on_deleted(messages: list[DurableMessage]) -> None:
+            for message in messages:
+                if records is not None:
+                    records.scheduler.invalidate(message)
+                if message.state == "running" and message.key != spared:
+                    running.append(message)
+
+        storage = None if records is None else records.scheduler.storage
+        try:
+            names = await delete_agent(self._store, storage, agent, with_state=False, on_deleted=on_deleted)
+        except StoreError as error:
+            raise StateError(f"the state of {agent} was not deleted: {error}") from error
+        self._legacy.deleted(agent, names)
+        if records is not None:
+            await records.job_server.interrupt_all(running)
+
+    def close(self) -> None:
+        """Start nothing more; the next homes do."""
+        self._is_closed = True
+        for scheduler in self._schedulers:
+            scheduler.close()
+
+
+@dataclass(kw_only=True)
 class DurableService:
     """Jobs, reminders and stored events. They run in ``tasks``, which don't count for idleness."""
 
-    def __init__(
-        self,
-        view: ClusterView,
-        operations: Operations,
-        tasks: Tasks,
-        *,
-        liveness: Liveness,
-        store: Store | None,
-        records: MessageStore | None,
-        scheduler: Scheduler,
-        executor: Executor,
-        events: DurableEvents,
-        upkeep: EventUpkeep | None,
-        formats: ReminderFormats | None,
-        job_server: JobServer,
-        jobs: JobClient,
-        reminders: ReminderService,
-    ) -> None:
-        self._view = view
-        self._liveness = liveness
-        self._node = view.node
-        self._operations = operations
-        self._tasks = tasks
-        self._store = store
-        self.records = records
-        self.scheduler = scheduler
-        self.executor = executor
-        self.events = events
-        self._upkeep = upkeep
-        self._formats = formats
-        self._server = job_server
-        self.jobs = jobs
-        self.reminders = reminders
-        self.sweeper = Sweeper(scheduler, executor, records, tasks)
-        self._directory_version = -1
-        self._views: dict[str, object] = {}
-        """Who hosted each of our types when its queue was last read."""
-        self._stale: set[str] = set()
-        self._taking_over: asyncio.Task[None] | None = None
-        operations.serve(FORGET_MESSAGES, self._forget)
+    view: ClusterView
+    operations: Operations
+    tasks: Tasks
+    jobs: JobClient
+    reminders: ReminderClient
+    events: DurableEvents
+    executor: Executor
+    liveness: Liveness
+    housekeeper: Housekeeper
+    expiry: AgentExpiry
+    stored: StoreWork | None
+    """None without a store."""
+    withdrawal: Withdrawal | None
+    """None without a store, and in a guest."""
+    served: list[Handler]
+    """The handlers of its parts."""
 
-    async def start(self) -> None:
-        """Before this process joins. Raises StoreError."""
-        if self._upkeep is not None:
-            await self._upkeep.load()
-            self._tasks.spawn(self._upkeep.run(), self._tasks.context)
+    @property
+    def records(self) -> RecordWork | None:
+        """None without a store that has records."""
+        return None if self.stored is None else self.stored.records
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [FORGET_MESSAGES.served_by(self._forget_here), *self.served]
+
+    def backlogs(self) -> list[Backlog]:
+        """The due and the blocked messages of the types hosted here, as last measured."""
+        return [] if self.records is None else self.records.sweeper.backlogs()
+
+    # -- start and stop ----------------------------------------------------------------------------------------
+
+    async def open(self) -> None:
+        """Prepare what must precede this process's join. Raises StoreError."""
+        await self.liveness.open()
+        if self.records is not None:
+            await self.records.upkeep.start()
+
+    def start(self) -> None:
+        """This process has joined."""
+        if self.stored is not None:
+            self.stored.hosts_changed()
+        self.liveness.start()
+        if self.withdrawal is not None:
+            self.withdrawal.start()
+
+    def hosts_changed(self) -> None:
+        """Our registrations or the hosts have changed."""
+        if self.stored is not None:
+            self.stored.hosts_changed()
+        self.expiry.poll()
+
+    def close(self) -> None:
+        """The runtime begins to stop: start nothing more."""
+        self.housekeeper.close()
+        if self.stored is not None:
+            self.stored.close()
+        self.executor.close()
+        self.liveness.announce_stop()
+
+    async def stop(self) -> None:
+        """End all tasks, serve no more requests, and delete this process's heartbeat."""
+        self.close()
+        self.operations.is_closed = True
+        await self.tasks.cancel_all()
+        await self.events.flush()
+        self.liveness.close()
+
+    # -- forgetting --------------------------------------------------------------------------------------------
 
     async def forget(self, agent: AgentKey) -> None:
-        """Delete all that the agent owns but its state, which its host deletes."""
-        home = await self._view.home_of(agent)
-        if not self._view.lacks_jobs(home):
+        """Have the agent's home delete all that it owns but its state, which its host deletes."""
+        home = await self.view.home_of(agent)
+        if not self.view.lacks_jobs(home):
             own = current_attempt.get()
             await self.jobs.at_home(agent, FORGET_MESSAGES, (agent, own.key if own else ""))
-        elif not self._view.is_quiet(home):
+        elif not self.view.is_quiet(home):  # release 0.1.0 stores only reminders, and a quiet member nothing
             with suppress(StateError):  # it has no store
                 for reminder in await self.reminders.of(agent):
                     await self.reminders.cancel(agent, reminder.name)
 
-    async def _forget(self, argument: tuple[AgentKey, str]) -> None:
-        agent, spared = argument
-        if self._store is None:
-            return
-        running: list[DurableMessage] = []
-
-        async def on_deleted(messages: list[DurableMessage]) -> None:
-            running.extend(message for message in messages if message.state == "running" and message.key != spared)
-            for message in messages:
-                if self.records is not None:
-                    self.scheduler.invalidate(self.records, message)
-
-        try:
-            names = await delete_agent(self._store, self.records, agent, with_state=False, on_deleted=on_deleted)
-        except StoreError as error:
-            raise StateError(f"the state of {agent} was not deleted: {error}") from error
-        self.reminders.rows_deleted(agent, names)
-        await self._server.interrupt_all(running)
-
-    def hosts_changed(self) -> None:
-        """Read the queues of our types again if their homes may have changed."""
-        directory, record = self._node.directory, self._node.record
-        if self._formats is None or directory.version == self._directory_version or record.phase is not Phase.ACTIVE:
-            return
-        self._directory_version = directory.version
-        if self._upkeep is not None:
-            self._upkeep.wake()
-        if self.scheduler.watchers.stand_ins:
-            self.scheduler.watchers.homes_changed()
-        pins: dict[str, set[AgentKey]] = {}
-        for key in filter(self.scheduler.is_home, record.pinned):
-            pins.setdefault(agent_type_of(key), set()).add(key)
-        views: dict[str, object] = {
-            name: (directory.view(name), set(directory.claimants(name)), pins.get(name))
-            for name in record.types.keys() | pins.keys()
-        }
-        for name in (name for name, view in views.items() if self._views.get(name) != view):
-            self._stale.add(name)
-            self._rescan(name)  # at once, so that new jobs don't overtake stored ones
-        if unregistered := self._views.keys() - views.keys() - set(map(agent_type_of, record.pinned)):
-            self._stale -= unregistered
-            self.scheduler.remove_types(unregistered)
-        self._views = views
-        if self._stale and (self._taking_over is None or self._taking_over.done()):
-            self._taking_over = self._tasks.spawn(self._take_over(self._formats), self._tasks.context)
-        if views:
-            self.sweeper.start(list(views))
-
-    async def _take_over(self, formats: ReminderFormats) -> None:
-        while self._stale and not self.scheduler.closed:
-            self.scheduler.watchers.homes_changed()
-            self.executor.release_misplaced()
-            stale, self._stale = self._stale, set()
-            for agent_type in stale:
-                try:
-                    await formats.take_over(agent_type)
-                except (ZmqAgentsError, *UNREACHABLE) as error:
-                    self.scheduler.warn(error)
-                    self._stale.add(agent_type)
-                    await asyncio.sleep(RETRY_S)
-
-    def _rescan(self, agent_type: str) -> None:
-        if self.records is not None:
-            self.scheduler.queue(self.records, agent_type).rescan()
-
-    def close(self) -> None:
-        """The runtime begins to stop: start nothing more."""
-        self.scheduler.close()
-        self.executor.close()
-        self._liveness.announce_stop()
-
-    async def stop(self) -> None:
-        """End all tasks, and serve no more requests."""
-        self.close()
-        self._operations.is_closed = True
-        await self._tasks.cancel_all()
-        await self.events.flush()
+    async def _forget_here(self, argument: tuple[AgentKey, str]) -> None:
+        if self.stored is not None:
+            await self.stored.forget(*argument)

@@ -35,7 +35,7 @@ from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.storage import EventStorage, new_token
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.limits.pool import RedirectedError
-from zmqagents.runtime.operations.requests import Operations, OperationSpec
+from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
 from zmqagents.runtime.serialization.exceptions import cancelled_itself
 from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
 from zmqagents.runtime.tasks import Tasks
@@ -69,7 +69,10 @@ class Suspects:
         self._reports = reports
         self.waiting = 0
         """While it is above 0, every event has to pass ``admit``, so that none overtakes a suspect."""
-        operations.serve(EVENT_STARTING, self._count)
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [EVENT_STARTING.served_by(self._count)]
 
     async def admit(
         self, key: AgentKey, peer: NodeId, receipt: Receipt | None, event: Event | None

@@ -23,7 +23,7 @@ from zmqagents.runtime.activations.placement import conflict_text
 from zmqagents.runtime.events.subscriptions import Subscriptions
 from zmqagents.runtime.identities import agent_key, is_agent_key
 from zmqagents.runtime.operations.flow_control import limit_bytes
-from zmqagents.runtime.operations.requests import Operations, OperationSpec
+from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
 from zmqagents.runtime.serialization.content_types import read_as
 from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
 
@@ -91,9 +91,12 @@ class RecipientFinder:
         self._subscriptions = subscriptions
         self._payloads = payloads
         self._operations = operations
-        operations.serve(MATCH, self._match)
         self._found: dict[tuple[str, str, AgentKey | None], Recipients] = {}
         self._matches: dict[tuple[str, str], tuple[int, list[AgentKey]]] = {}
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [MATCH.served_by(self._match)]
 
     def known(self, topic: TopicId, sender: AgentId | None) -> Recipients | None:
         """The cached result of ``find``, if it is still valid."""

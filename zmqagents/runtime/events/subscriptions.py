@@ -23,7 +23,7 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.protocol.wire.record_pages import changed
 from zmqagents.protocol.wire.records import Phase, SubscriptionEntry, SubscriptionKind
 from zmqagents.runtime.identities import agent_key
-from zmqagents.runtime.operations.requests import Operations, OperationSpec
+from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.validation import check, check_subscription
 
@@ -165,8 +165,10 @@ class SubscriptionHandoff:
         self._refusing: set[NodeId] = set()
         self._handed_over: set[str] = set()
         self._handing_over: asyncio.Task[None] | None = None
-        operations.serve(SUBSCRIBE, self._adopt)
-        operations.serve(UNSUBSCRIBE, self._unsubscribe)
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [SUBSCRIBE.served_by(self._adopt), UNSUBSCRIBE.served_by(self._unsubscribe)]
 
     # -- handing over ------------------------------------------------------------------------------------------
 

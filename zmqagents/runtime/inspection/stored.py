@@ -18,7 +18,6 @@ import msgspec
 from msgspec.structs import asdict
 
 from zmqagents._text import abridged, printable
-from zmqagents.runtime.durable import reminder_rows
 from zmqagents.runtime.durable.store.journal_records import Entry, JobHistory, read_history
 from zmqagents.runtime.durable.store.message import NEVER_MS, DurableMessage, Kind, Payload, Wait, decode_body
 from zmqagents.runtime.durable.store.schema import (
@@ -38,6 +37,7 @@ from zmqagents.runtime.inspection.reports import (
     StoredReport,
     TimelineEntry,
 )
+from zmqagents.runtime.legacy import reminders
 from zmqagents.runtime.serialization.content_types import JSON, OCTETS
 from zmqagents.runtime.serialization.state import version_of
 from zmqagents.runtime.serialization.tagged.compiler import simplified
@@ -172,7 +172,7 @@ async def _read_agent(store: GroupCommit, agent: str, formatted: PayloadFormat) 
     messages: list[DurableMessage] = []
     for row in await store.rows(reminder_row_of(agent, ""), "", MAX_LISTED):
         with suppress(msgspec.DecodeError):  # deleted or damaged
-            messages.append(reminder_rows.decode(row.value or b"").reminder())
+            messages.append(reminders.decode(row.value or b"").reminder())
     for kind in Kind if store.has_records else ():
         messages += await _scan(report, MessageStore(store).with_prefix(key_of(agent, kind, "")))
     _add(report, messages)

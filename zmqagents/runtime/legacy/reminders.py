@@ -1,28 +1,206 @@
-"""Reminders beside hosts of release 0.1.0, which read only rows and make no attempts.
+"""Reminders as rows, in the format of release 0.1.0: for stores without records, and beside hosts of that release.
 
 A type's reminders are rows while any of its hosts lacks jobs. They migrate to records when the last such host has left,
-and back when one joins. A reminder for an agent on such a host is sent as a plain call.
+and back when one joins. Rows have a scheduler of their own, and the same attempts as records. A reminder for an agent
+on a host that makes no attempts is sent as a plain call.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import logging
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import AsyncIterator, Iterable
 
-from zmqagents.protocol.wire.ids import agent_type_of
+import msgspec
+from msgspec.structs import astuple, replace
+
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.calls.client import Call, RpcClient
-from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
-from zmqagents.runtime.durable.reminder_rows import ReminderRows
-from zmqagents.runtime.durable.reminders import REMIND, RemindRequest
-from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind, decode_body
-from zmqagents.runtime.durable.store.schema import REMINDER_ROWS, queue_of
-from zmqagents.runtime.durable.store.storage import Codec, MessageStore
+from zmqagents.runtime.durable import housekeeping
+from zmqagents.runtime.durable.housekeeping import Chore, Housekeeper
+from zmqagents.runtime.durable.reminders import LATEST_MS, REMIND, RemindRequest, new_reminder
+from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler, SchedulerServices
+from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, Payload, decode_body
+from zmqagents.runtime.durable.store.schema import REMINDER_ROWS, key_of, queue_of, reminder_row_of, split_key
+from zmqagents.runtime.durable.store.storage import (
+    PAGE,
+    Codec,
+    MessageStore,
+    Page,
+    Position,
+    Swap,
+    by_prefix,
+    record_of,
+    versioned,
+)
 from zmqagents.runtime.identities import agent_id
-from zmqagents.runtime.operations.requests import Operations
+from zmqagents.state import Change, Row
+from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import Transaction, Write
+
+logger = logging.getLogger("zmqagents")
 
 RESPONSE_S = 30.0  # for a home to store a reminder that is handed back
+
+
+# -- the stored form -----------------------------------------------------------------------------------------------
+
+
+class ReminderRow(msgspec.Struct, array_like=True):
+    """The value of a reminder's row, in msgpack."""
+
+    agent: AgentKey
+    name: str
+    due_ms: int
+    every_ms: int
+    type_name: str
+    content_type: str
+    payload: bytes
+    planned_ms: int
+    tries: int = 0
+
+    @classmethod
+    def of(cls, one: DurableMessage) -> ReminderRow:
+        """The row of a reminder that has its body."""
+        payload = decode_body(one.body or b"").message
+        return cls(one.agent, one.id, one.unblocked().due_ms, one.every_ms, *payload, one.planned_ms, one.failures)
+
+    @property
+    def message(self) -> Payload:
+        """What the agent gets."""
+        return self.type_name, self.content_type, self.payload
+
+    def reminder(self) -> DurableMessage:
+        """As a durable message."""
+        created_us = min(max(self.planned_ms, 0), LATEST_MS) * 1_000
+        reminder = new_reminder(
+            self.agent, self.name, Body(self.message), created_us=created_us, due_ms=self.due_ms, every_ms=self.every_ms
+        )
+        return replace(reminder, planned_ms=self.planned_ms, attempts=self.tries, failures=self.tries)
+
+
+class _RowWithHeader(ReminderRow, array_like=True):
+    header: DurableMessage | None = None
+    """Release 0.1.0 ignores it, and drops it when it rewrites the row."""
+
+
+encode = msgspec.msgpack.encode
+decode = msgspec.msgpack.Decoder(ReminderRow).decode
+_decode_with_header = msgspec.msgpack.Decoder(_RowWithHeader).decode
+
+
+class ReminderRows(MessageStore):
+    """Reminders on the seven methods that every store has. Dead letters are not retained.
+
+    It overrides what a scheduler and an attempt need of reminders. Rows can't be read by due time, so their headers are
+    indexed in memory.
+    """
+
+    name = "rows"
+    is_legacy = True
+
+    def __init__(self, store: GroupCommit) -> None:
+        super().__init__(store)
+        self._store = store
+        self._headers: dict[str, DurableMessage] = {}
+        self._positions: dict[str, list[Position]] = {}
+        """Sorted, by agent type."""
+
+    async def get(self, key: str) -> DurableMessage | None:
+        """See ``MessageStore``."""
+        name = _row_key(key)
+        rows = await self._store.rows(name, "", 1)
+        return self.observe(key, _read(rows[0]) if rows and rows[0].key == name else None)
+
+    async def put(self, message: DurableMessage) -> DurableMessage:
+        """Store a reminder in place of any other with its name."""
+        return (await self._write_row(message.key, None, message)).latest or message
+
+    async def delete(self, keys: Iterable[str]) -> None:
+        """Delete reminders."""
+        keys = list(keys)
+        await self._store.forget([_row_key(key) for key in keys])
+        for key in keys:
+            self.observe(key, None)
+
+    async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
+        """See ``MessageStore``."""
+        return await self._write_row(old.key, old.version, new)
+
+    async def _write_row(self, key: str, expected: int | None, new: DurableMessage | None) -> Swap:
+        value = encode((*astuple(ReminderRow.of(new)), new.header())) if new is not None and new.is_pending else b""
+        while True:  # until no other process claims the row between our claim and our commit
+            [row] = await self._store.claim([_row_key(key)])
+            found = _read(row)
+            has_changed = expected is not None and (found is None or found.version != expected)
+            if has_changed:
+                if row.value is None:  # the claim has created it
+                    await self._store.commit([Change(row.key, row.version, b"")])
+                return Swap(False, self.observe(key, found))
+            if all(await self._store.commit([Change(row.key, row.version, value)])):
+                return Swap(True, self.observe(key, _read(row._replace(value=value))))
+
+    async def pending(self, agent_type: str, after: Position) -> Page:
+        """See ``MessageStore``. It returns what has been indexed."""
+        positions = self._positions.get(agent_type, [])
+        first = bisect_right(positions, after)
+        page = positions[first : first + PAGE]
+        return Page([self._headers[key] for _, key in page], page[-1] if len(page) == PAGE else None)
+
+    def observe(self, key: str, message: DurableMessage | None) -> DurableMessage | None:
+        """Index what the store holds under a key, and return it."""
+        if (old := self._headers.pop(key, None)) is not None:
+            positions = self._positions[agent_type_of(old.agent)]
+            del positions[bisect_left(positions, (old.due_ms, key))]
+        if message is not None:
+            self._headers[key] = message.header()
+            insort(self._positions.setdefault(agent_type_of(message.agent), []), (message.due_ms, key))
+        return message
+
+    async def with_row_prefix(self, prefix: str) -> AsyncIterator[list[DurableMessage]]:
+        """The reminders whose rows' keys have this prefix, a page at a time."""
+        async for rows in by_prefix(self._store.rows, prefix):
+            yield [message for message in map(_read, rows) if message is not None]
+
+    async def migrate(self, keys: list[str], records: MessageStore) -> list[str]:
+        """Move reminders to records, each in one transaction. Returns the keys of those that were in use."""
+        moves = {}
+        for key, row in zip(keys, await self._store.claim([_row_key(key) for key in keys]), strict=True):
+            message = _read(row)
+            if message is None or message.state == "queued":  # a running one has to finish as a row
+                writes = [] if message is None else [Write(key, None, record_of(versioned(message)))]
+                moves[key] = Transaction(writes, [Change(row.key, row.version, b"")])
+        applied = dict(zip(moves, await records.store.transact(list(moves.values())), strict=True))
+        for key in filter(applied.get, keys):
+            self.observe(key, None)
+        return [key for key in keys if not applied.get(key)]
+
+
+def _row_key(key: str) -> str:
+    agent, _, name = split_key(key)
+    return reminder_row_of(agent, name)
+
+
+def _read(row: Row) -> DurableMessage | None:
+    """Its version is a digest of the value, because that of the row changes with every claim."""
+    if not row.value:
+        return None
+    version = int.from_bytes(hashlib.blake2b(row.value, digest_size=6).digest(), "big")
+    try:
+        stored = _decode_with_header(row.value)
+    except msgspec.DecodeError as error:
+        logger.warning("the reminder %r is damaged, and is skipped: %s", row.key, error)
+        return None
+    reminder = stored.reminder()
+    return replace(stored.header or reminder, version=version, body=reminder.body)
+
+
+# -- scheduling and migration --------------------------------------------------------------------------------------
 
 
 async def send_as_call(client: RpcClient, codec: Codec, handler: RunningHandler, delivery: Delivery) -> Outcome:
@@ -33,81 +211,127 @@ async def send_as_call(client: RpcClient, codec: Codec, handler: RunningHandler,
         failure = Status.RAISED
         if (gate := delivery.gate()) is not None:
             await gate
-        key, now_s = handler.key, asyncio.get_running_loop().time()
+        key = handler.key
+        now_s = asyncio.get_running_loop().time()
         call = Call(agent_id(key), key, message, None, None, delivery.deduplication_id or "", None, now_s, None)
         return Outcome(Status.HANDLED, await client.call(call))
     except BaseException as error:  # noqa: BLE001 - as the dispatcher, it never raises
         return Outcome(failure, None, error)
 
 
-class ReminderMigration:
-    """Chooses the format of a type's reminders, and converts them when its hosts change."""
+class RowScheduler(Scheduler):
+    """The scheduler of rows, which have no backlogs and are never blocked. It sweeps only once it has a queue."""
+
+    def __init__(self, services: SchedulerServices, rows: ReminderRows, housekeeper: Housekeeper) -> None:
+        super().__init__(services, rows, None)
+        self._rows = rows
+        self._housekeeper = housekeeper
+        self.backlogs = None
+
+    def queue(self, agent_type: str) -> DueQueue:
+        """See ``Scheduler``."""
+        self._housekeeper.add(Chore("sweep of rows", housekeeping.SWEEP_S, self._sweep))
+        return super().queue(agent_type)
+
+    async def _sweep(self) -> None:
+        for queue in self.queues():
+            queue.reader.sweep(None, is_leader=False, interval_ms=int(housekeeping.SWEEP_S * 1_000))
+
+    async def release_blocked(self, agent_type: str) -> None:
+        """No row is blocked."""
+
+    async def announce(self, message: DurableMessage) -> None:
+        """No operation tells another home of a row. It reads them all when it takes the type over."""
+        self.written(message)
+
+    async def deliver(self, storage: MessageStore, key: str, message: DurableMessage | None) -> DurableMessage | None:
+        """See ``Owner``. The attempt may have run in another process, whose write the index lacks."""
+        return self._rows.observe(key, await super().deliver(storage, key, message))
+
+
+class RowReminders:
+    """Chooses the format of a type's reminders, and converts them when its hosts change; see ``LegacyReminders``.
+
+    ``records`` is the scheduler of the store's records; None if it has none.
+    """
 
     def __init__(
-        self,
-        view: ClusterView,
-        operations: Operations,
-        scheduler: Scheduler,
-        rows: ReminderRows,
-        records: MessageStore | None,
+        self, store: GroupCommit, services: SchedulerServices, housekeeper: Housekeeper, records: Scheduler | None
     ) -> None:
-        self._view = view
-        self._node = view.node
-        self._operations = operations
-        self._scheduler = scheduler
-        self._rows = rows
+        self._view = services.view
+        self._operations = services.operations
+        self._rows = ReminderRows(store)
+        self.scheduler = RowScheduler(services, self._rows, housekeeper)
         self._records = records
         self._migrated: set[str] = set()
         """The types of which this process is home to no row."""
 
-    async def storage_for(self, reminder: DurableMessage) -> MessageStore | ReminderRows:
-        """Where a new reminder goes. One of the same name in the other format is deleted."""
+    async def put(self, reminder: DurableMessage) -> bool:
+        """See ``LegacyReminders``. A reminder of the same name in the other format is deleted."""
         agent_type = agent_type_of(reminder.agent)
-        records = self._records_for(agent_type)
-        if records is None and self._records is not None:
-            await self._records.delete([reminder.key])
-        elif records is not None and agent_type not in self._migrated:
-            await self._rows.delete([reminder.key])
-        return records or self._rows
+        if self._records_for(agent_type) is not None:
+            if agent_type not in self._migrated:
+                await self._rows.delete([reminder.key])
+            return False
+        if self._records is not None:
+            await self._records.storage.delete([reminder.key])
+        await self.scheduler.announce(await self._rows.put(reminder))
+        return True
 
-    def _records_for(self, agent_type: str) -> MessageStore | None:
+    async def of(self, agent: AgentKey) -> list[DurableMessage]:
+        """See ``LegacyReminders``."""
+        pages = self._rows.with_row_prefix(reminder_row_of(agent, ""))
+        return [one async for page in pages for one in page if one.agent == agent]
+
+    def deleted(self, agent: AgentKey, names: list[str]) -> None:
+        """See ``LegacyReminders``."""
+        for name in names:
+            self._rows.observe(key_of(agent, Kind.REMINDER, name), None)
+
+    def _records_for(self, agent_type: str) -> Scheduler | None:
         """None if the type's reminders have to be rows."""
         return None if self._view.needs_reminder_rows(agent_type) else self._records
 
     async def take_over(self, agent_type: str) -> None:
-        """The type's hosts have changed: migrate the rows whose home is this process, or else schedule them."""
+        """See ``LegacyReminders``."""
         self._migrated.discard(agent_type)
-        rows, records, has_rows = self._rows, self._records_for(agent_type), False
-        async for page in rows.with_prefix(f"{REMINDER_ROWS}{agent_type}/"):
-            ours = {one.key: one for one in page if self._scheduler.is_home(one.agent)}
-            for key in list(ours) if records is None else await rows.migrate(list(ours), records):
-                rows.observe(key, ours[key])
+        records = self._records_for(agent_type)
+        has_rows = False
+        async for page in self._rows.with_row_prefix(f"{REMINDER_ROWS}{agent_type}/"):
+            ours = {one.key: one for one in page if self.scheduler.is_home(one.agent)}
+            # Those that are running or have just changed stay rows, until the next change of hosts.
+            remaining = list(ours) if records is None else await self._rows.migrate(list(ours), records.storage)
+            for key in remaining:
+                self._rows.observe(key, ours[key])
                 has_rows = True
             if ours and records is not None:
-                self._scheduler.queue(records, agent_type).rescan()
+                records.queue(agent_type).rescan()
         if has_rows:
-            self._scheduler.queue(rows, agent_type).rescan()
+            self.scheduler.queue(agent_type).rescan()
         elif records is not None:
             self._migrated.add(agent_type)
         if records is None and self._records is not None:
-            await self._hand_back(agent_type, self._records)
+            await self._hand_back(agent_type, self._records.storage)
 
     async def _hand_back(self, agent_type: str, records: MessageStore) -> None:
-        """A host that reads only rows has joined after a migration: set each reminder again, at its home."""
-        hosts = self._view.hosts(agent_type)
-        if self._node.node_id != min((host for host in hosts if not self._view.lacks_jobs(host)), default=None):
+        """A host that reads only rows has joined after a migration: one host sets each reminder again, at its home."""
+        newer = (host for host in self._view.hosts(agent_type) if not self._view.lacks_jobs(host))
+        if self._view.own != min(newer, default=None):
             return
         async for page in records.in_queue(queue_of(agent_type)):
             for key in (one.key for one in page if one.kind is Kind.REMINDER):
-                if (one := await records.get(key)) is not None and self._records_for(agent_type) is None:
-                    await self._set_again(one.succeeded(records.clock.now_ms()) if self._is_running(one) else one)
-                    await records.delete([key] if self._records_for(agent_type) is None else [])
-
-    def _is_running(self, reminder: DurableMessage) -> bool:
-        return reminder.state == "running" and self._view.is_member(reminder.runner)
+                reminder = await records.get(key)
+                if reminder is None or not self._view.needs_reminder_rows(agent_type):
+                    continue
+                # A live process finishes the attempt under way, so only the next period is left to set.
+                is_running = reminder.state == "running" and self._view.is_member(reminder.runner)
+                await self._set_again(reminder.succeeded(records.clock.now_ms()) if is_running else reminder)
+                # If the older host has left meanwhile, the reminder was set as this very record.
+                if self._view.needs_reminder_rows(agent_type):
+                    await records.delete([key])
 
     async def _set_again(self, one: DurableMessage | None) -> None:
         if one is not None:
-            in_ms, payload = one.due_ms - self._rows.clock.now_ms(), decode_body(one.body or b"").message
-            request = RemindRequest(one.agent, one.id, in_ms, one.every_ms, *payload)
+            in_ms = one.due_ms - self._rows.clock.now_ms()
+            request = RemindRequest(one.agent, one.id, in_ms, one.every_ms, *decode_body(one.body or b"").message)
             await self._operations.ask(await self._view.home_of(one.agent), REMIND, request, timeout_s=RESPONSE_S)

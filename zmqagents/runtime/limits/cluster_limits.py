@@ -23,7 +23,7 @@ from zmqagents.protocol.wire.records import LINEAGE, START_PERMITS
 from zmqagents.runtime.durable.store.schema import RATE, RECEIPTS
 from zmqagents.runtime.limits.pool import Pool
 from zmqagents.runtime.limits.turns import Turns
-from zmqagents.runtime.operations.requests import Operations, OperationSpec
+from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
 
@@ -51,8 +51,11 @@ class SlotLeases:
         self._turns = turns
         self._operations = operations
         self._tasks: dict[Pool, asyncio.Task[None]] = {}
-        operations.serve(LEASE_SLOTS, self._grant)
         turns.on_queued.append(self._wake)
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [LEASE_SLOTS.served_by(self._grant)]
 
     def close(self) -> None:
         """Stop renewing."""
@@ -158,8 +161,11 @@ class RateLimiter:
         self._coordinators: dict[str, NodeId] = {}
         self._taken_until_s: dict[str, float] = defaultdict(lambda: -math.inf)
         self._warned_s = -math.inf
-        operations.serve(RESERVE_STARTS, self._serve)
         turns.on_queued.append(self._wake)
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [RESERVE_STARTS.served_by(self._serve)]
 
     def close(self) -> None:
         """Stop reserving."""

@@ -25,7 +25,7 @@ from zmqagents.protocol.wire.records import LEAVING, LINEAGE, Record
 from zmqagents.runtime.context import HeldTurn, Lineage, RunningHandler, running_handler
 from zmqagents.runtime.limits.concurrency import TypeLimits
 from zmqagents.runtime.limits.pool import UNKNOWN, Pool, Turn, fail
-from zmqagents.runtime.operations.requests import Operations, OperationSpec
+from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
 from zmqagents.runtime.tasks import STOPPED
 
 T = TypeVar("T")
@@ -242,9 +242,12 @@ class DeadlockDetector:
         self._node = node
         self._turns = turns
         self._operations = operations
-        operations.serve(WAITS, self._report)
         turns.on_nested_wait.append(self._wake)
         self._task: asyncio.Task[None] | None = None
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [WAITS.served_by(self._report)]
 
     def close(self) -> None:
         """Stop detecting."""

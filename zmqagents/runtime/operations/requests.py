@@ -3,8 +3,10 @@
 A feature declares an ``OperationSpec``, serves it with a handler, and asks any node, including this one::
 
     WAITS = OperationSpec[None, list[Wait]](Operation.WAITS, NoneType, list[Wait])
-    operations.serve(WAITS, report_waits)
+    operations.serve([WAITS.served_by(report_waits)])
     waits = await operations.ask(node_id, WAITS, None, timeout_s=2)
+
+A class returns its handlers from ``handlers()``, and ``wiring.py`` registers all of them in one list.
 
 Operations travel like calls: ``calls/client.py`` sends them, and ``calls/server.py`` runs their handlers.
 """
@@ -14,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import count, islice
@@ -67,6 +69,10 @@ class OperationSpec(Generic[ArgumentT, ResultT]):
     def _result_decoder(self) -> msgspec.json.Decoder[Any]:
         return msgspec.json.Decoder(self.result)
 
+    def served_by(self, perform: Callable[[ArgumentT], Awaitable[ResultT]]) -> Handler:
+        """The handler in which ``perform`` does this operation."""
+        return Handler(self, perform)
+
     def encode(self, argument: ArgumentT) -> bytes:
         """The argument as JSON."""
         return _encode(argument)
@@ -74,6 +80,13 @@ class OperationSpec(Generic[ArgumentT, ResultT]):
     def decode(self, result: f.MessagePayload) -> ResultT:
         """The result in a response's payload. Raises ValueError if it is malformed."""
         return cast("ResultT", _decode(bytes(result), self._result_decoder))
+
+
+class Handler(NamedTuple):
+    """An operation, and the function that performs it on this node."""
+
+    spec: OperationSpec[Any, Any]
+    perform: Callable[[Any], Awaitable[Any]]
 
 
 @dataclass(slots=True)
@@ -126,10 +139,13 @@ class Operations:
         self.is_closed = False
         """Set once the runtime has drained; background operations are then refused."""
 
-    def serve(
-        self, spec: OperationSpec[ArgumentT, ResultT], handler: Callable[[ArgumentT], Awaitable[ResultT]]
-    ) -> None:
-        """Let ``handler`` perform the operation on this node."""
+    def serve(self, handlers: Iterable[Handler], on_agents: Mapping[int, OperationHandler] | None = None) -> None:
+        """Perform these operations on this node. Those ``on_agents`` get an agent's key, and decode their argument."""
+        for spec, handler in handlers:
+            self._serve(spec, handler)
+        self.services.update(on_agents or {})
+
+    def _serve(self, spec: OperationSpec[Any, Any], handler: Callable[[Any], Awaitable[Any]]) -> None:
         decoder = msgspec.json.Decoder(spec.argument)
 
         async def perform(_agent: AgentKey, payload: bytes) -> bytes:
@@ -278,7 +294,10 @@ class LongPolls:
         self._ids = count()
         self._callers: dict[NodeId, _Caller] = {}
         self._sessions: dict[str, _Session] = {}
-        operations.serve(LONG_POLL, self._serve)
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [LONG_POLL.served_by(self._serve)]
 
     async def ask(self, node_id: NodeId, spec: OperationSpec[ArgumentT, ResultT], argument: ArgumentT) -> ResultT:
         """As ``Operations.ask``, for an idempotent operation that may wait long."""

@@ -13,7 +13,8 @@ from tests.timeouts import NEVER_S
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
 from zmqagents import JobCancelledError, JobNotFoundError, concurrency
-from zmqagents.runtime.durable.scheduler import due_queue, reader, scheduler, sweeper
+from zmqagents.runtime.durable import housekeeping
+from zmqagents.runtime.durable.scheduler import due_queue, reader, scheduler
 from zmqagents.runtime.durable.store import storage
 from zmqagents.runtime.durable.store.message import Kind
 from zmqagents.runtime.durable.store.schema import key_of
@@ -23,7 +24,7 @@ NAMES = [f"{number:03}" for number in range(120)]
 
 @pytest.fixture(autouse=True)
 def _small_limits(monkeypatch):
-    monkeypatch.setattr(sweeper, "SWEEP_S", 0.05)
+    monkeypatch.setattr(housekeeping, "SWEEP_S", 0.05)
     monkeypatch.setattr(reader, "LEADER_GRACE_MS", 500)
     monkeypatch.setattr(storage, "PAGE", 8)
     monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT", 16)
@@ -107,7 +108,7 @@ async def test_next_host_finds_a_job_that_leaves_the_backlog_while_it_reads(
         return records
 
     monkeypatch.setattr(MemoryRecordStore, "queued_records", read_and_move)
-    monkeypatch.setattr(sweeper, "SWEEP_S", NEVER_S)
+    monkeypatch.setattr(housekeeping, "SWEEP_S", NEVER_S)
     started.clear()
     gates["g"].set()
     data.delay_s = 0.001
@@ -166,7 +167,7 @@ async def test_delayed_jobs_beyond_memory_run_in_order(host, monkeypatch):
 
 
 async def test_hosts_share_one_read_of_each_delayed_job(start_host, monkeypatch, reads):
-    for module in (reader, sweeper):
+    for module in (reader, housekeeping):
         monkeypatch.setattr(module, "LOOKAHEAD_MS", 1_000)
     monkeypatch.setattr(due_queue, "RETAIN_MS", 1_100)
     readers, read_page = Counter(), reader.QueueReader._advance
@@ -185,7 +186,7 @@ async def test_hosts_share_one_read_of_each_delayed_job(start_host, monkeypatch,
 
 async def test_delayed_jobs_run_although_the_leader_is_silent(start_host, monkeypatch):
     monkeypatch.setattr(scheduler.Scheduler, "share", lambda *_: None)
-    for module in (reader, sweeper):
+    for module in (reader, housekeeping):
         monkeypatch.setattr(module, "LOOKAHEAD_MS", 100)
     monkeypatch.setattr(due_queue, "RETAIN_MS", 150)
     hosts = [await start_host(Worker) for _ in range(3)]

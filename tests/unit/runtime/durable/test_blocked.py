@@ -39,8 +39,8 @@ def versioned(version, migrate=lambda state, _: state):
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
-    monkeypatch.setattr("zmqagents.runtime.durable.events.upkeep.INTERVAL_S", 0.05)
-    monkeypatch.setattr("zmqagents.runtime.durable.events.upkeep.SETTLE_S", 0.01)
+    monkeypatch.setattr("zmqagents.runtime.durable.housekeeping.UPKEEP_S", 0.05)
+    monkeypatch.setattr("zmqagents.runtime.durable.housekeeping.SETTLE_S", 0.01)
 
 
 @pytest.fixture

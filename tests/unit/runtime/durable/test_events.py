@@ -35,7 +35,7 @@ def is_settled(data, *runtimes):
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
     monkeypatch.setattr("zmqagents.runtime.durable.events.publisher.FLUSH_S", 0.2)
-    monkeypatch.setattr("zmqagents.runtime.durable.events.upkeep.INTERVAL_S", 0.1)
+    monkeypatch.setattr("zmqagents.runtime.durable.housekeeping.UPKEEP_S", 0.1)
 
 
 @pytest.fixture

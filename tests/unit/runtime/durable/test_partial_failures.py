@@ -30,7 +30,7 @@ def _short_times(monkeypatch):
         monkeypatch.setattr(heartbeats, name, value)
     monkeypatch.setattr(heartbeats, "SCAN_PER_MEMBER_S", 0)
     monkeypatch.setattr(withdrawal, "TICK_S", 0.02)
-    monkeypatch.setattr("zmqagents.runtime.durable.scheduler.sweeper.SWEEP_S", 0.05)
+    monkeypatch.setattr("zmqagents.runtime.durable.housekeeping.SWEEP_S", 0.05)
 
 
 def stats_of(runtime):
@@ -149,7 +149,7 @@ async def test_outage_of_whole_store_does_not_expire_heartbeats(start_host, data
     one, other = await start_host(seeds=[]), await start_host(seeds=[])
     await eventually(lambda: stats_of(one).split_from)
     data.is_away = True
-    other._lifecycle.running.liveness._store = None  # it is slow to reconnect
+    other._lifecycle.running.durable.liveness._store = None  # it is slow to reconnect
     await eventually(lambda: all(one.due_ms < time.time() * 1_000 for one in data.heartbeats.values()))
     monkeypatch.setattr(heartbeats, "LEASE_S", NEVER_S)
     data.is_away = False

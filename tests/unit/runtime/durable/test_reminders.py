@@ -16,7 +16,8 @@ from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import StateError, ZmqAgentRuntime
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable import reminder_rows as reminders
+from zmqagents.runtime.durable.reminders import RETRY
+from zmqagents.runtime.legacy import reminders
 
 DIARY = agent("diary")
 HOUR_S = 3_600.0
@@ -134,7 +135,7 @@ async def test_next_home_sends_the_reminders_of_a_killed_one(wired: WiredCluster
 async def test_failing_reminder_is_retried_and_finally_given_up(
     wired: WiredCluster, store: FaultyStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(reminders, "RETRY", replace(reminders.RETRY, backoff_ms=1))
+    monkeypatch.setattr("zmqagents.runtime.durable.reminders.RETRY", replace(RETRY, backoff_ms=1))
     host = await wired.host(Diary, state=store)
     await within(host.remind(DIARY, Number(-1), name="bad"))
     await eventually(lambda: "is a dead letter" in caplog.text)

@@ -13,7 +13,8 @@ from tests.twins.store import MemoryStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Work, Worker, done_by, gates, started
 from zmqagents import JobCancelledError, JobFailedError, Placement
 from zmqagents.runtime.dispatch import failures
-from zmqagents.runtime.durable.scheduler import due_queue, sweeper
+from zmqagents.runtime.durable import housekeeping
+from zmqagents.runtime.durable.scheduler import due_queue
 from zmqagents.runtime.durable.store import message, storage
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.telemetry.metrics import metrics_of
@@ -23,7 +24,7 @@ AGENTS = [AgentId("worker", str(number)) for number in range(16)]
 
 @pytest.fixture(autouse=True)
 def _small_limits(monkeypatch):
-    monkeypatch.setattr(sweeper, "SWEEP_S", 0.05)
+    monkeypatch.setattr(housekeeping, "SWEEP_S", 0.05)
     monkeypatch.setattr(storage, "PAGE", 16)
     monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT", 16)
     monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT_PER_AGENT", 4)
@@ -110,7 +111,7 @@ async def test_job_whose_state_can_never_be_saved_becomes_a_dead_letter(start_ho
 
 async def test_backlog_is_measured_and_expired_jobs_are_purged(host, data):
     await host.submit(Work("a", gate="g"), WORKER, retention_s=0.01)
-    await eventually(lambda: any(one.oldest_s for one in host._lifecycle.running.durable.sweeper.backlogs()))
+    await eventually(lambda: any(one.oldest_s for one in host._lifecycle.running.durable.backlogs()))
     metrics = {metric.name: metric.values for metric in metrics_of(await host.stats())}
     assert metrics["zmqagents.jobs.depth"][(("zmqagents.agent.type", "worker"),)] == 1
     gates["g"].set()

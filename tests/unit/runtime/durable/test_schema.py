@@ -14,12 +14,12 @@ from tests.unit.runtime.durable.workers import WORKER, Work, started
 from tests.unit.runtime.wired import is_in_schema, wired_cluster
 from zmqagents import JobNotFoundError, persistent
 from zmqagents.admin import durable as admin
-from zmqagents.runtime.durable.reminder_rows import ReminderRow, encode
 from zmqagents.runtime.durable.retention import owns_anything
 from zmqagents.runtime.durable.store import schema
 from zmqagents.runtime.durable.store.message import Kind
 from zmqagents.runtime.durable.store.schema import KINDS, AgentInKey, Owner, kind_of, owned_by_agents
 from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time, by_prefix
+from zmqagents.runtime.legacy.reminders import ReminderRow, encode
 from zmqagents.state import Change, open_store
 from zmqagents.state.records import StoredRecord, Transaction, Write
 
@@ -123,7 +123,7 @@ async def test_forgotten_subscriber_handles_its_events_again(books, start_host, 
 
 
 async def test_command_cancels_the_running_job_of_a_forgotten_agent(start_host, data, monkeypatch):
-    monkeypatch.setattr("zmqagents.runtime.durable.scheduler.sweeper.SWEEP_S", 0.02)
+    monkeypatch.setattr("zmqagents.runtime.durable.housekeeping.SWEEP_S", 0.02)
     host = await start_host()
     job = await within(host.submit(Work("slow", gate="never"), WORKER))
     await eventually(lambda: started)

@@ -30,14 +30,16 @@ from zmqagents.protocol.wire.records import STORES_EVENTS, Phase, Record
 from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.dispatch.inbox import base_of, is_stored
 from zmqagents.runtime.dispatch.ordering import Lanes
+from zmqagents.runtime.durable.hosts.absent_types import Subscribers
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness, RunnerStatus
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.store.message import Body, DurableMessage, EventHeader, Kind, decode_body, encode
 from zmqagents.runtime.durable.store.schema import RECEIPT
 from zmqagents.runtime.durable.store.storage import Clock, MessageStore, Swap, record_of, versioned
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.storage import OUTBOX
 from zmqagents.runtime.operations.flow_control import limit_bytes
-from zmqagents.runtime.operations.requests import Operations, OperationSpec
+from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
 from zmqagents.runtime.serialization.content_types import read_as
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.tagged.compiler import simplified
@@ -168,6 +170,53 @@ class EventRecords:
         return DurableMessage(
             Kind.EVENT, recipient, record_id, event.type_name, *times, len(payload), body=encode(body)
         )
+
+
+class EventServer:
+    """The receiving end of ``EventRecords``."""
+
+    def __init__(self, scheduler: Scheduler, subscribers: Subscribers) -> None:
+        self._store = scheduler.storage
+        self._scheduler = scheduler
+        self._subscribers = subscribers
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [
+            STORE_EVENT.served_by(self._perform),
+            ABSENT_SUBSCRIBERS.served_by(self._absent),
+            STORE_TIME.served_by(self._time),
+        ]
+
+    async def _time(self, _: None) -> int:
+        return self._store.clock.now_us()
+
+    async def _absent(self, topic_type: str) -> list[str]:
+        return self._subscribers.stored_for_peer(topic_type)
+
+    async def _perform(self, request: EventRequest) -> bool:
+        if request.is_parked is not None:
+            message = await self._store.get(request.is_parked)
+            return message is not None and message.is_pending and not message.runner
+        if request.delete is not None:
+            await self._store.delete([request.delete])
+        elif request.put is not None and request.put.dead:
+            await self._add_dead_letter(request.put)
+        elif request.put is not None:
+            message = await self._store.put(request.put)
+            agent_type = agent_type_of(message.agent)
+            self._subscribers.recipients.add(agent_type)
+            if request.rescan:
+                self._scheduler.queue(agent_type).rescan()
+            if not message.runner:  # else its holder is delivering it
+                self._scheduler.written(message)
+        return True
+
+    async def _add_dead_letter(self, letter: DurableMessage) -> None:
+        """Its id is the event's message id, unless another event has that too."""
+        _, stored = await self._store.insert(letter)
+        if stored is None or stored.created_us != letter.created_us:
+            await self._store.put(replace(letter, id=f"{letter.id}~{letter.created_us:x}"))
 
 
 def event_of(message: DurableMessage) -> Event:

@@ -15,7 +15,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
@@ -38,7 +38,6 @@ from zmqagents.runtime.durable.events.outbox import (
     HeldEvent,
     Outbox,
 )
-from zmqagents.runtime.durable.events.upkeep import EventUpkeep
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers, outage_in
 from zmqagents.runtime.durable.store.message import MAX_ERROR_CHARS, DurableMessage
 from zmqagents.runtime.durable.store.schema import MESSAGE
@@ -58,6 +57,16 @@ COUNT_S = 2.0  # for the store to count an attempt
 FLUSH_S = 2.0  # at a stop, for each bit of progress of the last writes
 
 
+class Upkeep(Protocol):
+    """The periodic work for stored events; see ``housekeeping.py``."""
+
+    def wake(self, *, has_lost_member: bool = False) -> None:
+        """Hosts or subscriptions have changed."""
+
+    async def save(self) -> None:
+        """Write our subscriptions and announcements a last time."""
+
+
 class DurableEvents:
     """The ``EventStorage`` of a started runtime. ``upkeep`` is None if it has no store."""
 
@@ -70,7 +79,7 @@ class DurableEvents:
         subscribers: Subscribers,
         *,
         announcements: Announcements,
-        upkeep: EventUpkeep | None,
+        upkeep: Upkeep | None,
         dead_letters: DeadLetters,
         tasks: Tasks,
     ) -> None:

@@ -33,7 +33,7 @@ from zmqagents.runtime.durable.execution.parts import PartBuffer, PartBuffers
 from zmqagents.runtime.durable.execution.steps import StepRunner
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, outage_in, unavailable_in
 from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, decode_body, encode
-from zmqagents.runtime.durable.store.storage import Codec, MessageStore, Storage, Swap, replacement
+from zmqagents.runtime.durable.store.storage import Codec, MessageStore, Swap, replacement
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.limits.pool import RedirectedError
@@ -95,7 +95,7 @@ class Attempt:
     """It can be interrupted while it waits or runs its handler, but not while it writes to the store."""
 
     def __init__(
-        self, services: AttemptServices, storage: Storage, message: DurableMessage, dispatch: Dispatch | None
+        self, services: AttemptServices, storage: MessageStore, message: DurableMessage, dispatch: Dispatch | None
     ) -> None:
         self._services = services
         self._storage = storage
@@ -173,7 +173,7 @@ class Attempt:
         return self._create_steps() if self.runs_this_code() else None
 
     def _create_steps(self) -> StepRunner | None:
-        if self.steps is None and self._parts is not None and isinstance(self._storage, MessageStore):
+        if self.steps is None and self._parts is not None and not self._storage.is_legacy:
             journal = Journal(self._storage, self._message, lambda: self.is_withdrawn, self._tokens)
             self.steps = StepRunner(self, journal, self._services.codec, self._parts, self._storage.clock)
             self._handler.parts = self.steps
@@ -246,7 +246,7 @@ class Attempt:
 
     async def _must_block(self, queued: DurableMessage) -> bool:
         """Whether to wait for a host with a handler for it. A reminder in a row of release 0.1.0 can't."""
-        if self._storage.name != MessageStore.name:
+        if self._storage.is_legacy:
             return False
         return self._blocked is not None or await self._services.announcements.is_expected(self.agent, queued.type_name)
 
@@ -361,7 +361,7 @@ class Attempt:
         message = self._message
         outage = await outage_in(error, self._services.announcements)
         # A reminder in a row of release 0.1.0 has no queue in which it could be blocked.
-        cause = cause_of(status, error, outage, can_block=self._storage.name == MessageStore.name)
+        cause = cause_of(status, error, outage, can_block=not self._storage.is_legacy)
         if cause is Cause.NO_CAPABLE_HOST:
             return self._block(message, error if isinstance(error, StateVersionError) else None)
         if cause is outage:

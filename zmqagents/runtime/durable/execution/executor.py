@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from operator import attrgetter
 from types import NoneType
 
@@ -25,8 +26,8 @@ from zmqagents.runtime.durable.execution.parts import JOB_PARTS
 from zmqagents.runtime.durable.hosts.heartbeats import POLL_S, Liveness, RunnerStatus
 from zmqagents.runtime.durable.store.message import DurableMessage
 from zmqagents.runtime.durable.store.schema import split_key
-from zmqagents.runtime.durable.store.storage import Storage, Swap
-from zmqagents.runtime.operations.requests import Operations, OperationSpec
+from zmqagents.runtime.durable.store.storage import MessageStore, Swap
+from zmqagents.runtime.operations.requests import Handler, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 
 # -- dispatch order ------------------------------------------------------------------------------------------------
@@ -177,8 +178,6 @@ class Executor:
         services: AttemptServices,
         view: ClusterView,
         client: RpcClient,
-        operations: Operations,
-        storages: Iterable[Storage],
         *,
         liveness: Liveness,
         catalog: Catalog,
@@ -189,7 +188,6 @@ class Executor:
         self._view = view
         self._liveness = liveness
         self._client = client
-        self._storages = {storage.name: storage for storage in storages}
         self._tasks = tasks
         self._attempts: dict[str, tuple[Attempt, asyncio.Future[DurableMessage | None]]] = {}
         self._asked: dict[str, DurableMessage] = {}
@@ -199,10 +197,16 @@ class Executor:
         self._last_spawned: Attempt | None = None
         """Set until the task of the latest attempt has started. Tasks start in the order of their creation."""
         self._closed = False
-        operations.serve(RUN_MESSAGE, self._serve_run)
-        operations.serve(INTERRUPT_JOB, self._cancel)
-        operations.serve(CHECK_SIGNALS, self._check_signals)
-        operations.serve(JOB_PARTS, services.parts.read)
+
+    def handlers(self, storages: Iterable[MessageStore]) -> list[Handler]:
+        """The operations that it serves, for the messages in these storages."""
+        by_name = {storage.name: storage for storage in storages}
+        return [
+            RUN_MESSAGE.served_by(partial(self._serve_run, by_name)),
+            INTERRUPT_JOB.served_by(self._cancel),
+            CHECK_SIGNALS.served_by(self._check_signals),
+            JOB_PARTS.served_by(self._services.parts.read),
+        ]
 
     def __len__(self) -> int:
         return len(self._attempts)
@@ -212,7 +216,7 @@ class Executor:
         return sum(not attempt.interruptible for attempt, _ in self._attempts.values())
 
     async def run(
-        self, storage: Storage, message: DurableMessage, dispatch: Dispatch | None = None
+        self, storage: MessageStore, message: DurableMessage, dispatch: Dispatch | None = None
     ) -> DurableMessage | None:
         """Make an attempt, or wait for the one under way. Returns what the store holds then; raises StoreError."""
         key = message.key
@@ -230,7 +234,7 @@ class Executor:
             self._attempts[key] = attempt, self._tasks.spawn(self._run(attempt, storage, message), self._tasks.context)
         return await asyncio.shield(self._attempts[key][1])
 
-    async def _run_here(self, attempt: Attempt, storage: Storage, job: DurableMessage) -> DurableMessage | None:
+    async def _run_here(self, attempt: Attempt, storage: MessageStore, job: DurableMessage) -> DurableMessage | None:
         """If it fails, those who wait for it get the job as it was, and ask again."""
         ended: asyncio.Future[DurableMessage | None] = asyncio.get_running_loop().create_future()
         self._attempts[attempt.key] = attempt, ended
@@ -241,7 +245,7 @@ class Executor:
         finally:
             ended.set_result(latest)
 
-    async def _run(self, attempt: Attempt, storage: Storage, asked: DurableMessage) -> DurableMessage | None:
+    async def _run(self, attempt: Attempt, storage: MessageStore, asked: DurableMessage) -> DurableMessage | None:
         if self._last_spawned is attempt:
             self._last_spawned = None
         node = self._view.node
@@ -270,7 +274,7 @@ class Executor:
                 self._client.left(asked.agent)
 
     async def _admit(
-        self, attempt: Attempt, storage: Storage, message: DurableMessage, reservation: AsyncExitStack
+        self, attempt: Attempt, storage: MessageStore, message: DurableMessage, reservation: AsyncExitStack
     ) -> Swap:
         """Whether the attempt may start, and the latest record. Waits while another side of a split has the agent."""
         liveness = self._liveness
@@ -308,13 +312,13 @@ class Executor:
         if not self._view.is_keyless(attempt.agent):
             self._returned.add(self._asked[attempt.key])
 
-    async def _serve_run(self, request: RunRequest) -> RunResponse:
+    async def _serve_run(self, storages: dict[str, MessageStore], request: RunRequest) -> RunResponse:
         if request.store != self._services.states.store_identity:
             raise StateError(
                 f"{self._view.node.record.instance_id} doesn't use the store that holds it: give all processes that"
                 " host the agent's type the same setting `state`"
             )
-        latest = await self.run(self._storages[request.storage], request.message)
+        latest = await self.run(storages[request.storage], request.message)
         return RunResponse(None if latest is None else latest.header())
 
     async def _cancel(self, key: str) -> None:

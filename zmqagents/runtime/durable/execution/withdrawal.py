@@ -23,7 +23,7 @@ from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import REACHES_STORE, WITHDRAWN, Phase
 from zmqagents.runtime.cluster.presence import MemberRecord, StoreAccess
 from zmqagents.runtime.durable.execution.executor import Executor
-from zmqagents.runtime.operations.requests import UNREACHABLE, Operations, OperationSpec
+from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit
 
@@ -91,7 +91,10 @@ class Withdrawal:
         self._idle_ticks = 0
         self._is_withdrawn = False
         self._types: set[str] = set()
-        operations.serve(CHECK_STORE, self._check)
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [CHECK_STORE.served_by(self._check)]
 
     async def _check(self, _: None) -> None:
         await self._store.check_writable()

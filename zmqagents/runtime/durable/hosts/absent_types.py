@@ -12,16 +12,16 @@ import msgspec
 from autogen_core.exceptions import UndeliverableException
 
 from zmqagents.errors import PeerLost, StateError, StateVersionError, StoreError
-from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import ANY_MESSAGE, STORES_EVENTS, Record, SubscriptionEntry, SubscriptionKind
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.failures import Cause
 from zmqagents.runtime.durable.store.message import DurableMessage, encode
 from zmqagents.runtime.durable.store.schema import ANNOUNCED, ANNOUNCEMENT, SUBSCRIBED, SUBSCRIPTIONS
 from zmqagents.runtime.durable.store.storage import Clock, MessageStore, by_prefix, clock_of, new_version
 from zmqagents.runtime.identities import without_uuids
-from zmqagents.runtime.operations.requests import Operations, OperationSpec
+from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
 from zmqagents.runtime.serialization.exceptions import A_PEER, THE_STORE, UNAVAILABLE
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
 
@@ -49,8 +49,10 @@ IS_ANNOUNCED = OperationSpec[_Class, bool](Operation.IS_ANNOUNCED, _Class, bool,
 class Announcements:
     """Persists and looks up announcements. Without ``store``, a member that has one is asked."""
 
-    def __init__(self, node: Node, operations: Operations, store: MessageStore | None, retention_ms: int) -> None:
-        self._node = node
+    def __init__(
+        self, view: ClusterView, operations: Operations, store: MessageStore | None, retention_ms: int
+    ) -> None:
+        self._node = view.node
         self._operations = operations
         self._store = store
         self._clock = clock_of(None) if store is None else store.clock
@@ -62,8 +64,10 @@ class Announcements:
         self._cache: dict[_Class, tuple[bool, int]] = {}
         self._lookups = asyncio.Lock()  # messages pass in their order of arrival
         self._logged: set[tuple[str, _Class]] = set()
-        if store is not None:
-            operations.serve(IS_ANNOUNCED, self._is_announced)
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [IS_ANNOUNCED.served_by(self._is_announced)]
 
     def is_unhandled(self, agent: AgentKey, type_name: str) -> bool:
         """Whether this process hosts the agent's type without a handler for the class."""
@@ -107,16 +111,16 @@ class Announcements:
             if self._store is not None and name not in self._saved:
                 self._unsaved.add(name)
 
-    async def save(self, hosts: Iterable[Record]) -> None:
+    async def save(self, store: RecordStore, hosts: Iterable[Record]) -> None:
         """Write what is new, and renew the announcements of ``hosts`` when they are due. Raises StoreError."""
         renewal_ms, now_ms = self.retention_ms // RENEWALS, self._clock.now_ms()
         if abs(now_ms - self._renewed_ms) >= renewal_ms:
             self._saved, self._renewed_ms = set(), now_ms
         names = self._unsaved | (set(_classes_of(hosts)) - self._saved)
-        if names and self._store is not None:
+        if names:
             until_ms = now_ms + self.retention_ms + renewal_ms
             records = [StoredRecord(_key_of(name), 1, ANNOUNCED.name, until_ms, b"", b"") for name in names]
-            await self._store.store.transact([Transaction([Write(one.key, None, one)]) for one in records])
+            await store.transact([Transaction([Write(one.key, None, one)]) for one in records])
             self._saved |= names
             self._unsaved -= names
 
@@ -185,9 +189,9 @@ class _Known(NamedTuple):
 class Subscribers:
     """What this process knows of them, from the store and from the members that it has seen go."""
 
-    def __init__(self, node: Node, clock: Clock, retention_ms: int) -> None:
+    def __init__(self, view: ClusterView, clock: Clock, retention_ms: int) -> None:
         self._clock = clock
-        self._node = node
+        self._node = view.node
         self._retention_ms = retention_ms
         self.known: dict[str, _Known] = {}
         self._saved: dict[str, Entries] = {}

@@ -31,10 +31,10 @@ from msgspec import Struct
 from zmqagents._text import printable
 from zmqagents.endpoints import parse_address, parse_numeric
 from zmqagents.errors import StateError, StoreError
-from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, short
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.cluster.presence import has_withdrawn
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.store.message import DurableMessage, encode
 from zmqagents.runtime.durable.store.schema import HEARTBEAT, HEARTBEATS
 from zmqagents.runtime.durable.store.storage import by_prefix
@@ -107,16 +107,17 @@ class _NonMember:
 
 
 class Liveness:
-    """This process's heartbeat, and its view of the others'. Without a store that has records, only members live."""
+    """This process's heartbeat, and its view of the others'. Without ``store``, only members are alive."""
 
     def __init__(
-        self, node: Node, store: GroupCommit | None, refuses: Callable[[str], Awaitable[bool]], tasks: Tasks
+        self, view: ClusterView, store: GroupCommit | None, refuses: Callable[[str], Awaitable[bool]], tasks: Tasks
     ) -> None:
         """``refuses`` as in ``Transport``."""
-        self._node = node
+        self._view = view
+        self._node = view.node
         self._refuses = refuses
         self._tasks = tasks
-        self._store = store if store is not None and store.has_records and not node.record.guest else None
+        self._store = store
         self._now_s = asyncio.get_running_loop().time
         self._machine = socket.gethostname()
         self._lease_s = LEASE_S
@@ -142,16 +143,16 @@ class Liveness:
 
     def is_reachable(self, message: DurableMessage) -> bool:
         """Whether its runner is a member that can be asked about the attempt."""
-        record = self._node.membership.get(message.runner)
+        record = self._view.member(message.runner)
         return record is not None and not has_withdrawn(record, message.agent)
 
     async def status_of(self, message: DurableMessage) -> RunnerStatus:
         """Reads the store only if the runner is not a member. Raises StoreError."""
         runner = message.runner
-        if self._node.membership.get(runner) is not None:
+        if self._view.member(runner) is not None:
             return RunnerStatus.ALIVE if self.is_reachable(message) else RunnerStatus.WITHDRAWN
         await self._scan(max_age_s=POLL_S if runner in self._non_members else 0)
-        if self._node.membership.get(runner) is not None:
+        if self._view.member(runner) is not None:
             return RunnerStatus.ALIVE
         other = self._non_members.get(runner)
         if other is not None:
@@ -163,7 +164,7 @@ class Liveness:
 
     def _may_be_legacy(self, message: DurableMessage) -> bool:
         """Release 0.2.0 writes no heartbeats. If it has taken this process for dead, it is beyond a split."""
-        if self._node.node_id not in message.lost_runners:
+        if self._view.own not in message.lost_runners:
             return False
         until_s = self._legacy_waits_s.setdefault(message.version, self._now_s() + LEGACY_WAIT_S * message.starts)
         return self._now_s() < until_s
@@ -171,7 +172,7 @@ class Liveness:
     @asynccontextmanager
     async def reserve(self, agent: AgentKey) -> AsyncIterator[bool]:
         """Surrounds durable work, which must not start if this gives False. Only a split makes it use the store."""
-        is_contested = self._is_split and agent not in self._reserved and not self._node.directory.is_keyless(agent)
+        is_contested = self._is_split and agent not in self._reserved and not self._view.is_keyless(agent)
         if is_contested and await self._rival(agent) is not None:
             yield False
             return
@@ -191,7 +192,7 @@ class Liveness:
         """Wait until activating the agent voids no durable work on another side. Raises StateError or StoreError."""
         until_s = self._now_s() + CALL_WAIT_S
         while self._is_split and (rival := await self._rival(agent)) is not None:
-            if agent in self._busy and self._node.node_id < rival.node_id:  # both started before they saw the split
+            if agent in self._busy and self._view.own < rival.node_id:  # both started before they saw the split
                 return
             if agent not in self._busy and self._now_s() >= until_s:
                 text = f"{agent} is busy in {_label(rival)}, which uses the same store but can't be reached from here"
@@ -239,7 +240,7 @@ class Liveness:
     def close(self) -> None:
         """Delete the heartbeat; closing the store waits for that. If it fails, the heartbeat expires."""
         if self._store is not None:
-            deletion = Transaction([Write(HEARTBEAT.prefix + self._node.node_id.hex(), None, None)])
+            deletion = Transaction([Write(HEARTBEAT.prefix + self._view.own.hex(), None, None)])
             self._store.submit([deletion]).add_done_callback(lambda done: done.cancelled() or done.exception())
 
     async def _write(self, *, max_age_s: float) -> None:
@@ -327,7 +328,7 @@ class Liveness:
         """Try the first of its endpoints that means the same here."""
         is_local = other.heartbeat.machine == self._machine
         endpoint = next((one for one in other.heartbeat.endpoints if is_local or _is_routable(one)), None)
-        is_reused = any(endpoint in record.endpoints for record in self._node.membership.live())  # by its successor
+        is_reused = any(endpoint in record.endpoints for record in self._view.members())  # by its successor
         if endpoint is not None and (is_reused or await self._refuses(endpoint)):
             other.refused_ms = store.now_ms()
         other.probe_at_s = self._now_s() + POLL_S

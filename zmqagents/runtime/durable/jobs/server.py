@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from types import NoneType
-from typing import Generic, TypeVar
+from typing import Generic, NoReturn, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -15,10 +15,9 @@ from msgspec import Struct
 from zmqagents.errors import CallTimeoutError, JobConflictError, SerializationError, StateError, ZmqAgentsError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
-from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.execution.executor import CANCEL_S, CHECK_SIGNALS, INTERRUPT_JOB
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
-from zmqagents.runtime.durable.scheduler.scheduler import MESSAGE_STORED, Scheduler
+from zmqagents.runtime.durable.scheduler.scheduler import DUE_MESSAGES, MESSAGE_STORED, Scheduler
 from zmqagents.runtime.durable.store.journal_records import Signal, not_found, read_history, store_signal
 from zmqagents.runtime.durable.store.message import (
     Body,
@@ -32,8 +31,8 @@ from zmqagents.runtime.durable.store.message import (
     encode,
 )
 from zmqagents.runtime.durable.store.schema import MESSAGE, key_of
-from zmqagents.runtime.durable.store.storage import Codec, MessageStore
-from zmqagents.runtime.operations.requests import UNREACHABLE, Operations, OperationSpec
+from zmqagents.runtime.durable.store.storage import Codec
+from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 
 T = TypeVar("T")
 
@@ -101,22 +100,25 @@ LIST_JOBS = OperationSpec[ListRequest, Listing[DurableMessage]](
 
 
 class JobQueries:
-    """Serves these operations, as ``JobServer`` does the others. ``records`` raises StateError without a store."""
+    """Serves these operations, as ``JobServer`` does the others."""
 
-    def __init__(
-        self, operations: Operations, scheduler: Scheduler, codec: Codec, records: Callable[[], MessageStore]
-    ) -> None:
+    def __init__(self, operations: Operations, scheduler: Scheduler, codec: Codec) -> None:
         self._operations = operations
         self._scheduler = scheduler
         self._codec = codec
-        self._records = records
-        operations.serve(SIGNAL_JOB, self._signal)
-        operations.serve(JOB_MESSAGE, self._message)
-        operations.serve(JOB_STEPS, self._steps)
-        operations.serve(LIST_JOBS, self._list)
+        self._records = scheduler.storage
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [
+            SIGNAL_JOB.served_by(self._signal),
+            JOB_MESSAGE.served_by(self._message),
+            JOB_STEPS.served_by(self._steps),
+            LIST_JOBS.served_by(self._list),
+        ]
 
     async def _signal(self, request: SignalRequest) -> None:
-        records = self._records()
+        records = self._records
         if self._scheduler.is_home(request.agent):
             self._codec.decode(request.signal.value, response=True)  # the sender gets the error, instead of the job
         job = await store_signal(records, key_of(request.agent, Kind.JOB, request.id), request.signal)
@@ -124,11 +126,11 @@ class JobQueries:
             with suppress(asyncio.TimeoutError, ZmqAgentsError, *UNREACHABLE):  # a wait also polls
                 await self._operations.ask(job.runner, CHECK_SIGNALS, job.key, timeout_s=NOTIFY_S)
         elif job.status == "queued" and job.has_steps:
-            await self._scheduler.announce(records, job)
+            await self._scheduler.announce(job)
 
     async def _get(self, request: DetailsRequest) -> DurableMessage:
         key = key_of(request.agent, Kind.JOB, request.id)
-        if (job := await self._records().get(key)) is None:
+        if (job := await self._records.get(key)) is None:
             raise not_found(key)
         return job
 
@@ -136,7 +138,7 @@ class JobQueries:
         return decode_body((await self._get(request)).body or b"").message
 
     async def _steps(self, request: DetailsRequest) -> Listing[StepReport]:
-        history = await read_history(self._records().store, await self._get(request))
+        history = await read_history(self._records.store, await self._get(request))
         steps = [
             StepReport(entry.name, entry.started_ms, entry.ended_ms, result)
             for entry, result in history.entries
@@ -150,7 +152,7 @@ class JobQueries:
         limit, states, before = min(request.limit, MAX_LISTED), request.states, request.before
         newest: list[DurableMessage] = []
         start = MESSAGE.of(request.agent)[:-1] if request.prefix else key_of(request.agent, Kind.JOB, "")
-        async for page in self._records().with_prefix(start):
+        async for page in self._records.with_prefix(start):
             newest += (
                 job
                 for job in page
@@ -231,44 +233,37 @@ RETRY_JOB = OperationSpec[JobRequest, bool](Operation.RETRY_JOB, JobRequest, boo
 
 
 class JobServer:
-    """Serves the operations on jobs. ``records`` is None without a store that has them."""
+    """Serves the operations on jobs."""
 
     def __init__(
         self,
-        view: ClusterView,
         operations: Operations,
         scheduler: Scheduler,
         codec: Codec,
-        records: MessageStore | None,
         *,
         announcements: Announcements,
     ) -> None:
         self._announcements = announcements
-        self._view = view
         self._operations = operations
         self._scheduler = scheduler
         self._codec = codec
-        self._optional_records = records
+        self._records = scheduler.storage
         self._submitted_us = 0
-        operations.serve(SUBMIT_JOB, self._submit)
-        operations.serve(JOB_STATUS, self._status)
-        operations.serve(CANCEL_JOB, self._cancel)
-        operations.serve(RETRY_JOB, self._retry)
-        operations.serve(MESSAGE_STORED, self._stored_elsewhere)
-        JobQueries(operations, scheduler, codec, lambda: self._records)
+        self._queries = JobQueries(operations, scheduler, codec)
 
-    @property
-    def _records(self) -> MessageStore:
-        if self._optional_records is None:
-            raise StateError(
-                f"{self._view.node.record.instance_id} has no store for jobs: set `state` (ZMQAGENTS_STATE) to an"
-                " SQLite, Redis or PostgreSQL URL in all processes that host the agent's type. A custom store needs the"
-                " methods of zmqagents.state.RecordStore"
-            )
-        return self._optional_records
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [
+            SUBMIT_JOB.served_by(self._submit),
+            JOB_STATUS.served_by(self._status),
+            CANCEL_JOB.served_by(self._cancel),
+            RETRY_JOB.served_by(self._retry),
+            MESSAGE_STORED.served_by(self._stored_elsewhere),
+            *self._queries.handlers(),
+        ]
 
     async def _submit(self, given: Submission) -> None:
-        records, payload = self._records, given.body.message
+        payload = given.body.message
         if self._scheduler.is_home(given.agent):
             await self._check_readable(given.agent, payload)
         clock_us = self._records.clock.now_us()
@@ -287,7 +282,7 @@ class JobServer:
             parent=given.parent,
             body=encode(given.body),
         )
-        is_new, stored = await self._scheduler.insert(records, job)
+        is_new, stored = await self._scheduler.insert(job)
         if stored is None:
             raise StateError(f"{job.label} was not stored: its record is damaged, or was being deleted")
         is_repeat = is_new or _is_resubmitted(stored.parent, given.parent)
@@ -307,14 +302,14 @@ class JobServer:
 
     async def _stored_elsewhere(self, key: str) -> None:
         if (message := await self._records.get(key)) is not None:
-            self._scheduler.written(self._records, message)
+            self._scheduler.written(message)
 
     async def _get(self, request: JobRequest) -> DurableMessage:
         job = await self._records.get(request.key)
         if job is None:
             raise not_found(request.key)
         if request.nested and self._scheduler.is_home(job.agent):
-            self._scheduler.queue(self._records, agent_type_of(job.agent)).expedite(job)
+            self._scheduler.queue(agent_type_of(job.agent)).expedite(job)
         return job
 
     async def _status(self, request: JobRequest) -> JobReport:
@@ -331,7 +326,7 @@ class JobServer:
         if (recent := scheduler.watchers.recent(key)) is not None:
             return recent
         with scheduler.watchers.watch(request.agent, key, dispatch=request.seen is not None) as ended:
-            queue = scheduler.queue(self._records, agent_type_of(request.agent))
+            queue = scheduler.queue(agent_type_of(request.agent))
             if request.seen is not None or not queue.is_delivering(key):
                 job = await self._get(request)
                 has_news = request.seen is not None and (job.version != request.seen or scheduler.host_of(key))
@@ -345,7 +340,7 @@ class JobServer:
             await self._interrupt(job)
             applied, latest = await self._records.swap(job, job.cancelled(self._records.clock.now_ms()))
             if applied and latest is not None:
-                await self._scheduler.announce(self._records, latest)
+                await self._scheduler.announce(latest)
         return job.state == "cancelled"
 
     async def _interrupt(self, job: DurableMessage) -> None:
@@ -359,12 +354,26 @@ class JobServer:
             return False
         applied, latest = await self._records.swap(job, job.requeued(self._records.clock.now_ms()))
         if latest is not None:
-            await self._scheduler.announce(self._records, latest)
+            await self._scheduler.announce(latest)
         return applied
 
     async def interrupt_all(self, messages: list[DurableMessage]) -> None:
         """Stop the handlers of those that are running."""
         await asyncio.gather(*map(self._interrupt, messages))
+
+
+def refuse_jobs(instance_id: str) -> list[Handler]:
+    """The handlers of a process that lacks a store with records, in place of ``JobServer``."""
+
+    async def refuse(_request: object) -> NoReturn:
+        raise StateError(
+            f"{instance_id} has no store for jobs: set `state` (ZMQAGENTS_STATE) to an SQLite, Redis or PostgreSQL URL"
+            " in all processes that host the agent's type. A custom store needs the methods of"
+            " zmqagents.state.RecordStore"
+        )
+
+    on_jobs = SUBMIT_JOB, JOB_STATUS, CANCEL_JOB, RETRY_JOB, SIGNAL_JOB, JOB_MESSAGE, JOB_STEPS, LIST_JOBS
+    return [Handler(spec, refuse) for spec in (*on_jobs, MESSAGE_STORED, DUE_MESSAGES)]
 
 
 def _is_resubmitted(first: JobReference | None, parent: JobReference | None) -> bool:

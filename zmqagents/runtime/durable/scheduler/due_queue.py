@@ -26,7 +26,7 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.durable.scheduler.reader import LOOKAHEAD_MS, Backlogs, DueBatch, QueueReader
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import MESSAGE
-from zmqagents.runtime.durable.store.storage import START, MessageStore, Position, Storage
+from zmqagents.runtime.durable.store.storage import START, MessageStore, Position
 from zmqagents.runtime.tasks import Tasks
 
 MAX_IN_FLIGHT = 8_192
@@ -71,7 +71,9 @@ class Owner(Protocol):
     def share(self, batch: DueBatch) -> None:
         """Send the other hosts their messages."""
 
-    def deliver(self, storage: Storage, key: str, message: DurableMessage | None) -> Awaitable[DurableMessage | None]:
+    def deliver(
+        self, storage: MessageStore, key: str, message: DurableMessage | None
+    ) -> Awaitable[DurableMessage | None]:
         """Run a message, which is read unless it is given, until it is no longer due. Returns what is left."""
 
 
@@ -118,7 +120,7 @@ class DueQueue:
     """The due messages of one type in one storage."""
 
     def __init__(
-        self, agent_type: str, storage: Storage, backlogs: Backlogs | None, tasks: Tasks, owner: Owner
+        self, agent_type: str, storage: MessageStore, backlogs: Backlogs | None, tasks: Tasks, owner: Owner
     ) -> None:
         self.agent_type = agent_type
         self.storage = storage
@@ -180,7 +182,7 @@ class DueQueue:
         is_below_share = agent is None or agent.weight < MAX_IN_FLIGHT_PER_AGENT
         return is_below_share and not self._busy_groups and self._weight < MAX_IN_FLIGHT // 2
 
-    def start_new(self, job: DurableMessage, storage: Storage) -> None:
+    def start_new(self, job: DurableMessage, storage: MessageStore) -> None:
         """Start a job that ``can_start``, and that ``storage`` inserts with its first write."""
         self._start(self._agent(job.agent), job.key, _weight_of(job), job, storage)
 
@@ -293,7 +295,7 @@ class DueQueue:
             return
         if key in self._lookups:
             self._lookups[key] = True
-        elif isinstance(self.storage, MessageStore) and len(self._lookups) < MAX_LOOKUPS:
+        elif not self.storage.is_legacy and len(self._lookups) < MAX_LOOKUPS:
             self._lookups[key] = True
             self._tasks.spawn(self._read_agent(self.storage, key), self._tasks.context)
 
@@ -473,7 +475,7 @@ class DueQueue:
             self._is_ramping_up = False
 
     def _start(
-        self, agent: _Agent, key: str, weight: int, message: DurableMessage | None, storage: Storage | None = None
+        self, agent: _Agent, key: str, weight: int, message: DurableMessage | None, storage: MessageStore | None = None
     ) -> asyncio.Task[None]:
         self._in_flight[key] = False
         agent.reading += message is None
@@ -488,7 +490,7 @@ class DueQueue:
         self._requeue(agent)
 
     async def _run(
-        self, agent: _Agent, key: str, weight: int, message: DurableMessage | None, storage: Storage
+        self, agent: _Agent, key: str, weight: int, message: DurableMessage | None, storage: MessageStore
     ) -> None:
         try:
             if message is None:

@@ -28,7 +28,6 @@ from zmqagents.runtime.durable.store.storage import (
     MessageStore,
     Page,
     Position,
-    Storage,
     by_due_time,
     new_version,
     record_of,
@@ -81,7 +80,7 @@ class QueueReader:
     """One host's cursor in one type's queue. ``share`` gets each range that it has read as the leader."""
 
     def __init__(
-        self, agent_type: str, storage: Storage, tasks: Tasks, sink: Sink, share: Callable[[DueBatch], None]
+        self, agent_type: str, storage: MessageStore, tasks: Tasks, sink: Sink, share: Callable[[DueBatch], None]
     ) -> None:
         self._agent_type = agent_type
         self._storage = storage

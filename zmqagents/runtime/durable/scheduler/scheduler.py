@@ -14,6 +14,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from types import NoneType
 from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -31,8 +32,8 @@ from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, DueBatch
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
-from zmqagents.runtime.durable.store.storage import MessageStore, Storage, Swap
-from zmqagents.runtime.operations.requests import UNREACHABLE, Operations, OperationSpec
+from zmqagents.runtime.durable.store.storage import MessageStore, Swap
+from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")
@@ -169,13 +170,13 @@ class Insertion(MessageStore):
         return await self._insert_once(self._job)
 
     async def get(self, key: str) -> DurableMessage | None:
-        """See ``Storage``."""
+        """See ``MessageStore``."""
         with suppress(StoreError):
             await self._insert_once(self._job)
         return await self._records.get(key)
 
     async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
-        """See ``Storage``."""
+        """See ``MessageStore``."""
         if old.version:
             return await self._records.swap(old, new)
         if not self._is_inserting and new is not None:
@@ -239,46 +240,68 @@ class EventDeliverer(Protocol):
         """Returns what the store holds afterwards."""
 
 
-class Scheduler:
-    """The queues of one process. ``send_as_call`` delivers a reminder to a host that can't make attempts."""
+class DelayLog:
+    """Logs why messages are late, at most once a minute."""
 
-    def __init__(
-        self,
-        view: ClusterView,
-        client: RpcClient,
-        operations: Operations,
-        executor: Executor,
-        tasks: Tasks,
-        *,
-        records: MessageStore | None,
-        liveness: Liveness,
-        group_of: Callable[[AgentKey], Hashable],
-        store_identity: str,
-        relay: EventDeliverer | None,
-        send_as_call: Dispatch,
-    ) -> None:
-        self._view = view
-        self._liveness = liveness
-        self._node = view.node
-        self._client = client
-        self._operations = operations
-        self._executor = executor
+    def __init__(self) -> None:
+        self._warned_s = -math.inf
+
+    def warn(self, error: Exception) -> None:
+        """The store or a host has failed."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s - self._warned_s >= WARN_EVERY_S:
+            self._warned_s = now_s
+            logger.warning("jobs and reminders are delayed: %s", error)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SchedulerServices:
+    """What a scheduler needs of its process."""
+
+    view: ClusterView
+    client: RpcClient
+    operations: Operations
+    executor: Executor
+    liveness: Liveness
+    tasks: Tasks
+    group_of: Callable[[AgentKey], Hashable]
+    store_identity: str
+    send_as_call: Dispatch
+    """Delivers a reminder to a host that can't make attempts."""
+    warn: Callable[[Exception], None]
+
+
+class Scheduler:
+    """The queues of one process, for the messages in ``storage``. ``relay`` delivers its events, if it has any."""
+
+    def __init__(self, services: SchedulerServices, storage: MessageStore, relay: EventDeliverer | None) -> None:
+        self.storage = storage
+        self._view = services.view
+        self._liveness = services.liveness
+        self._node = services.view.node
+        self._client = services.client
+        self._operations = services.operations
+        self._executor = services.executor
         self._relay = relay
-        self._send_as_call = send_as_call
-        self._tasks = tasks
-        self._store_identity = store_identity
-        self.group_of = group_of
-        self.awaiting_store = executor.awaiting_store
-        self.backlogs = None if records is None else Backlogs(records)
-        self._blocked = None if records is None else BlockedWork(self._node, records, self.announce)
+        self._send_as_call = services.send_as_call
+        self._tasks = services.tasks
+        self._store_identity = services.store_identity
+        self._warn = services.warn
+        self.group_of = services.group_of
+        self.awaiting_store = services.executor.awaiting_store
+        self.backlogs: Backlogs | None = Backlogs(storage)
+        self.blocked = BlockedWork(services.view, storage, self.announce)
         self._hosts: dict[str, NodeId] = {}
         """By key: the process that has been asked for an attempt."""
-        self._queues: dict[tuple[str, str], DueQueue] = {}
+        self._queues: dict[str, DueQueue] = {}
+        """By agent type."""
         self.watchers = Watchers(self._view.own, self._home_of)
         self._order = DispatchOrder(self._view.own, self._view.is_keyless)
-        self._warned_s = -math.inf
         self.closed = False
-        operations.serve(DUE_MESSAGES, self._receive)
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [DUE_MESSAGES.served_by(self._receive)]
 
     def is_home(self, agent: AgentKey) -> bool:
         """Whether this process schedules the agent's messages."""
@@ -294,18 +317,16 @@ class Scheduler:
             return not self.closed and self._relay.is_ours(message)
         return self.is_home(message.agent)
 
-    def queue(self, storage: Storage, agent_type: str) -> DueQueue:
+    def queue(self, agent_type: str) -> DueQueue:
         """The queue of a type."""
-        queue = self._queues.get((storage.name, agent_type))
+        queue = self._queues.get(agent_type)
         if queue is None:
-            backlogs = self.backlogs if storage.name == MessageStore.name else None
-            queue = self._queues[storage.name, agent_type] = DueQueue(agent_type, storage, backlogs, self._tasks, self)
+            queue = self._queues[agent_type] = DueQueue(agent_type, self.storage, self.backlogs, self._tasks, self)
         return queue
 
     async def release_blocked(self, agent_type: str) -> None:
         """See ``Owner``."""
-        if self._blocked is not None:
-            await self._blocked.release_own(agent_type, self.is_ours)
+        await self.blocked.release_own(agent_type, self.is_ours)
 
     def queues(self) -> list[DueQueue]:
         """Those that have been read."""
@@ -313,8 +334,8 @@ class Scheduler:
 
     def remove_types(self, agent_types: set[str]) -> None:
         """Drop the queues of types that are no longer hosted here."""
-        for key in [key for key in self._queues if key[1] in agent_types]:
-            self._queues.pop(key).close()
+        for agent_type in agent_types & self._queues.keys():
+            self._queues.pop(agent_type).close()
 
     # -- the other hosts of a type ------------------------------------------------------------------------------
 
@@ -340,7 +361,7 @@ class Scheduler:
                 self._notify_peer(host, DUE_MESSAGES, replace(batch, messages=messages))
 
     async def _receive(self, batch: DueBatch) -> None:
-        if (queue := self._queues.get((MessageStore.name, batch.agent_type))) is not None:
+        if (queue := self._queues.get(batch.agent_type)) is not None:
             queue.reader.receive(batch)
 
     def _notify_peer(self, node_id: NodeId, operation: OperationSpec[T, None], argument: T) -> None:
@@ -354,9 +375,10 @@ class Scheduler:
 
     # -- writes other than those of attempts --------------------------------------------------------------------
 
-    async def insert(self, records: MessageStore, job: DurableMessage) -> Swap:
+    async def insert(self, job: DurableMessage) -> Swap:
         """Store a new job unless its key is taken, and schedule it. Raises StoreError."""
-        queue = self.queue(records, agent_type_of(job.agent))
+        records = self.storage
+        queue = self.queue(agent_type_of(job.agent))
         if self._is_here(job.agent) and queue.can_start(job):
             insertion = Insertion(records, job)
             queue.start_new(job, insertion)
@@ -370,7 +392,7 @@ class Scheduler:
                 queue.changed(job.key, swap.latest, in_backlog=True)
                 return swap
         if swap.latest is not None:
-            await self.announce(records, swap.latest)
+            await self.announce(swap.latest)
         return swap
 
     def _is_here(self, agent: AgentKey) -> bool:
@@ -379,11 +401,11 @@ class Scheduler:
         is_here = host == self._view.own or (host is None and not self._view.is_keyless(agent))
         return is_here and self.is_home(agent)
 
-    def written(self, storage: Storage, message: DurableMessage) -> None:
+    def written(self, message: DurableMessage) -> None:
         """A message has been stored or changed by something other than an attempt."""
         key = message.key
         self.watchers.forget(key)
-        self.queue(storage, agent_type_of(message.agent)).changed(key, message)
+        self.queue(agent_type_of(message.agent)).changed(key, message)
         if message.state == "cancelled":
             self._withdraw(message)
         if not message.is_pending:
@@ -395,20 +417,19 @@ class Scheduler:
         if host is not None and message.kind is Kind.JOB:
             self._notify_peer(host, INTERRUPT_JOB, message.key)
 
-    async def announce(self, storage: Storage, message: DurableMessage) -> None:
+    async def announce(self, message: DurableMessage) -> None:
         """As ``written``, for a request that may have reached a former home. The present one is notified."""
-        self.written(storage, message)
+        self.written(message)
         home = self._view.home(message.agent)
         if home is None or home == self._view.own or self._view.lacks_jobs(home):
             return
-        if storage.name == MessageStore.name:
-            with suppress(asyncio.TimeoutError, ZmqAgentsError, *UNREACHABLE):  # its next sweep finds the message
-                notice = self._operations.ask(home, MESSAGE_STORED, message.key)
-                await asyncio.wait_for(notice, NOTICE_S)
+        with suppress(asyncio.TimeoutError, ZmqAgentsError, *UNREACHABLE):  # its next sweep finds the message
+            notice = self._operations.ask(home, MESSAGE_STORED, message.key)
+            await asyncio.wait_for(notice, NOTICE_S)
 
-    def invalidate(self, storage: Storage, message: DurableMessage) -> None:
+    def invalidate(self, message: DurableMessage) -> None:
         """The store no longer holds this version of a message."""
-        self.queue(storage, agent_type_of(message.agent)).changed(message.key, None)
+        self.queue(agent_type_of(message.agent)).changed(message.key, None)
         self.watchers.notify(message.key, None)
 
     def host_of(self, key: str) -> NodeId:
@@ -422,16 +443,9 @@ class Scheduler:
             queue.close()
         self.watchers.homes_changed()
 
-    def warn(self, error: Exception) -> None:
-        """Log why messages are late, at most once a minute."""
-        now_s = asyncio.get_running_loop().time()
-        if now_s - self._warned_s >= WARN_EVERY_S:
-            self._warned_s = now_s
-            logger.warning("jobs and reminders are delayed: %s", error)
-
     # -- delivery -----------------------------------------------------------------------------------------------
 
-    async def deliver(self, storage: Storage, key: str, message: DurableMessage | None) -> DurableMessage | None:
+    async def deliver(self, storage: MessageStore, key: str, message: DurableMessage | None) -> DurableMessage | None:
         """See ``Owner``."""
         try:
             message = await self._run_while_due(storage, key, message)
@@ -441,11 +455,12 @@ class Scheduler:
         if message is not None and not message.version:  # a new job whose attempt ended before its first write
             with suppress(StoreError):
                 message = await storage.get(key)
-        storage.observe(key, message)
         self.watchers.notify(key, message)
         return message
 
-    async def _run_while_due(self, storage: Storage, key: str, message: DurableMessage | None) -> DurableMessage | None:
+    async def _run_while_due(
+        self, storage: MessageStore, key: str, message: DurableMessage | None
+    ) -> DurableMessage | None:
         pause_s = FIRST_PAUSE_S
         while not self.closed:
             try:
@@ -459,17 +474,17 @@ class Scheduler:
             except UNREACHABLE:
                 message = None
             except ZmqAgentsError as error:
-                self.warn(error)
+                self._warn(error)
                 self._order.remove(key)  # it may be the only one that fails
                 message = None
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
         return message
 
-    def _is_due(self, storage: Storage, message: DurableMessage) -> bool:
+    def _is_due(self, storage: MessageStore, message: DurableMessage) -> bool:
         return message.is_pending and message.due_ms <= storage.clock.now_ms() and self.is_ours(message)
 
-    async def _attempt(self, storage: Storage, message: DurableMessage) -> DurableMessage | None:
+    async def _attempt(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
         """Have the agent's process make an attempt, or wait for the one that is under way."""
         if message.kind is Kind.EVENT and self._relay is not None:
             return await self._relay.deliver(message)
@@ -483,7 +498,7 @@ class Scheduler:
             self._order.hold(latest)
         return latest
 
-    async def _dispatch(self, storage: Storage, message: DurableMessage) -> DurableMessage | None:
+    async def _dispatch(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
         """A message that would overtake another is returned unchanged: waiting here could block its agent's move."""
         view, client, agent = self._view, self._client, message.agent
         if message.state == "running" and self._liveness.is_reachable(message):
@@ -527,5 +542,5 @@ class Scheduler:
         self.watchers.dispatched(message.key)
         return True
 
-    def _request(self, storage: Storage, message: DurableMessage) -> RunRequest:
+    def _request(self, storage: MessageStore, message: DurableMessage) -> RunRequest:
         return RunRequest(self._store_identity, storage.name, message.header())

@@ -44,6 +44,8 @@ class Queue(NamedTuple):
     name: str
     expiry: Expiry
     grace_ms: int = 0
+    by_sweep: bool = True
+    """If it is purged: whether by the hosts' sweeps, or else by one member about once a minute."""
 
     def matches(self, name: str) -> bool:
         """Whether the store's queue of this name is one of these."""
@@ -59,13 +61,13 @@ FINISHED = Queue("finished", Expiry.WHEN_DUE)
 DEAD = Queue("dead", Expiry.WHEN_DUE)
 OWNED = Queue("owned", Expiry.WITH_JOB)
 ENTRIES = Queue("journal", Expiry.WITH_MAILBOX)
-RECEIPTS = Queue("receipts", Expiry.UNLESS_PINNED)
+RECEIPTS = Queue("receipts", Expiry.UNLESS_PINNED, by_sweep=False)
 NOTICES = Queue("notices", Expiry.WHEN_DUE, NOTICE_MS)
 MARKERS = Queue("backlogs/", Expiry.BY_READER)
 LAST_USES = Queue("@expire/", Expiry.WITH_AGENT)
 USAGE_SCANS = Queue("@expire-scan/", Expiry.NEVER)
 HEARTBEATS = Queue("heartbeats", Expiry.BY_READER)
-ANNOUNCED = Queue("announced", Expiry.WHEN_DUE)
+ANNOUNCED = Queue("announced", Expiry.WHEN_DUE, by_sweep=False)
 SUBSCRIBED = Queue("subscriptions", Expiry.BY_READER)
 
 
@@ -201,6 +203,13 @@ def kind_of(key: str) -> RecordKind | None:
 def owned_by_agents() -> list[RecordKind]:
     """The kinds of records that belong to an agent."""
     return [kind for kind in KINDS if kind.owner is Owner.AGENT]
+
+
+def purged_queues(*, by_sweep: bool) -> list[Queue]:
+    """The queues that ``retention.purge`` serves."""
+    queues = dict.fromkeys(queue for kind in KINDS for queue in kind.queues)
+    purges = Expiry.WHEN_DUE, Expiry.UNLESS_PINNED, Expiry.WITH_JOB
+    return [queue for queue in queues if queue.expiry in purges and queue.by_sweep == by_sweep]
 
 
 # -- keys ----------------------------------------------------------------------------------------------------------

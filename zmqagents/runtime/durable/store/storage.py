@@ -117,40 +117,20 @@ class Swap(NamedTuple):
     """What the store holds now."""
 
 
-class Storage(Protocol):
-    """What the scheduler needs of a place that holds durable messages."""
-
-    name: str
-    """Identifies it to another process."""
-    clock: Clock
-
-    def observe(self, key: str, message: DurableMessage | None) -> object:
-        """An attempt, perhaps in another process, has left this under the key."""
-
-    async def get(self, key: str) -> DurableMessage | None:
-        """The message with its body."""
-
-    async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
-        """Replace or delete ``old``, unless it has changed since it was read."""
-
-    async def pending(self, agent_type: str, after: Position) -> Page:
-        """The next pending messages of a type, by due time."""
-
-
 class MessageStore:
     """Durable messages in a store that has records."""
 
     name = "records"
+    """Identifies it to another process."""
+    is_legacy = False
+    """True for the rows of ``legacy/reminders.py``, which can neither be blocked nor be looked up by agent."""
 
     def __init__(self, store: RecordStore) -> None:
         self.store = store
         self.clock = clock_of(store)
 
-    def observe(self, key: str, message: DurableMessage | None) -> None:
-        """See ``Storage``. Records need no index in memory."""
-
     async def get(self, key: str) -> DurableMessage | None:
-        """See ``Storage``."""
+        """The message with its body."""
         [record] = await self.store.get_records([key])
         return None if record is None else message_of(record)
 
@@ -167,7 +147,7 @@ class MessageStore:
         return message
 
     async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
-        """See ``Storage``."""
+        """Replace or delete ``old``, unless it has changed since it was read."""
         return await self._write(*replacement(old, new))
 
     async def _write(self, write: Write, new: DurableMessage | None) -> Swap:
@@ -179,7 +159,7 @@ class MessageStore:
         await self.store.transact([Transaction([Write(key, None, None)]) for key in keys])
 
     async def pending(self, agent_type: str, after: Position) -> Page:
-        """See ``Storage``."""
+        """The next pending messages of a type, by due time."""
         return await self.page(queue_of(agent_type), after)
 
     async def oldest(self, queues: Sequence[str], until_ms: int) -> list[int | None]:

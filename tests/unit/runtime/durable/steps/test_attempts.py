@@ -113,7 +113,7 @@ async def test_child_on_its_parents_agent_does_not_stall_a_drain(start_host):
     await eventually(lambda: calls["parent"])
     job = (await start_host(Actor)).job(ACTOR, job.id)
     stopping = asyncio.ensure_future(old.stop())
-    await eventually(lambda: old._lifecycle.running.durable.scheduler.closed)
+    await eventually(lambda: old._lifecycle.running.durable.records.scheduler.closed)
     gates["submit"].set()
     await within(stopping)
     assert (await job.result(), (await job.status()).attempts) == (repr("'done'"), 1)

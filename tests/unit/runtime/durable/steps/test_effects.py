@@ -13,8 +13,7 @@ from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Solo
 from tests.unit.runtime.durable.workers import started
 from zmqagents import step, wait_for_signal
 from zmqagents.admin.durable import export_records, forget, import_records, parse_record
-from zmqagents.runtime.durable.events import upkeep
-from zmqagents.runtime.durable.scheduler import sweeper
+from zmqagents.runtime.durable import housekeeping
 from zmqagents.runtime.durable.store.storage import MessageStore
 
 
@@ -28,8 +27,8 @@ async def test_receipts_of_a_jobs_events_last_until_it_ends(start_host, data, mo
         await wait_for_signal("go")
         await agent.publish_message(Note(2), NOTES)
 
-    monkeypatch.setattr(upkeep, "INTERVAL_S", 0.02)
-    monkeypatch.setattr(sweeper, "SWEEP_S", 0.02)
+    monkeypatch.setattr(housekeeping, "UPKEEP_S", 0.02)
+    monkeypatch.setattr(housekeeping, "SWEEP_S", 0.02)
     host = await start_host(Actor, Book, event_retention_s=0.5)
     job = await host.submit(script(announcing), ACTOR, retention_s=0.05)
     await reach(job, "waiting")

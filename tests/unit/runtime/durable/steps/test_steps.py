@@ -27,10 +27,9 @@ from zmqagents import (
     step,
     wait_for_signal,
 )
-from zmqagents.runtime.durable import retention
+from zmqagents.runtime.durable import housekeeping, retention
 from zmqagents.runtime.durable.execution import steps
 from zmqagents.runtime.durable.jobs import handle
-from zmqagents.runtime.durable.scheduler import sweeper
 
 QUICKLY = Retry(attempts=3, on=OSError, backoff_s=0.001)
 
@@ -360,7 +359,7 @@ async def test_records_of_a_job_are_retained_until_it_ends_and_then_expire(start
         return {record.key: record.due_ms for record in data.records.values() if record.queue == "owned"}
 
     calls.clear()
-    monkeypatch.setattr(sweeper, "SWEEP_S", 0.01)
+    monkeypatch.setattr(housekeeping, "SWEEP_S", 0.01)
     monkeypatch.setattr(retention, "MAX_PAUSE_MS", 1)
     job = await (await start_host(Actor)).submit(script(parent), ACTOR, retention_s=0.05)
     await reach(job, "waiting")

@@ -1,0 +1,513 @@
+"""The periodic work of a process: one ``Housekeeper``, and the chores that it runs.
+
+=====================  ===========================  ===============================================================
+Chore                  Interval                     Who is responsible
+=====================  ===========================  ===============================================================
+sweep                  ``SWEEP_S``                  Every host. A type's leader purges; others after ``OVERDUE_MS``.
+upkeep                 ``UPKEEP_S``, or a change    Every process with records, for its own types.
+overdue blocked work   ``EVENT_EXPIRY_S``           The type's leader, or anyone if that lacks the store.
+event expiry           ``EVENT_EXPIRY_S``           The member with the lowest id among those that have the store.
+agent expiry           a tenth of ``expire_s``      Every host for its instances, and an agent's home for its state.
+usage scan             a tenth of ``expire_s``      The type's leader.
+=====================  ===========================  ===============================================================
+
+Earlier releases follow the same rules, so changing one would leave work to nobody in a mixed cluster. Every chore is
+safe to run in two processes at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from itertools import takewhile
+from typing import NamedTuple
+
+from zmqagents.errors import StoreError
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.protocol.wire.records import Record
+from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.activations.persistence import usage_record
+from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.durable.events.outbox import EventRecords, EventRelay
+from zmqagents.runtime.durable.execution.executor import Executor
+from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers, hosted_types
+from zmqagents.runtime.durable.retention import delete_unused_agent, purge
+from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
+from zmqagents.runtime.durable.scheduler.reader import LOOKAHEAD_MS, Backlogs
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
+from zmqagents.runtime.durable.store.message import Kind
+from zmqagents.runtime.durable.store.schema import (
+    LAST_USES,
+    MESSAGE,
+    NOTICE_MS,
+    NOTICES,
+    USAGE,
+    USAGE_SCAN,
+    USAGE_SCANS,
+    backlog_of,
+    blocked_queue_of,
+    markers_of,
+    purged_queues,
+    queue_of,
+)
+from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time, by_prefix, clock_of
+from zmqagents.runtime.identities import without_uuids
+from zmqagents.runtime.tasks import Tasks
+from zmqagents.runtime.telemetry.stats import Backlog
+from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import ABSENT, MAX_NUMBER, StoredRecord, Transaction, Write
+from zmqagents.state.store import Change, Row
+
+logger = logging.getLogger("zmqagents")
+
+
+class Chore(NamedTuple):
+    """Work that repeats. ``run`` may raise StoreError, and is then tried again after the interval."""
+
+    name: str
+    interval_s: float
+    """From the end of one run to the start of the next."""
+    run: Callable[[], Awaitable[None]]
+    is_responsible: Callable[[], bool] = lambda: True
+    """Whether this process has to run it now."""
+    first_delay_s: float = 0.0
+    min_pause_s: float = 0.0
+    """Between two runs, however often the chore is woken."""
+
+
+class Housekeeper:
+    """Runs each chore in a task of its own, so that a slow one delays no other. ``warn`` gets the store's errors."""
+
+    def __init__(self, tasks: Tasks, warn: Callable[[Exception], None]) -> None:
+        self._tasks = tasks
+        self._warn = warn
+        self._woken: dict[str, asyncio.Event] = {}
+        """By the name of each chore that was added."""
+        self._started: set[str] = set()
+        """The names of the work that ``run_once`` has under way."""
+        self.is_closed = False
+
+    def add(self, chore: Chore) -> None:
+        """Repeat a chore from now on, unless one of its name was added before."""
+        if chore.name not in self._woken:
+            self._woken[chore.name] = asyncio.Event()
+            self._tasks.spawn(self._repeat(chore, self._woken[chore.name]), self._tasks.context)
+
+    def wake(self, name: str) -> None:
+        """End the chore's present interval. If it is running, it runs again afterwards."""
+        if name in self._woken:
+            self._woken[name].set()
+
+    def run_once(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
+        """Start work that a chore has found and must not wait for, unless work of this name is under way."""
+        if name not in self._started:
+            self._started.add(name)
+            task = self._tasks.spawn(self._run(work), self._tasks.context)
+            task.add_done_callback(lambda _: self._started.discard(name))
+
+    def close(self) -> None:
+        """Start no further run. Those under way end when the tasks are cancelled."""
+        self.is_closed = True
+
+    async def _repeat(self, chore: Chore, woken: asyncio.Event) -> None:
+        if chore.first_delay_s:
+            await asyncio.sleep(chore.first_delay_s)
+        while not self.is_closed:
+            woken.clear()
+            if chore.is_responsible():
+                await self._run(chore.run)
+            timer = asyncio.get_running_loop().call_later(chore.interval_s, woken.set)
+            try:
+                if chore.min_pause_s:
+                    await asyncio.sleep(chore.min_pause_s)
+                await woken.wait()
+            finally:
+                timer.cancel()
+
+    async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await work()
+        except StoreError as error:
+            self._warn(error)
+
+
+# -- the sweep -----------------------------------------------------------------------------------------------------
+
+SWEEP_S = 5.0
+OVERDUE_MS = 30_000  # expired records are left to the leaders for so long; then any host purges them
+BLOCKED_EVERY_SWEEPS = 6  # between two counts of blocked messages while there are none
+COUNTED_PER_MS = 5  # records; paces the counting of long queues, which takes the store up to 3 s per million
+
+
+class _Depth(NamedTuple):
+    """The due messages of one type in the whole cluster."""
+
+    length: int = 0
+    oldest_due_ms: int | None = None
+    valid_until_ms: int = 0
+
+
+class Sweeper:
+    """A host's look at its queues: it advances the readers, applies operators' changes, purges and measures.
+
+    An idle host makes one query per sweep, and a second one every sixth, whose cost doesn't depend on what is stored.
+    """
+
+    def __init__(self, housekeeper: Housekeeper, scheduler: Scheduler, executor: Executor) -> None:
+        self._housekeeper = housekeeper
+        self._scheduler = scheduler
+        self._executor = executor
+        self._records = scheduler.storage
+        self._purged = purged_queues(by_sweep=True)
+        self._types: list[str] = []
+        self._depths: dict[str, _Depth] = {}
+        self._blocked: dict[str, int] = {}
+        self._count_blocked_at_ms = 0.0
+
+    def start(self, agent_types: list[str]) -> None:
+        """Sweep these types from now on."""
+        self._types = agent_types
+        self._depths = {name: depth for name, depth in self._depths.items() if name in agent_types}
+        self._housekeeper.add(Chore("sweep", SWEEP_S, self._sweep))
+
+    async def _sweep(self) -> None:
+        """One query finds the head of every queue. What may take long runs apart, so the readers keep their pace."""
+        queues = self._scheduler.queues()
+        now_ms = self._records.clock.now_ms()
+        horizon_ms = now_ms + LOOKAHEAD_MS
+        names = [queue.name for queue in self._purged]
+        names += [name_of(queue.agent_type) for queue in queues for name_of in (queue_of, markers_of)]
+        oldest_ms = dict(zip(names, await self._records.oldest(names, horizon_ms), strict=True))
+        for queue in queues:
+            self._sweep_type(queue, oldest_ms, now_ms, horizon_ms)
+        if self._types and now_ms >= self._count_blocked_at_ms:
+            self._housekeeper.run_once("count blocked", partial(self._count_blocked, self._types))
+        if oldest_ms[NOTICES.name] is not None:
+            await self._read_notices(queues)
+        if self._must_purge(oldest_ms, now_ms):
+            self._housekeeper.run_once("purge", partial(self._purge, now_ms))
+
+    def _sweep_type(self, queue: DueQueue, oldest_ms: dict[str, int | None], now_ms: int, horizon_ms: int) -> None:
+        agent_type = queue.agent_type
+        first_due_ms = oldest_ms[queue_of(agent_type)]
+        has_backlogs = oldest_ms[markers_of(agent_type)] is not None
+        queue.reader.sweep(
+            horizon_ms if first_due_ms is None else None,
+            is_leader=self._scheduler.is_leader(agent_type),
+            interval_ms=int(SWEEP_S * 1_000),
+        )
+        if has_backlogs or (first_due_ms is not None and first_due_ms <= now_ms):
+            backlogs = self._scheduler.backlogs if has_backlogs else None
+            self._housekeeper.run_once(f"inspect {agent_type}", partial(self._inspect, queue, backlogs))
+        else:
+            self._depths[agent_type] = _Depth()
+
+    def _must_purge(self, oldest_ms: dict[str, int | None], now_ms: int) -> bool:
+        """Leaders purge, so that hosts don't compete. Others step in if those are blocked or have lost the store."""
+        is_leader = any(map(self._scheduler.is_leader, self._types))
+        until_ms = now_ms if is_leader else now_ms - OVERDUE_MS
+        heads = ((queue, oldest_ms[queue.name]) for queue in self._purged)
+        return any(due_ms is not None and due_ms + queue.grace_ms <= until_ms for queue, due_ms in heads)
+
+    async def _purge(self, now_ms: int) -> None:
+        for queue in self._purged:
+            await purge(self._records.store, queue, now_ms)
+
+    async def _read_notices(self, queues: list[DueQueue]) -> None:
+        """A tool has changed these messages. One that it has retried or woken became due just before its notice."""
+        changed_ms: dict[str, int] = {}
+        async for page in self._records.in_queue(NOTICES.name):
+            for outdated in page:
+                self._executor.cancel_outdated(outdated)
+                self._scheduler.invalidate(outdated)
+                changed_ms.setdefault(agent_type_of(outdated.agent), outdated.due_ms)
+        for queue in queues:
+            if queue.agent_type in changed_ms:
+                queue.reader.rewind(changed_ms[queue.agent_type] - NOTICE_MS)
+                queue.reader.scan()
+
+    async def _inspect(self, queue: DueQueue, backlogs: Backlogs | None) -> None:
+        """Take over or dissolve the type's backlogs, and measure its depth."""
+        agent_type = queue.agent_type
+        names = [queue_of(agent_type)]
+        if backlogs is not None:
+            async for agent, due_ms in backlogs.heads(agent_type):
+                names.append(backlog_of(agent))
+                if self._scheduler.may_use_backlogs(agent_type):
+                    queue.adopt_backlog(agent, due_ms)
+                elif self._scheduler.is_leader(agent_type):  # a host of release 0.2.0 has joined
+                    await backlogs.dissolve(agent)
+        now_ms = self._records.clock.now_ms()
+        if self._depths.get(agent_type, _Depth()).valid_until_ms <= now_ms:
+            sizes = await self._records.store.queue_sizes(names, now_ms)
+            length = sum(size.length for size in sizes)
+            oldest_due_ms = min((size.oldest_due_ms for size in sizes if size.oldest_due_ms is not None), default=None)
+            self._depths[agent_type] = _Depth(length, oldest_due_ms, now_ms + length // COUNTED_PER_MS)
+
+    async def _count_blocked(self, agent_types: list[str]) -> None:
+        sizes = await self._records.store.queue_sizes([*map(blocked_queue_of, agent_types)], MAX_NUMBER)
+        self._blocked = {name: size.length for name, size in zip(agent_types, sizes, strict=True)}
+        total = sum(self._blocked.values())
+        pause_ms = total / COUNTED_PER_MS if total else BLOCKED_EVERY_SWEEPS * SWEEP_S * 1_000
+        self._count_blocked_at_ms = self._records.clock.now_ms() + pause_ms
+
+    def backlogs(self) -> list[Backlog]:
+        """The due and the blocked messages of the types hosted here, as last measured."""
+        found: dict[str, Backlog] = {}
+        for agent_type in self._types:
+            backlog = found.setdefault(without_uuids(agent_type), Backlog(without_uuids(agent_type)))
+            depth = self._depths.get(agent_type, _Depth())
+            backlog.depth += depth.length
+            backlog.blocked += self._blocked.get(agent_type, 0)
+            if depth.oldest_due_ms is not None:
+                age_s = (self._records.clock.now_ms() - depth.oldest_due_ms) / 1_000
+                backlog.oldest_s = max(backlog.oldest_s, age_s)
+        return list(found.values())
+
+
+# -- stored events, and types without a host -----------------------------------------------------------------------
+
+UPKEEP_S = 5.0
+SETTLE_S = 0.25  # changes of the cluster come in bursts
+EVENT_EXPIRY_S = 60.0  # also the delay after a start, so that recovered events still find their receipts
+
+
+class EventUpkeep:
+    """What a process with records does for stored events and blocked work (SPEC.md section 8.5).
+
+    It persists subscriptions and announcements, recovers the events of lost holders, releases blocked work, and expires
+    old events. The *first* member, that with the lowest id among those with the store, also acts for those without.
+    """
+
+    def __init__(
+        self,
+        housekeeper: Housekeeper,
+        view: ClusterView,
+        scheduler: Scheduler,
+        *,
+        events: EventRecords,
+        relay: EventRelay,
+        subscribers: Subscribers,
+        announcements: Announcements,
+    ) -> None:
+        self._housekeeper = housekeeper
+        self._view = view
+        self._scheduler = scheduler
+        self._records = scheduler.storage
+        self._blocked = scheduler.blocked
+        self._events = events
+        self._relay = relay
+        self._subscribers = subscribers
+        self._announcements = announcements
+        self._retention_ms = announcements.retention_ms
+        self._has_lost_member = False
+
+    async def start(self) -> None:
+        """Read the stored subscriptions, before anything is published, and start the chores. Raises StoreError."""
+        await self._subscribers.load(self._records.store)
+        expiry_s = max(min(EVENT_EXPIRY_S, self._retention_ms / 1_000), UPKEEP_S)
+        for chore in (
+            Chore("upkeep", UPKEEP_S, self._keep_up, min_pause_s=SETTLE_S),
+            Chore("overdue blocked work", expiry_s, self._release_overdue, first_delay_s=expiry_s),
+            Chore("event expiry", expiry_s, self._expire, self._is_first, first_delay_s=expiry_s),
+        ):
+            self._housekeeper.add(chore)
+
+    async def save(self) -> None:
+        """Write our subscriptions and announcements a last time."""
+        with suppress(StoreError):
+            await self._subscribers.save(self._records.store)
+            await self._announcements.save(self._records.store, [self._view.node.record])
+
+    def wake(self, *, has_lost_member: bool = False) -> None:
+        """Hosts or subscriptions have changed."""
+        self._has_lost_member |= has_lost_member
+        self._housekeeper.wake("upkeep")
+
+    def _is_first(self) -> bool:
+        return min(self._events.members(), default=None) == self._view.own
+
+    def _represented(self) -> list[Record]:
+        """The members without the store, if this process acts for them."""
+        with_store = self._events.members()
+        return [one for one in self._view.members() if one.node_id not in with_store] if self._is_first() else []
+
+    def _own_types(self) -> set[str]:
+        """The types whose blocked work this process releases: it is their leader, or the leader lacks the store."""
+        others = self._events.members() - {self._view.own}
+        hosts = [self._view.node.record, *self._represented()]
+        return {name for host in hosts for name in hosted_types(host) if self._view.leader(name) not in others}
+
+    async def _keep_up(self) -> None:
+        has_lost_member = self._has_lost_member
+        self._has_lost_member = False
+        own = self._view.node.record
+        represented = self._represented()
+        await self._subscribers.save(self._records.store)
+        await self._announcements.save(self._records.store, [own, *represented])
+        await self._blocked.release_runnable(self._own_types())
+        # No sweep reads the queues of members without the store. Our own may have events that the lost member held.
+        hosts = [own, *represented] if has_lost_member else represented
+        await self._rescan_if_due(list({name for host in hosts for name in hosted_types(host)}))
+        if has_lost_member:  # it may have been the last host of a type
+            await self._subscribers.load(self._records.store)
+
+    async def _rescan_if_due(self, agent_types: list[str]) -> None:
+        sizes = await self._records.store.queue_sizes([*map(queue_of, agent_types)], self._records.clock.now_ms())
+        for agent_type, size in zip(agent_types, sizes, strict=True):
+            if size.length:
+                self._scheduler.queue(agent_type).rescan()
+
+    async def _release_overdue(self) -> None:
+        await self._blocked.release_overdue(self._own_types())
+
+    async def _expire(self) -> None:
+        store = self._records.store
+        for queue in purged_queues(by_sweep=False):
+            await purge(store, queue, self._records.clock.now_ms())
+        for agent_type, record in (await self._subscribers.load(store)).items():
+            if self._view.is_hosted(agent_type):
+                continue
+            await self._blocked.release_overdue([agent_type])
+            # The record is all that lists an absent type, so it has to outlast the type's last event.
+            if await self._expire_events(agent_type) and record.due_ms <= self._records.clock.now_ms():
+                await store.transact([Transaction([Write(record.key, record.version, None)])])
+
+    async def _expire_events(self, agent_type: str) -> bool:
+        """Give up the events that have waited too long. Returns whether none is left."""
+        reason = f"no process has hosted its type within event_retention_s={self._retention_ms / 1_000:g}"
+        async for page in self._records.in_queue(queue_of(agent_type)):
+            for header in page:
+                if header.kind is not Kind.EVENT:  # jobs and reminders wait for a host without limit
+                    continue
+                is_recent = header.due_ms > self._records.clock.now_ms() - self._retention_ms
+                if is_recent or self._relay.is_held(header):
+                    return False
+                message = await self._records.get(header.key)
+                if message is not None and message.version == header.version:  # else a new host has taken it
+                    await self._relay.dead_letter(message, reason)
+        return True
+
+
+# -- agents with expire_s ------------------------------------------------------------------------------------------
+
+MAX_AGENT_EXPIRY_S = 60.0  # between two checks of a type
+STATES_PAGE = 32  # rows are read with their states, which may be large
+MIN_USAGE_SCAN_MS = 3_600_000
+
+
+class AgentExpiry:
+    """Deletes agents that were unused for their ``expire_s``. ``drop`` closes an instance.
+
+    Each host drops its own unused instances. An agent's home deletes its row, in one transaction with its usage record
+    (``activations/persistence.py``), so a use anywhere in the cluster prevents the deletion.
+    """
+
+    def __init__(
+        self, housekeeper: Housekeeper, view: ClusterView, catalog: Catalog, drop: Callable[[AgentKey], None]
+    ) -> None:
+        self._housekeeper = housekeeper
+        self._view = view
+        self._agents = view.node.agents
+        self._catalog = catalog
+        self._usage = catalog.usage
+        self._clock = clock_of(catalog.usage.store)
+        self._drop = drop
+        self._types: set[str] = set()
+
+    def poll(self) -> None:
+        """Start the chores of the types that are new."""
+        if len(self._types) == len(self._usage.expire_ms) or not self._view.is_active:
+            return
+        for agent_type in self._usage.expire_ms.keys() - self._types:
+            self._types.add(agent_type)
+            self._start(agent_type)
+
+    def _start(self, agent_type: str) -> None:
+        store = self._usage.store
+        if store is None and self._catalog.states.has_store:
+            logger.warning("agents of type %r never expire: the store lacks the methods of RecordStore", agent_type)
+            return
+        interval_s = min(self._usage.expire_ms[agent_type] / 10_000, MAX_AGENT_EXPIRY_S)
+        self._housekeeper.add(Chore(f"agent expiry {agent_type}", interval_s, partial(self._expire, agent_type)))
+        if store is not None:
+            scan = partial(self._scan_usage, store, agent_type)
+            self._housekeeper.add(Chore(f"usage scan {agent_type}", interval_s, scan, partial(self._leads, agent_type)))
+
+    def _leads(self, agent_type: str) -> bool:
+        return self._view.leader(agent_type) == self._view.own
+
+    def _is_home(self, agent: AgentKey) -> bool:
+        return self._view.home(agent) == self._view.own and not self._housekeeper.is_closed
+
+    def _is_busy(self, agent: AgentKey) -> bool:
+        resident = self._agents.activations.get(agent)
+        return (resident is not None and resident.running > 0) or self._catalog.is_activating(agent)
+
+    async def _expire(self, agent_type: str) -> None:
+        expire_ms = self._usage.expire_ms[agent_type]
+        await self._drop_unused(agent_type, expire_ms)
+        if (store := self._usage.store) is None:
+            return
+        used_since_ms = self._clock.now_ms() - expire_ms
+        async for page in by_due_time(store, LAST_USES.name + agent_type, used_since_ms - 1, STATES_PAGE):
+            for usage in page:
+                if self._is_home(USAGE.agent_in(usage.key)):
+                    await self._delete_if_unused(store, usage, used_since_ms)
+
+    async def _drop_unused(self, agent_type: str, expire_ms: int) -> None:
+        used = self._usage.used_ms[agent_type]
+        now_ms = self._clock.now_ms()
+        for agent, used_ms in list(takewhile(lambda item: item[1] < now_ms - expire_ms // 2, used.items())):
+            if self._is_busy(agent):  # a long handler is a use, recorded well before another process could miss it
+                self._usage.mark(agent)
+            elif used_ms < now_ms - expire_ms:
+                await self._catalog.states.flush(agent)  # a pending job may keep the row
+                if used.get(agent) != used_ms:  # a message has arrived during the flush
+                    continue
+                if self._agents.activations.get(agent) is None or self._agents.retire(agent):
+                    self._drop(agent)
+
+    async def _delete_if_unused(self, store: GroupCommit, usage: StoredRecord, used_since_ms: int) -> None:
+        agent = USAGE.agent_in(usage.key)
+        used_ms = await self._unrecorded_use_ms(store, agent)
+        if used_ms >= used_since_ms:
+            await store.transact([Transaction([Write(usage.key, usage.version, usage_record(agent, used_ms))])])
+        elif agent not in self._catalog.instances and not self._is_busy(agent):
+            deleted = asyncio.Event()
+            self._usage.deleting[agent] = deleted  # the deletion's claim would void an activation that starts now
+            try:
+                await delete_unused_agent(store, usage)
+            finally:
+                del self._usage.deleting[agent]
+                deleted.set()
+
+    async def _unrecorded_use_ms(self, store: GroupCommit, agent: AgentKey) -> int:
+        """The last use that the agent's usage record may lack. A pending message counts as a use now."""
+        # A row's version is the time of its last load, also by a process that records no usage.
+        loaded_ms = next((row.version // 1_000 for row in await store.rows(agent, "", 1) if row.key == agent), 0)
+        async for page in MessageStore(store).with_prefix(MESSAGE.of(agent)):
+            if any(message.is_pending for message in page):
+                return self._clock.now_ms()
+        return loaded_ms
+
+    async def _scan_usage(self, store: GroupCommit, agent_type: str) -> None:
+        """Now and then, start the clock for rows that were imported, or written without ``expire_s``."""
+        key = USAGE_SCAN.prefix + agent_type
+        [last] = await store.get_records([key])
+        pause_ms = max(self._usage.expire_ms[agent_type], MIN_USAGE_SCAN_MS)
+        if last is not None and last.due_ms > self._clock.now_ms() - pause_ms:
+            return
+        async for rows in by_prefix(store.rows, f"{agent_type}/", STATES_PAGE):
+            await store.transact([_first_usage(row, store.now_ms()) for row in rows])
+        scan = StoredRecord(key, 1, USAGE_SCANS.name, self._clock.now_ms(), b"")
+        await store.transact([Transaction([Write(key, None, scan)])])
+
+
+def _first_usage(row: Row, now_ms: int) -> Transaction:
+    """Adds a missing usage record, unless another host has deleted or loaded the row since it was read."""
+    record = usage_record(row.key, now_ms)
+    return Transaction([Write(record.key, ABSENT, record)], [Change(row.key, row.version, None)])

@@ -1,0 +1,246 @@
+"""Constructs the parts of durable work. This is the one place that asks what this process's store can do.
+
+Every process can submit jobs, set reminders and publish durable events, through a member that has the store. Only one
+with a store acts as a home, and only one whose store has records as the home of jobs and events.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+
+from zmqagents.config import RuntimeConfig
+from zmqagents.driver import Driver
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.calls.client import RpcClient
+from zmqagents.runtime.cluster.presence import MemberRecord
+from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.context import RunningHandler
+from zmqagents.runtime.dispatch.delivery import Delivery, Outcome
+from zmqagents.runtime.dispatch.dispatcher import Dispatcher
+from zmqagents.runtime.dispatch.interventions import Interventions
+from zmqagents.runtime.dispatch.ordering import Quarantine
+from zmqagents.runtime.durable.events.outbox import EventRecords, EventRelay, EventServer, Outbox
+from zmqagents.runtime.durable.events.publisher import DurableEvents
+from zmqagents.runtime.durable.execution.attempt import AttemptServices
+from zmqagents.runtime.durable.execution.executor import Executor
+from zmqagents.runtime.durable.execution.parts import PartBuffers
+from zmqagents.runtime.durable.execution.withdrawal import Withdrawal
+from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers
+from zmqagents.runtime.durable.hosts.heartbeats import Liveness
+from zmqagents.runtime.durable.housekeeping import AgentExpiry, EventUpkeep, Housekeeper, Sweeper
+from zmqagents.runtime.durable.jobs.client import JobClient
+from zmqagents.runtime.durable.jobs.server import JobServer, refuse_jobs
+from zmqagents.runtime.durable.reminders import LegacyReminders, ReminderClient, ReminderServer, refuse_reminders
+from zmqagents.runtime.durable.scheduler.scheduler import DelayLog, Scheduler, SchedulerServices
+from zmqagents.runtime.durable.service import DurableService, RecordWork, StoreWork
+from zmqagents.runtime.durable.store.storage import Codec, MessageStore, clock_of
+from zmqagents.runtime.events.dead_letters import DeadLetters
+from zmqagents.runtime.limits.turns import Turns
+from zmqagents.runtime.operations.requests import Handler, LongPolls, Operations
+from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.tasks import Tasks
+from zmqagents.runtime.telemetry.tracing import Telemetry
+from zmqagents.state.group_commit import GroupCommit
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Core:
+    """What durable work needs of the rest of a started runtime."""
+
+    config: RuntimeConfig
+    driver: Driver
+    view: ClusterView
+    record: MemberRecord
+    refuses: Callable[[str], Awaitable[bool]]
+    """As in ``Transport``."""
+    client: RpcClient
+    operations: Operations
+    long_polls: LongPolls
+    dispatcher: Dispatcher
+    quarantine: Quarantine
+    turns: Turns
+    catalog: Catalog
+    drop: Callable[[AgentKey], None]
+    """Closes an instance."""
+    dead_letters: DeadLetters
+    payloads: PayloadRegistry
+    exceptions: ExceptionRegistry
+    interventions: Interventions
+    telemetry: Telemetry
+    tasks: Tasks
+    background: Tasks
+    store: GroupCommit | None
+    record_store: GroupCommit | None
+    """The same, if it has records."""
+    create_legacy: Callable[[GroupCommit, SchedulerServices, Housekeeper, Scheduler | None], LegacyReminders]
+    send_as_call: Callable[[RpcClient, Codec, RunningHandler, Delivery], Awaitable[Outcome]]
+    """Both are of ``legacy/reminders.py``, which stands on this package."""
+
+
+def wire_durable(core: Core) -> DurableService:
+    """The durable work of a runtime that starts."""
+    return _Wiring(core).service()
+
+
+class _Wiring:
+    """Its constructor builds the parts that every process has and that others need."""
+
+    def __init__(self, core: Core) -> None:
+        config = core.config
+        node = core.view.node
+        states = core.catalog.states
+        self._core = core
+        self._records = None if core.record_store is None else MessageStore(core.record_store)
+        self._served: list[Handler] = []
+        self._warn = DelayLog().warn
+        self._housekeeper = Housekeeper(core.background, self._warn)
+        self._codec = Codec(core.payloads, core.exceptions, config.max_message_bytes)
+        self._liveness = Liveness(core.view, None if config.guest else core.record_store, core.refuses, core.background)
+
+        clock = clock_of(core.store)
+        retention_ms = int(config.event_retention_s * 1_000)
+        self._announcements = Announcements(core.view, core.operations, self._records, retention_ms)
+        self._subscribers = Subscribers(core.view, clock, retention_ms)
+        identity = None if self._records is None else states.store_identity
+        self._events = EventRecords(node, core.operations, clock, identity, config.max_message_bytes)
+        self._event_writes = Tasks(core.driver.changed)  # they continue while this process leaves
+        self._outbox = Outbox(node.node_id, self._events, states, self._event_writes)
+
+        attempts = AttemptServices(
+            node,
+            core.dispatcher,
+            states,
+            self._codec,
+            PartBuffers(self._codec.encode, self._codec.max_bytes),
+            core.quarantine,
+            core.dead_letters,
+            core.tasks,
+            self._announcements,
+            core.telemetry,
+        )
+        self._executor = Executor(
+            attempts, core.view, core.client, liveness=self._liveness, catalog=core.catalog, tasks=core.background
+        )
+
+    def service(self) -> DurableService:
+        core = self._core
+        instance_id = core.view.node.record.instance_id
+        stored = None
+        withdrawal = None
+        if core.store is None:
+            self._served += [*refuse_reminders(instance_id), *self._executor.handlers([])]
+        else:
+            stored = self._store_work(core.store)
+            withdrawal = None if core.config.guest else self._withdrawal(core.store)
+        records = None if stored is None else stored.records
+        if records is None:
+            self._served += refuse_jobs(instance_id)
+        return DurableService(
+            view=core.view,
+            operations=core.operations,
+            tasks=core.background,
+            jobs=self._job_client(),
+            reminders=ReminderClient(core.config, core.payloads, core.view, core.operations, core.telemetry),
+            events=self._durable_events(None if records is None else records.upkeep),
+            executor=self._executor,
+            liveness=self._liveness,
+            housekeeper=self._housekeeper,
+            expiry=AgentExpiry(self._housekeeper, core.view, core.catalog, core.drop),
+            stored=stored,
+            withdrawal=withdrawal,
+            served=self._served,
+        )
+
+    def _job_client(self) -> JobClient:
+        core = self._core
+        return JobClient(
+            core.view,
+            core.operations,
+            core.long_polls,
+            self._codec,
+            core.turns,
+            interventions=core.interventions,
+            telemetry=core.telemetry,
+            has_store=self._records is not None,
+            timeout_s=core.config.call_timeout_s,
+        )
+
+    def _durable_events(self, upkeep: EventUpkeep | None) -> DurableEvents:
+        return DurableEvents(
+            self._core.view.node,
+            self._core.operations,
+            self._events,
+            self._outbox,
+            self._subscribers,
+            announcements=self._announcements,
+            upkeep=upkeep,
+            dead_letters=self._core.dead_letters,
+            tasks=self._event_writes,
+        )
+
+    # -- with a store ------------------------------------------------------------------------------------------
+
+    def _store_work(self, store: GroupCommit) -> StoreWork:
+        core = self._core
+        services = SchedulerServices(
+            view=core.view,
+            client=core.client,
+            operations=core.operations,
+            executor=self._executor,
+            liveness=self._liveness,
+            tasks=core.background,
+            group_of=core.turns.group_of,
+            store_identity=core.catalog.states.store_identity,
+            send_as_call=partial(core.send_as_call, core.client, self._codec),
+            warn=self._warn,
+        )
+        records = None if self._records is None else self._record_work(services, self._records)
+        scheduler = None if records is None else records.scheduler
+        legacy = core.create_legacy(store, services, self._housekeeper, scheduler)
+        self._served += ReminderServer(legacy, scheduler).handlers()
+        self._served += self._executor.handlers(filter(None, [self._records, legacy.scheduler.storage]))
+        return StoreWork(services, store, records, legacy)
+
+    def _withdrawal(self, store: GroupCommit) -> Withdrawal:
+        core = self._core
+        withdrawal = Withdrawal(
+            core.driver,
+            store,
+            core.catalog.states.store_identity,
+            core.record,
+            core.operations,
+            executor=self._executor,
+            tasks=core.background,
+        )
+        self._served += withdrawal.handlers()
+        return withdrawal
+
+    # -- with records ------------------------------------------------------------------------------------------
+
+    def _record_work(self, services: SchedulerServices, records: MessageStore) -> RecordWork:
+        core = self._core
+        relay = EventRelay(
+            core.driver, records, self._events, self._outbox, core.payloads, core.dead_letters, liveness=self._liveness
+        )
+        scheduler = Scheduler(services, records, relay)
+        job_server = JobServer(core.operations, scheduler, self._codec, announcements=self._announcements)
+        upkeep = EventUpkeep(
+            self._housekeeper,
+            core.view,
+            scheduler,
+            events=self._events,
+            relay=relay,
+            subscribers=self._subscribers,
+            announcements=self._announcements,
+        )
+        self._served += [
+            *scheduler.handlers(),
+            *job_server.handlers(),
+            *EventServer(scheduler, self._subscribers).handlers(),
+            *self._announcements.handlers(),
+        ]
+        return RecordWork(scheduler, Sweeper(self._housekeeper, scheduler, self._executor), upkeep, job_server)
