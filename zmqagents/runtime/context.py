@@ -42,7 +42,7 @@ class PartSender(Protocol):
     """The receiver of the parts of one streamed response."""
 
     async def send(self, part: Any) -> None:
-        """Send one; waits while the reader is slow."""
+        """Send a part; waits while the reader is slow."""
 
 
 class HeldTurn(Protocol):
@@ -68,45 +68,46 @@ class RunningHandler(Struct, eq=False):
     chains: Chains
     key: AgentKey
     own_chain: ChainId | None
-    """That of the call it handles: None for an event, or if that call is not nested."""
+    """The chain of the call that it handles: None for an event, or if that call is not nested."""
     task: asyncio.Task[Any] | None = None
     """The task that it runs in, until it ends."""
     parts: PartSender | None = None
-    """None unless its caller streams the response."""
+    """The receiver of its parts; None unless its caller streams the response."""
     joined: bool = False
     has_ended: bool = False
     error: BaseException | None = None
-    """What it ended with; to be set before ``end``."""
+    """The exception that it raised, if any; to be set before ``end``."""
     tally: Tally | None = None
-    """Where it is counted."""
+    """The counters of its row in the statistics."""
     runs: RunRecorder | None = None
-    """Where it is recorded for viewers."""
+    """The recorder of individual runs, for viewers."""
     began_s: float = 0.0
     lineage: Lineage = ()
     """The turns that wait for this handler, and its own; see ``limits/pool.py``."""
     turn: HeldTurn | None = None
-    """Set, until it ends, if its agent type has concurrency limits."""
+    """Its turn, until it ends, if its agent type has concurrency limits."""
     cause: Cause | None = None
     stamp: Stamp | None = None
-    """Those of its message; see ``dispatch/ordering.py``."""
+    """The cause and the stamp of its message; see ``dispatch/ordering.py``."""
     ancestry: Ancestry | None = None
-    """Set when it first sends a message."""
+    """Its causal ancestry, which is created when it first sends a message."""
     activity: Activity | None = None
-    """Where it counts for idle detection."""
+    """The activity that it counts towards, for idle detection."""
     message: Any = None
     context: MessageContext | None = None
-    """What it handles, while it runs."""
+    """The message that it handles and its context, while it runs."""
     token: str | None = None
     """Identifies its event or job across attempts; see ``events/storage.py``."""
     published: tuple[str, Counter[str]] | None = None
     """What the tokens of its events derive from, and how many equal ones it has published."""
     published_tokens: list[str] | None = None
-    """Set for a job, whose events' receipts must last as long as it does."""
+    """The tokens of the events that a job has published. Their receipts must last as long as the job."""
 
     def begin(self, counts: Counts, agent_type: str, message: Any, context: MessageContext) -> None:
-        """It is about to be called, and counts from now on."""
+        """Make this the current handler, and start to count and time it."""
         _handler.set(self)
-        self.message, self.context = message, context
+        self.message = message
+        self.context = context
         sender = context.sender
         sender_type = None if sender is None else sender.type
         tally = self.tally = counts.handled[sender_type, agent_type, type(message), context.is_rpc]

@@ -13,8 +13,9 @@ from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.ids import AgentKey
 
 MAX_CACHED = 100_000  # about 30 MiB; then the cache is emptied
-_COUNTER = 1 << 48  # what the counter has added, so that it has all 12 hexadecimal digits
-_UUID_CHARS, _HYPHENS = 36, 4
+_COUNTER = 1 << 48  # the counter's start, so that it always has 12 hexadecimal digits after a leading 1
+_UUID_CHARS = 36
+_HYPHENS = 4
 
 _UUID = re.compile(r"[ _.:-]?[0-9a-fA-F]{8}-?(?:[0-9a-fA-F]{4}-?){3}[0-9a-fA-F]{12}")
 
@@ -57,7 +58,7 @@ def agent_id(key: AgentKey) -> AgentId:
 
 @lru_cache(10_000)
 def without_uuids(name: str) -> str:
-    """The type for people: AgentChat puts a UUID into the types of each team's agents and topics."""
+    """An agent type or topic type for display. AgentChat puts a UUID into those of each team."""
     return printable(_UUID.sub("", name)) or "(uuid)"
 
 

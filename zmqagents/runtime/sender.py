@@ -59,10 +59,13 @@ class Sender:
     ) -> Any:
         """Call an agent, and return its response. ``parts`` receives what is streamed before it."""
         validation.check_message(sender, cancellation_token, message_id)
-        log, telemetry = self._registry.log, self._registry.telemetry
+        log = self._registry.log
+        telemetry = self._registry.telemetry
         now_s = asyncio.get_running_loop().time()
         deadline_s = current_deadline_s(timeout_s, self._lifecycle.config.call_timeout_s, now_s)
-        identity, key, chain = message_id or self._message_ids.next(), agent_key(recipient), current_chain()
+        identity = message_id or self._message_ids.next()
+        key = agent_key(recipient)
+        chain = current_chain()
         call = Call(recipient, key, message, sender, cancellation_token, identity, deadline_s, now_s, chain)
         call.parts = parts
         logged = log.enabled()
@@ -70,6 +73,7 @@ class Sender:
             log.message(message, sender, recipient, MessageKind.DIRECT, DeliveryStage.SEND)
         running = self._direct()
         work = _start_call(running, call) if running is not None else self._call_queued(call)
+        # A handler makes this call. Its lineage and turn go along, so that concurrency limits can't deadlock the two.
         if chain is not None and (handler := running_handler()) is not None:
             call.lineage = handler.lineage
             if handler.turn is not None:
@@ -78,6 +82,7 @@ class Sender:
         try:
             if telemetry.enabled:
                 is_here = self._is_here(call.key)
+                # A queued or local call leads to further spans in this process, so its own must be the current one.
                 if running is None or is_here:
                     span = telemetry.calling(recipient, message, is_here=is_here)
                 else:
@@ -107,7 +112,9 @@ class Sender:
         """Publish an event; returns when it is on its way."""
         check_topic(topic)
         validation.check_message(sender, cancellation_token, message_id)
-        log, telemetry, published = self._registry.log, self._registry.telemetry, self._registry.counts.published
+        log = self._registry.log
+        telemetry = self._registry.telemetry
+        published = self._registry.counts.published
         if log.enabled():
             log.message(message, sender, topic, MessageKind.PUBLISH, DeliveryStage.SEND)
         published[None if sender is None else sender.type, topic.type, type(message), False].started += 1
@@ -148,7 +155,7 @@ class Sender:
         return node.agents.locations.target(key) == node.node_id
 
     def _direct(self) -> Services | None:
-        """The running parts if a message can be sent at once; None if it has to wait."""
+        """The running services if a message can be sent at once; None if it has to wait."""
         self._lifecycle.check_caller()
         return None if self._intervened or self._startup_queue.busy else self._lifecycle.joined
 
@@ -217,7 +224,7 @@ class Sender:
         call.message = changed
 
     async def _call_admitted(self, running: Services, call: Call) -> Any:
-        """Takes the cause only when its task starts, so that it includes the events queued before the call."""
+        """Send a queued call. Its cause is taken only now, so that it includes the events queued before it."""
         response = await _start_call(running, call)
         if not self._intervened or call.is_here:
             return response
@@ -240,7 +247,8 @@ class Sender:
         """
         self._lifecycle.check_startable(is_call=durable)
         sent = self._sending()  # the event outlives this call
-        ended, errors = asyncio.Event(), list[BaseException | None]()
+        ended = asyncio.Event()
+        errors = list[BaseException | None]()
         sent.callback(ended.set)
         report = errors.append if durable else self._publishing_ended
 

@@ -133,11 +133,11 @@ class Tasks:
         try:
             return await followed
         except CallTimeoutError:
-            if not task.done():
+            if not task.done():  # this call's deadline has passed; otherwise the handler itself raised the error
                 task.cancel()
             raise
         except asyncio.CancelledError:
-            if token is None or not token.is_cancelled():
+            if token is None or not token.is_cancelled():  # the caller's task was cancelled, which no token reports
                 task.cancel()
             raise
         finally:

@@ -28,7 +28,7 @@ class StoreRequest:
     method: Method
     items: Sequence[Any]
     keys: Collection[str]
-    """No other request of its batch may have them."""
+    """The keys that it writes. No other request of its batch may have them."""
     size_bytes: int
     future: asyncio.Future[Sequence[Any]]
     is_divisible: bool
@@ -60,7 +60,9 @@ class Batches:
         count = size_bytes = 0
         while self._waiting and count < MAX_BATCH and len(later) < MAX_BATCH and size_bytes < MAX_BATCH_BYTES:
             request = self._waiting.popleft()
-            if request.future.done() or (self._parked and self._park_behind(request)):
+            if request.future.done():  # it was cancelled, or has failed, while it was queued
+                continue
+            if self._parked and self._park_behind(request):
                 continue
             if batch and (request.method != batch[0].method or not keys.isdisjoint(request.keys)):
                 later.append(request)
@@ -68,16 +70,17 @@ class Batches:
                 batch.append(request)
                 count += len(request.items)
                 size_bytes += request.size_bytes
+            # Also the keys of a postponed request, so that a later one for the same key can't overtake it.
             keys.update(request.keys)
         self._waiting.extendleft(reversed(later))
         return batch
 
     def halve(self, batch: list[StoreRequest]) -> None:
-        """Retry its two halves next."""
+        """Retry the two halves of a failed batch next."""
         self._halves += batch[len(batch) // 2 :], batch[: len(batch) // 2]
 
     def park(self, request: StoreRequest) -> None:
-        """Hold it back until ``resume``."""
+        """Hold a request back until ``resume``."""
         self._parked[request] = []
         self._parked_keys.update(dict.fromkeys(request.keys, request))
 

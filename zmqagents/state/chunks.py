@@ -50,7 +50,8 @@ def split(value: bytes, previous: Sequence[Chunk]) -> list[Chunk]:
         if found > position:
             chunks += _cut(value[position:found])
         chunks.append(chunk)
-        position, misses = found + len(chunk.data), 0
+        position = found + len(chunk.data)
+        misses = 0
     if chunks and 0 < len(value) - position < _MIN_BYTES:
         position -= len(chunks.pop().data)
     return [*chunks, *_cut(value[position:])]

@@ -87,7 +87,8 @@ class Engine(Store, RecordStore):
 
     async def register(self, cluster: str) -> list[str]:
         """Prove that the store is writable, and return the other clusters that use it."""
-        now_ms, own = self.clock.now_us() // 1_000, _CLUSTERS + cluster
+        now_ms = self.clock.now_us() // 1_000
+        own = _CLUSTERS + cluster
         try:
             await self.transact([Transaction([Write(own, None, StoredRecord(own, 1, _QUEUE, now_ms, b""))])])
         except FullError as error:  # only a running process deletes what has expired
@@ -123,6 +124,7 @@ class Engine(Store, RecordStore):
         applied = await self._transact([transaction for transaction, _ in plans])
         for _, chunked in compress(plans, applied):
             for key, chunks in chunked.items():
+                # If the agent has left during the commit, no ``release`` would follow to free its chunks.
                 self._remember(key, chunks if key in self._held else [])
         return applied
 
@@ -152,9 +154,12 @@ class Engine(Store, RecordStore):
 
     async def _plan(self, transaction: Transaction) -> tuple[Transaction, dict[str, list[Chunk]]]:
         """The transaction as it is stored, and the chunks that its rows have afterwards."""
-        writes, changes, chunked = list(transaction.writes), [], {}
+        writes = list(transaction.writes)
+        changes = []
+        chunked = {}
         for change in transaction.changes:
-            key, value = change.key, change.value or b""
+            key = change.key
+            value = change.value or b""
             chunks: list[Chunk] = []
             if self._involves_chunks(change):
                 if len(value) >= LARGE_BYTES and self._may_chunk(key):
@@ -166,7 +171,8 @@ class Engine(Store, RecordStore):
 
     async def _chunk_writes(self, key: str, chunks: list[Chunk]) -> list[Write]:
         prefix = chunk_prefix(key)
-        wanted, stored = dict(chunks), dict(self._chunks.get(key, ()))
+        wanted = dict(chunks)
+        stored = dict(self._chunks.get(key, ()))
         unused = {prefix + digest.hex() for digest in stored.keys() - wanted.keys()}
         new = {prefix + digest.hex(): wanted[digest] for digest in sorted(wanted.keys() - stored.keys())}
         if wanted and not stored:  # a failover, or an import by an older release, may have left some behind
@@ -224,22 +230,29 @@ async def measure_queues(
     pending = list(map(QueueCursor, sizes))
     while cursors := pending[-_COUNTED_QUEUES:]:
         del pending[-_COUNTED_QUEUES:]
+        # The queues of one request share COUNT_PAGE, which bounds how long a commit waits behind it.
         page_size = max(min(COUNT_PAGE // len(cursors), limit or COUNT_PAGE), 1)
         for (queue, _, _), page in zip(cursors, await count(cursors, until_ms, page_size), strict=True):
             length, oldest_due_ms = sizes[queue]
-            sizes[queue] = QueueSize(length + page.length, oldest_due_ms if length else page.oldest_due_ms)
-            if page.rest is not None and (limit is None or sizes[queue].length < limit):
+            if not length:  # pages are sorted by due time, so the first has the oldest record
+                oldest_due_ms = page.oldest_due_ms
+            length += page.length
+            sizes[queue] = QueueSize(length, oldest_due_ms)
+            is_below_limit = limit is None or length < limit
+            if page.rest is not None and is_below_limit:
                 pending.append(page.rest)
     return [sizes[queue] for queue in queues]
 
 
 def needs_space(transaction: Transaction) -> bool:
-    """Whether a full store should refuse it. A deletion may bring along headers, such as a notice of itself."""
+    """Whether a full store should refuse the transaction."""
     writes, changes = transaction
     records = [write.record for write in writes if write.record is not None]
     if any(change.value or change.outcomes for change in changes) or any(record.body for record in records):
         return True
-    return bool(records) and len(records) == len(writes)
+    # Only headers remain. Beside a deletion they pass, such as a notice of it: else a full store could not be emptied.
+    deletes_nothing = len(records) == len(writes)
+    return bool(records) and deletes_nothing
 
 
 def chunk_prefix(key: str) -> str:
@@ -254,7 +267,7 @@ def key_range(prefix: str, after: str = "") -> tuple[bytes, bytes]:
 
 
 def size_of(transaction: Transaction) -> int:
-    """The bytes of its states, outcomes and records."""
+    """The size of a transaction's states, outcomes and records, in bytes."""
     size_bytes = 0
     for _, _, value, outcomes in transaction.changes:
         size_bytes += len(value or b"") + (sum(map(len, outcomes.values())) if outcomes else 0)

@@ -57,11 +57,11 @@ class GroupCommit(Store, RecordStore):
         self._identity = ""
         self._batches = Batches()
         self._awaiting_open: list[StoreRequest] = []
-        """What was queued when the store began to open. If that fails, they don't each wait for another attempt."""
+        """The requests that were queued when the store began to open. If that fails, they all fail at once."""
         self._worker: asyncio.Task[None] | None = None
         self._watcher: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle
-        """Times out the current call."""
+        """The timer of the current call's timeout."""
         self._abandoned: set[asyncio.Task[None]] = set()
 
     @property
@@ -184,7 +184,8 @@ class GroupCommit(Store, RecordStore):
 
     async def close(self) -> None:
         """Finish the pending requests, then release all resources."""
-        watcher, self._watcher = self._watcher, None
+        watcher = self._watcher
+        self._watcher = None
         if watcher is not None:
             self._abandon(watcher)
             if isinstance(self.engine, ServerEngine):
@@ -250,6 +251,8 @@ class GroupCommit(Store, RecordStore):
     async def _work(self) -> None:
         """Serve requests until the queue is empty, or until a timeout has replaced this task."""
         task = asyncio.current_task()
+        # After a timeout, the hung call may still return or raise. By then its batch has failed, and the timer and the
+        # connection belong to the new worker. So each branch checks that this task is still the worker.
         while self._worker is task and (batch := self._batches.take()):
             self._count_down(batch, _TICKS)
             self._awaiting_open = [] if self._is_open else list(self._batches)
@@ -258,7 +261,8 @@ class GroupCommit(Store, RecordStore):
             except asyncio.CancelledError:
                 if self._worker is task:
                     self._fail([*batch, *self._batches], "the event loop ends", committed=None)
-                    self._is_open = self._is_open and not isinstance(self._store, ServerEngine)
+                    if isinstance(self._store, ServerEngine):  # its connection may be in the middle of a request
+                        self._is_open = False
                 raise
             except BaseException as error:  # noqa: BLE001 - a custom store may raise anything
                 raise_if_interrupted(error)
@@ -284,23 +288,35 @@ class GroupCommit(Store, RecordStore):
     # -- failures ----------------------------------------------------------------------------------------------
 
     async def _recover(self, batch: list[StoreRequest], error: BaseException) -> None:
-        if isinstance(error, RejectedError) and self._is_open:
-            self.responses += 1
-            if len(batch) > 1:
-                self._batches.halve(batch)
-            elif batch[0].is_divisible and not batch[0].future.done():
-                batch[0].future.set_exception(error)
-            elif not (isinstance(error, LockedError) and self._retry_later(batch[0])):
-                self._fail(batch, str(error), committed=False, is_permanent=type(error) is RejectedError)
+        if isinstance(error, RejectedError) and self._is_open:  # the store works, and only one item is at fault
+            self._isolate(batch, error)
             return
         self.failures += 1
-        if isinstance(error, ConfigError) and not self._identity:
+        has_never_opened = not self._identity
+        if isinstance(error, ConfigError) and has_never_opened:  # a mistake in the URL that only the server reveals
             for request in batch + self._awaiting_open:
                 if not request.future.done():
                     request.future.set_exception(ConfigError(f"state={self.name!r}: {error}"))
         committed = error.committed if isinstance(error, StoreError) else None
-        self._fail(batch + self._awaiting_open, _reason(error), committed=committed if self._is_open else False)
+        if not self._is_open:  # opening has failed, so the batch was never sent
+            committed = False
+        self._fail(batch + self._awaiting_open, _reason(error), committed=committed)
         await self._close_store(_CLOSE_S)
+
+    def _isolate(self, batch: list[StoreRequest], error: RejectedError) -> None:
+        """Narrow a rejected batch down to the request at fault, and retry or fail that one alone."""
+        self.responses += 1
+        if len(batch) > 1:
+            self._batches.halve(batch)
+            return
+        [request] = batch
+        if request.is_divisible and not request.future.done():
+            request.future.set_exception(error)  # its caller resubmits the items one by one
+            return
+        if isinstance(error, LockedError) and self._retry_later(request):
+            return
+        # The subclasses, a lock and a full store, may pass.
+        self._fail(batch, str(error), committed=False, is_permanent=type(error) is RejectedError)
 
     def _retry_later(self, request: StoreRequest) -> bool:
         """Park a request whose row is locked. False if it has waited for long enough."""
@@ -342,12 +358,13 @@ class GroupCommit(Store, RecordStore):
     def _fail(
         self, requests: list[StoreRequest], reason: str, *, committed: bool | None, is_permanent: bool = False
     ) -> None:
-        """If a write is in doubt, the queued writes of its keys fail too, because it could be applied after them."""
+        """End the requests with a StoreError. ``committed`` is None if they may have been applied."""
         for request in requests:
             if not request.future.done():
                 error = StoreError(f"{self.name}: {reason}", committed=committed, is_permanent=is_permanent)
                 request.future.set_exception(error)
         if committed is None:
+            # A write that is in doubt could still be applied after the queued writes of its keys, so those fail too.
             doubtful = {key for request in requests if _is_write(request) for key in request.keys}
             after = [one for one in self._batches if _is_write(one) and not doubtful.isdisjoint(one.keys)]
             self._fail(after, reason, committed=False)
@@ -360,7 +377,8 @@ class GroupCommit(Store, RecordStore):
                 " it, or restart all processes that use it"
             )
         self._identity = identity
-        self._is_open, self._awaiting_open = True, []
+        self._is_open = True
+        self._awaiting_open = []
 
     async def _close_store(self, within_s: float) -> None:
         self._is_open = False

@@ -191,10 +191,12 @@ class PostgresqlStore(ServerEngine):
             for key, version, value, responses in changes:
                 rows.append((number, key.encode(), version, value))
                 if responses:
+                    # An outcome names its row by position, which saves sending the key again.
                     outcomes += ((len(rows), name.encode(), outcome) for name, outcome in responses.items())
             if writes:
                 records += ((number, *_encode_write(write)) for write in writes)
         arrays = columns(rows, int, bytes, int, bytes)
+        # The function's later arrays are optional, but positional: records need those of the outcomes before them.
         if outcomes or records:
             arrays += columns(outcomes, int, bytes, bytes)
             await self._purge_outcomes(len(outcomes))
@@ -208,7 +210,8 @@ class PostgresqlStore(ServerEngine):
         return [is_ours for (is_ours,) in await self._call("zmqagents_reinstate", *ticket, *arrays)]
 
     async def _send_forget(self, ticket: Ticket, keys: Sequence[str]) -> None:
-        names, chunks = text_array(keys), text_array(map(chunk_prefix, keys))
+        names = text_array(keys)
+        chunks = text_array(map(chunk_prefix, keys))
         await self._purge_outcomes(len(keys))
         if ticket.number:
             await self._call("zmqagents_forget", *ticket, names, chunks)
@@ -242,7 +245,8 @@ class PostgresqlStore(ServerEngine):
 
     async def queued_records(self, queue: str, after: tuple[int, str], limit: int) -> list[StoredRecord]:
         """As in ``RecordStore``."""
-        due_ms, key = after[0], after[1].encode()
+        due_ms = after[0]
+        key = after[1].encode()
         return await self._scan_records(_QUEUED_RECORDS, queue.encode(), due_ms, key[:HEAD_BYTES], due_ms, key, limit)
 
     async def count_queued(self, cursors: Sequence[QueueCursor], until_ms: int, limit: int) -> list[QueueCount]:
@@ -327,7 +331,8 @@ class PostgresqlStore(ServerEngine):
         return str(identity)
 
     async def _disconnect(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             await connection.close()
 

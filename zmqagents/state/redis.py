@@ -89,17 +89,21 @@ class RedisStore(ServerEngine):
     async def _send_transactions(self, ticket: Ticket, transactions: Sequence[Transaction]) -> str:
         rows: list[object] = []
         records: list[object] = []
-        declared, period = [], self._period()
+        declared = []
+        period = self._period()
         for owner, (writes, changes) in enumerate(transactions, 1):
             for key, version, value, outcomes in changes:
                 declared.append(_row_key(key))
                 if outcomes:
                     declared.append(_outcomes_key(key, period))
+                # For a live agent's row, the script tells an eviction, which is repaired, from a takeover.
                 is_live = key in self._live and self._live[key].version == version
                 rows += owner, key, str(version), _or_false(value), dict(outcomes) if outcomes else False, is_live
             if writes:
                 records += ((owner, *_encode_write(write)) for write in writes)
-        items = len(transactions), rows, records, not self._is_repairing and any(map(needs_space, transactions))
+        # A repair only restores writes that were confirmed, so a full server must not refuse it.
+        obeys_maxmemory = not self._is_repairing and any(map(needs_space, transactions))
+        items = len(transactions), rows, records, obeys_maxmemory
         return str(await self._run(scripts.TRANSACT, items, declared, ticket), "ascii")
 
     async def _send_reinstate(self, ticket: Ticket, rows: Sequence[ConfirmedRow]) -> list[bool]:
@@ -125,7 +129,7 @@ class RedisStore(ServerEngine):
         return self.clock.now_us() // 1_000_000 // OUTCOMES_KEPT_S
 
     def _outcomes_keys(self, key: str) -> list[str]:
-        """With the next period's: another process may see the server's clock a little ahead."""
+        """The hashes that may hold a row's outcomes. Also the next period's: another process may be a little ahead."""
         period = self._period()
         return [_outcomes_key(key, period + step) for step in (0, -1, 1)]
 
@@ -198,7 +202,7 @@ class RedisStore(ServerEngine):
         return await connection.read_response()
 
     async def _optional(self, *words: str) -> Any:
-        """None if the server refuses the command, as managed ones and those with restricted users do."""
+        """The command's response. None if the server refuses it, as managed ones and restricted users may."""
         with suppress(exceptions.ResponseError):
             return await self._command(*words)
         return None
@@ -244,7 +248,8 @@ class RedisStore(ServerEngine):
         )
 
     async def _disconnect(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             with suppress(*_FAILURES):
                 await connection.disconnect(nowait=True)
@@ -328,7 +333,7 @@ def _queue_position(queue: str, due_ms: int) -> str:
 
 
 def _or_false(value: bytes | None) -> bytes | bool:
-    """A nil would end a list in Lua."""
+    """The value, with False for None: a nil would end a list in Lua."""
     return False if value is None else value
 
 

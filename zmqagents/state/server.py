@@ -67,7 +67,7 @@ class Ticket(NamedTuple):
 
     session: int
     number: int
-    """0 if the session is not updated: the request only checks, or it deletes and there is no space for that."""
+    """Its number; 0 if the session is not updated: the request only checks, or deletes on a full store."""
     confirmed: int
 
 
@@ -81,7 +81,7 @@ class ConfirmedRow:
     claimed: int
     written: int
     is_claim_lost: bool = False
-    """If not, and the row is missing, it was deleted on purpose."""
+    """Whether the store has lost the claim too. If it hasn't, a missing row was deleted on purpose."""
 
 
 class ServerEngine(Engine):
@@ -108,7 +108,7 @@ class ServerEngine(Engine):
 
     @property
     def has_recent_writes(self) -> bool:
-        """Whether a replica may still lack some."""
+        """Whether a replica may still lack some of this process's writes."""
         return time.monotonic() - self._written_s < MAX_LAG_S
 
     @property
@@ -125,7 +125,8 @@ class ServerEngine(Engine):
         """As in ``Store``."""
         await self.close()
         self._identity = await self._connect()
-        self._is_connected, self._is_verified = True, not self._confirmed
+        self._is_connected = True
+        self._is_verified = not self._confirmed
         return self._identity
 
     async def close(self) -> None:
@@ -147,7 +148,8 @@ class ServerEngine(Engine):
         for transaction in itertools.compress(transactions, applied):
             for key, _, value, _ in transaction.changes:
                 if value is not None and (row := self._live.get(key)) is not None:
-                    row.value, row.written = value, self._confirmed
+                    row.value = value
+                    row.written = self._confirmed
         return applied
 
     async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
@@ -182,8 +184,10 @@ class ServerEngine(Engine):
         try:
             result = await self._send(self._send_transactions, ticket, transactions)
         except RejectedError as error:
+            # An earlier attempt, on a connection that broke, may have been applied or may still arrive.
             result = "" if error.committed is False else await self._settle(ticket)
             if not result and isinstance(error, FullError) and all(map(_is_repeatable_deletion, transactions)):
+                # Updating the session needs space too, and only deletions can free some.
                 result = await self._send(self._send_transactions, self._ticket(writes=False), transactions)
             if not result:
                 error.committed = False
@@ -207,7 +211,8 @@ class ServerEngine(Engine):
         result = await self._retrying(request, ticket, items)
         self._is_verified = True
         if ticket.number:
-            self._confirmed, self._written_s = ticket.number, time.monotonic()
+            self._confirmed = ticket.number
+            self._written_s = time.monotonic()
         return result
 
     async def _retrying(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
@@ -222,12 +227,14 @@ class ServerEngine(Engine):
                     await self._reconnect()
                     result = await request(*arguments)
             except StoreError as error:
+                # A failure to connect has sent nothing. But doubt remains, whatever later attempts report.
                 is_in_doubt = is_in_doubt or (self._is_connected and error.committed is None)
                 error.committed = None if is_in_doubt else False
                 if not isinstance(error, UnavailableError):
                     raise
                 await self.close()
                 self._reconnect_deadline_s = min(self._reconnect_deadline_s, time.monotonic() + RECONNECT_S)
+                # A connection that broke always gets one attempt to reconnect, even after the deadline.
                 if time.monotonic() >= self._reconnect_deadline_s and not was_connected:
                     raise
                 await asyncio.sleep(0 if was_connected else _RECONNECT_PAUSE_S)
@@ -238,7 +245,8 @@ class ServerEngine(Engine):
     async def _reconnect(self) -> None:
         if await self._connect() != self._identity:
             raise StoreError("its data has gone, or another database has taken its place")
-        self._is_connected, self._is_verified = True, not self._confirmed
+        self._is_connected = True
+        self._is_verified = not self._confirmed
 
     # -- repair ------------------------------------------------------------------------------------------------
 
@@ -259,12 +267,15 @@ class ServerEngine(Engine):
 
     def _plan_repair(self, loss: WritesLostError) -> None:
         vanished = set(loss.keys)
+        # A row needs repair if its last write is among the lost ones, or if Redis has evicted it.
         rows = [row for row in self._live.values() if row.written > loss.number or row.key in vanished]
         for row in rows:
+            # The flag stays set if a second failover interrupts the repair.
             row.is_claim_lost = row.is_claim_lost or row.claimed > loss.number
             self._lost_rows[row.key] = row
-            self._chunks.pop(row.key, None)
+            self._chunks.pop(row.key, None)  # they may be lost too, so the rewrite must not build on them
         requests = self._journal.take_after(loss.number, time.monotonic())
+        # These are older than any that an interrupted repair has yet to replay.
         self._lost_requests.extendleft(reversed(requests or []))
         self._confirmed = loss.number
         logger.warning(
@@ -277,14 +288,15 @@ class ServerEngine(Engine):
         )
 
     async def _repair(self) -> None:
-        """Resumes where it was if it is interrupted."""
+        """Restore the lost rows, then replay the lost requests. If interrupted, the next call resumes there."""
         rows = list(self._lost_rows.values())
         ours = await self._send(self._send_reinstate, self._ticket(), rows)
         for row, is_ours in zip(rows, ours, strict=True):
-            if not is_ours:
+            if not is_ours:  # another process has claimed or forgotten it since
                 del self._lost_rows[row.key], self._live[row.key]
             elif row.is_claim_lost:
-                row.claimed, row.is_claim_lost = self._confirmed, False
+                row.claimed = self._confirmed
+                row.is_claim_lost = False
         while rows := list(itertools.islice(self._lost_rows.values(), _REPAIR_ROWS)):
             await self._transact([Transaction((), [Change(row.key, row.version, row.value)]) for row in rows])
             for row in rows:
@@ -300,6 +312,7 @@ class ServerEngine(Engine):
 
         def adapted(change: Change) -> Change:
             row = self._live.get(change.key)
+            # A live agent's row has its latest state already, which this older one must not overwrite.
             return change if row is None else change._replace(version=row.version, value=None)
 
         transactions = [
@@ -309,6 +322,7 @@ class ServerEngine(Engine):
         ]
         for transaction, is_applied in zip(transactions, await self._transact(transactions), strict=True):
             if not is_applied:
+                # Its later transactions would store states that include the refused change.
                 self._diverged.update(one.key for one in transaction.changes if one.key not in self._live)
 
     # -- implemented by each server; these raise only StoreError -----------------------------------------------
@@ -357,7 +371,7 @@ def _is_repeatable_deletion(transaction: Transaction) -> bool:
 
 
 def _has_more_than_states(transaction: Transaction) -> bool:
-    """States are repaired from ``ConfirmedRow``, and need no journal."""
+    """Whether the transaction needs the journal. States alone don't: they are repaired from ``ConfirmedRow``."""
     for change in transaction.changes:
         if change.outcomes:
             return True

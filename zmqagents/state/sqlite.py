@@ -204,7 +204,8 @@ class SqliteStore(Engine):
 
     async def close(self) -> None:
         """As in ``Store``."""
-        thread, self._thread = self._thread, None
+        thread = self._thread
+        self._thread = None
         if thread is not None:
             await thread.stop(self._file.close)
 
@@ -223,6 +224,8 @@ class SqliteStore(Engine):
 
 
 def _apply(transactions: Sequence[Transaction], now_s: int, db: sqlite3.Connection) -> list[bool]:
+    """Apply the transactions whose conditions hold, and return for each whether it was applied."""
+    # No key occurs twice in a call, so all conditions can be checked first, and each kind of write batched.
     rows = _versions(db, _AGENTS, [change.key for one in transactions for change in one.changes])
     records = _versions(db, _RECORDS, [write.key for one in transactions for write in one.writes])
     applied = [True] * len(transactions)
@@ -232,6 +235,7 @@ def _apply(transactions: Sequence[Transaction], now_s: int, db: sqlite3.Connecti
         for write in transaction.writes:
             applied[number] &= write.expected in (None, records.get(write.key, ABSENT))
     changes = [change for one in compress(transactions, applied) for change in one.changes]
+    # A value of None leaves the row as it is, and an empty one deletes it.
     values = [(change.key, change.version, change.value) for change in changes if change.value]
     _for_all(db, "INSERT INTO agents VALUES {} ON CONFLICT (key) DO UPDATE SET value = excluded.value", values)
     _delete(db, _AGENTS, [change.key for change in changes if change.value == b""])
@@ -321,12 +325,12 @@ class _DatabaseFile:
         return self.write(_migrate, durable=True, needs_space=False)
 
     def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Takes no lock. Raises StoreError for what SQLite raises."""
+        """Run ``work`` without taking the lock. Raises StoreError for what SQLite raises."""
         with _as_store_errors():
             return work(self._db)
 
     def write(self, work: Callable[[sqlite3.Connection], T], *, durable: bool, needs_space: bool = True) -> T:
-        """In one transaction, flushed to the disk if it is to be durable. Raises StoreError for what SQLite raises."""
+        """Run ``work`` in one transaction, flushed to disk if ``durable``. Raises StoreError for what SQLite raises."""
         with _as_store_errors(), self._lock:
             if durable != self._is_durable:
                 self._db.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
@@ -352,9 +356,8 @@ class _DatabaseFile:
         """Empty the log, so that the next transaction reuses it, and delete expired outcomes."""
         self._reserve.release()
         self._db.execute("PRAGMA secure_delete = FAST")  # some builds overwrite deleted pages, through the log
-        self._db.execute(
-            f"PRAGMA journal_size_limit = {self._reserve.size_bytes}"
-        )  # a failed write may have bloated it
+        # A failed write may have bloated the log.
+        self._db.execute(f"PRAGMA journal_size_limit = {self._reserve.size_bytes}")
         with suppress(sqlite3.OperationalError):  # the transaction reports it, if it matters
             self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")
             self._db.execute(_PURGE_OUTCOMES.format(f"({_NOW_MS}) / 1000"), (_PURGED_WHEN_FULL,))
@@ -396,9 +399,10 @@ def _as_store_errors() -> Iterator[None]:
         if _FULL in text:
             raise FullError(text) from error
         if isinstance(error, (sqlite3.DataError, sqlite3.IntegrityError)) or "malformed" in text:
-            raise RejectedError(text) from error
+            raise RejectedError(text) from error  # it may concern a single row, and the rest of the batch may succeed
+        # After an I/O error, such as a failed flush, the commit may still have reached the log.
         raise StoreError(text, committed=None if "I/O error" in text else False) from error
-    except OverflowError as error:
+    except OverflowError as error:  # a number or value that is too large for SQLite
         raise RejectedError(str(error)) from error
     except OSError as error:
         raise StoreError(f"{error.strerror or error}: {error.filename}") from error

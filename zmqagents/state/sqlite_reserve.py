@@ -42,7 +42,7 @@ class DiskReserve:
         self._measure()
 
     def release_if_full(self) -> None:
-        """Opening a database creates the log and its index."""
+        """Release the reserve on a full disk, because opening a database needs space for the log and its index."""
         if self._measure() < self.size_bytes // 2:
             self.release()
 

@@ -48,10 +48,10 @@ def is_well_formed(url: str) -> bool:
         return False  # the first @ may be inside the password
     is_socket = scheme == "unix" and not hosts and not user and ":" not in path  # systemd has names like redis@shop
     if ("@" in path and not is_socket) or (":" in path and scheme != "unix"):
-        return False
+        return False  # an unescaped / has moved a part of the login into the path
     if "@" in query and not user and (":" in hosts + path or (not path and scheme.startswith("postgres"))):
-        return False
-    return ":" in user or "%3a" not in user.lower()
+        return False  # an unescaped ? has moved a part of it into the query
+    return ":" in user or "%3a" not in user.lower()  # with its colon escaped, the password is part of the user's name
 
 
 def without_secrets(url: str) -> str | None:

@@ -42,8 +42,7 @@ from zmqagents.state.group_commit import GroupCommit
 logger = get_logger("autogen_core")
 
 
-# -- factories -----------------------------------------------------------------------------------------------------
-# The agent types that this process hosts, and the construction of their instances.
+# -- agent types, and the construction of their instances ----------------------------------------------------------
 
 Factory: TypeAlias = (
     Callable[[], Agent | Awaitable[Agent]] | Callable[[AgentRuntime, AgentId], Agent | Awaitable[Agent]]
@@ -159,8 +158,7 @@ class Factories:
         return cast("Callable[[AgentRuntime, AgentId], Agent | Awaitable[Agent]]", factory)(self._runtime, identity)
 
 
-# -- catalog -------------------------------------------------------------------------------------------------------
-# The agent instances of this process: activation, deactivation, and operations on them.
+# -- instances -----------------------------------------------------------------------------------------------------
 
 
 class Catalog:
@@ -276,6 +274,7 @@ class Catalog:
             work = self._activate(key, identity, started)
             pending = self._pending[key] = _PendingActivation(work, partial(self._activated, key))
             return await pending.wait()
+        # Another message has started the activation, so the state that it loads may be too old for this one.
         arrived_s = asyncio.get_running_loop().time()
         agent = await pending.wait()
         if not self.states.is_open or self._is_current(key, agent, arrived_s):
@@ -298,13 +297,14 @@ class Catalog:
         return activation is None or self.states.is_fresh(activation, arrived_s)
 
     async def _activate(self, key: AgentKey, identity: AgentId, started: Agent | Awaitable[Agent] | None) -> Agent:
-        if key in self.usage.deleting:
+        if key in self.usage.deleting:  # it has expired: loading it now would race with the deletion of its row
             await self.usage.deleting[key].wait()
         activation = self.states.get(key)
-        if activation is not None:
+        if activation is not None:  # it is in memory, but another process may have taken it over since its last commit
             await self.states.check(activation)
             if not activation.ended:
                 return activation.agent
+        # A registered instance can't be constructed again, so the state is loaded into the existing object.
         agent = self.instances.get(key) or await self.factories.create(identity, started)
         try:
             if self.states.is_open and self._is_persisted(agent, key):
@@ -312,9 +312,9 @@ class Catalog:
                 self.arrived.pop(key, None)
                 self._unloaded.discard(key)
             elif key in self.arrived and not await self._load_migrated(agent, key):
-                agent = await self.factories.create(identity)
+                agent = await self.factories.create(identity)  # the failed load_state() may have changed half of it
         except StateVersionError:
-            if key not in self.instances:
+            if key not in self.instances:  # it was constructed for this attempt, and nothing else would close it
                 await close_agent(key, agent)
             raise
         self._add(key, agent)
@@ -487,7 +487,7 @@ class _PendingActivation:
             self._release(cancelled_itself(error))
 
     def _release(self, outcome: Agent | Exit | BaseException) -> None:
-        """Repeats until all have resumed, so that a later message can't overtake them."""
+        """Pass the outcome to the waiters. Repeats until all have resumed, so that no later message overtakes them."""
         waiting = [waiter for waiter in self._waiting if not waiter.done()]
         for waiter in waiting:
             if isinstance(outcome, Exit):  # only the first message gets the request to exit

@@ -149,13 +149,15 @@ class Handoff:
     def log_lost_states(self) -> None:
         """This process leaves now: log how many states are lost, and why."""
         moving = frozenset(self._node.agents.migrating)
+        # An agent with an activation is safe in the store. Of the others, one that is migrating loses any state that
+        # it has; one that isn't counts only if a store would have persisted it.
         lost = [
             key
             for key, agent in self._catalog.instances.items()
             if self._catalog.states.get(key) is None
             and (has_state(type(agent)) if key in moving else snapshot_interval_s(type(agent)) is not None)
         ]
-        lost += self._catalog.arrived
+        lost += self._catalog.arrived  # states that migrated here, and were never loaded
         late = sum(key in moving for key in lost)
         if late:
             logger.error(
@@ -164,7 +166,7 @@ class Handoff:
                 counted(late, "agent"),
             )
         if len(lost) > late:
-            alone = self._node.membership.live_count <= 1
+            alone = self._node.membership.live_count <= 1  # the last process of a cluster has nobody to hand over to
             logger.log(
                 logging.INFO if alone else logging.WARNING,
                 "the states of %s end with this process, as no other hosts their types; with the setting `state`"

@@ -1,4 +1,4 @@
-"""Which agents are persisted, and the versions of their states: ``@persistent`` and what follows from it."""
+"""``@persistent``: which agents are persisted, the versions of their states, and when they were last used."""
 
 from __future__ import annotations
 
@@ -24,10 +24,6 @@ from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord, Transaction, Write
 
 AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
-
-
-# -- persistence ---------------------------------------------------------------------------------------------------
-
 Migrate: TypeAlias = Callable[[Any, int], Mapping[str, Any] | Awaitable[Mapping[str, Any]]]
 
 MAX_VERSION = (1 << 63) - 1  # the largest integer in a member record
@@ -93,7 +89,7 @@ def _check_version(version: object, migrate: object) -> None:
 
 
 def expire_s_of(cls: type[Any] | None) -> float | None:
-    """How long its agents may be unused before they are deleted; None for no limit."""
+    """How long the agents of a class may be unused before they are deleted; None for no limit."""
     return getattr(cls, _EXPIRE_S, None)
 
 
@@ -119,7 +115,7 @@ def snapshot_interval_s(cls: type[Any]) -> float | None:
     return every_s if every_s is not None and saves_state(cls) else None
 
 
-# -- versions ----------------------------------------------------------------------------------------------------------
+# -- state versions ------------------------------------------------------------------------------------------------
 
 
 def state_version_of(cls: type[Any] | None) -> int:
@@ -135,7 +131,8 @@ async def state_of(agent: Agent) -> bytes:
 
 async def present_state(key: AgentKey, cls: type[Any], payload: bytes) -> Mapping[str, Any]:
     """Decode a state, and migrate it to the version of the class. Raises StateVersionError or SerializationError."""
-    stored, (version, migrate) = version_of(payload), getattr(cls, _VERSION, (1, None))
+    stored = version_of(payload)
+    version, migrate = getattr(cls, _VERSION, (1, None))
     if stored > version:
         text = (
             f"the state of {key} has version {stored}, and its host runs version {version}: start a host whose agent"
@@ -161,13 +158,13 @@ def _checked(state: object) -> Mapping[str, Any]:
 
 def _version_error(text: str, key: AgentKey, stored: int, version: int) -> StateVersionError:
     error = StateVersionError(text, executed=False)
-    error.agent, error.stored_version, error.host_version = key, stored, version
+    error.agent = key
+    error.stored_version = stored
+    error.host_version = version
     return error
 
 
-# -- usage ---------------------------------------------------------------------------------------------------------
-# Records when agents with ``expire_s`` were last used. ``durable/expiry.py`` deletes the unused ones.
-#
+# -- the last uses of agents with ``expire_s`` ---------------------------------------------------------------------
 # A use is recorded as a time that lies a tenth of ``expire_s`` ahead, so uses until then cost no write, and no agent
 # expires early. The times are those of the store's clock, because they outlive processes.
 
@@ -184,20 +181,22 @@ class Usage:
         self.store = store if store is not None and store.has_records else None
         self._now_us = host_now_us if self.store is None else self.store.now_us
         self.expire_ms: dict[str, int] = {}
-        """Of the agent types that expire."""
+        """The expiry time of each agent type that has one, in ms."""
         self.used_ms: dict[str, OrderedDict[AgentKey, int]] = {}
-        """For each of these types, the oldest first."""
+        """The recorded last use of each instance, by agent type, the oldest first."""
         self.deleting: dict[AgentKey, asyncio.Event] = {}
         """Agents that must not be loaded until their event is set."""
 
     def add_type(self, agent_type: str, expire_s: float | None) -> None:
         """Track a type, unless ``expire_s`` is None."""
         if expire_s is not None and agent_type not in self.expire_ms:
-            self.expire_ms[agent_type], self.used_ms[agent_type] = round(expire_s * 1_000), OrderedDict()
+            self.expire_ms[agent_type] = round(expire_s * 1_000)
+            self.used_ms[agent_type] = OrderedDict()
 
     def mark(self, key: AgentKey) -> None:
         """The agent is in use now."""
-        agent_type, now_ms = agent_type_of(key), self._now_us() // 1_000
+        agent_type = agent_type_of(key)
+        now_ms = self._now_us() // 1_000
         used = self.used_ms.get(agent_type)
         if used is None or used.get(key, 0) >= now_ms:
             return
@@ -215,7 +214,7 @@ class Usage:
             self._write(key, None)
 
     def _write(self, key: AgentKey, record: StoredRecord | None) -> None:
-        """Nobody waits for it. If it fails, the next use writes again."""
+        """Write or delete the agent's usage record in the background. If that fails, the next use writes again."""
         if self.store is not None:
             with suppress(StoreError):  # the runtime is not started
                 written = self.store.submit([Transaction([Write(USAGE.of(key), None, record)])])

@@ -3,6 +3,9 @@
 Settings for an agent type override what its class says, and that overrides the defaults. Policies are checked when a
 type is registered, so that the faulty program gets the error. They are also compared with those of other processes: two
 hosts with different policies would give one agent two homes.
+
+The record also announces each type's *release*: the messages that its code handles, and its state version.
+``protocol/agents/migration.py`` routes by that (SPEC.md section 8.10).
 """
 
 from __future__ import annotations
@@ -33,9 +36,6 @@ HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
 
 
 # -- releases ------------------------------------------------------------------------------------------------------
-# What this process announces about its agents' code, and the messages that another release has to handle.
-#
-# ``protocol/agents/migration.py`` routes by the announcements (SPEC.md section 8.10).
 
 MAX_WARNINGS = 1_024  # pairs of agent type and message class; nothing is logged beyond it
 
@@ -53,16 +53,18 @@ def release_of(cls: type[Agent], name_of: Callable[[type[Any]], str]) -> Release
 
 @lru_cache(maxsize=1_024)
 def _handled_classes(cls: type[Any]) -> tuple[type[Any], ...] | None:
-    """None if the agent gets messages of any class. AutoGen matches handlers by the exact class."""
-    if not issubclass(cls, RoutedAgent) or any(getattr(cls, one) is not getattr(RoutedAgent, one) for one in _DISPATCH):
+    """The exact message classes that an agent class has handlers for; None if it may handle any class."""
+    if not issubclass(cls, RoutedAgent):
         return None
+    if any(getattr(cls, one) is not getattr(RoutedAgent, one) for one in _DISPATCH):
+        return None  # with its own dispatch, it may handle messages that no decorator declares
     members = (getattr(cls, name, None) for name in dir(cls))
     handlers: list[Any] = [member for member in members if getattr(member, "is_message_handler", False) is True]
     return tuple(target for handler in handlers for target in handler.target_types if is_class(target))
 
 
 class ReleaseMonitor:
-    """Acts on what turns out only after the node has admitted a message."""
+    """Handles mismatches between releases that show only after the node has admitted a message."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
@@ -85,7 +87,8 @@ class ReleaseMonitor:
 
     def warn_if_unhandled(self, key: AgentKey, type_name: str) -> None:
         """Log once per type and class that a message stays here, although only other hosts handle it."""
-        agent_type, directory = agent_type_of(key), self._node.directory
+        agent_type = agent_type_of(key)
+        directory = self._node.directory
         if directory.handles(agent_type, type_name, self._node.node_id) or not directory.handles(agent_type, type_name):
             return
         if (agent_type, type_name) not in self._warned and len(self._warned) < MAX_WARNINGS:
@@ -98,7 +101,7 @@ class ReleaseMonitor:
             )
 
 
-# -- placement -----------------------------------------------------------------------------------------------------
+# -- policies ------------------------------------------------------------------------------------------------------
 
 MAX_LOGGED = 1_024  # conflicts that are logged before the log falls silent
 
@@ -205,15 +208,16 @@ def hosted_type(
     weight = config.weight if placed.weight is None else placed.weight
     if cls is None:
         return HostedType(policy.value, weight)
-    has_state = policy.keyed and snapshot_interval_s(cls) is not None
+    # Under a keyless policy an agent lives in all hosts at once, so none of them has the state to persist.
+    is_persisted = policy.keyed and snapshot_interval_s(cls) is not None
     idempotent_types = frozenset(map(name_of, idempotent_messages(cls)))
     return HostedType(
         policy.value,
         weight,
         idempotent_types,
-        store if has_state else "",
+        store if is_persisted else "",
         release_of(cls, name_of),
-        write_behind=has_state and bool(snapshot_interval_s(cls)),
+        write_behind=is_persisted and bool(snapshot_interval_s(cls)),
     )
 
 
@@ -236,7 +240,7 @@ def _require_state(agent_type: str, cls: type[Agent] | None) -> None:
 
 
 def conflict_text(conflict: PolicyConflict, label_of: Callable[[NodeId], str]) -> str:
-    """Which hosts disagree, and what to do, as a text for people."""
+    """The error message for hosts that disagree about a type's policy or store."""
     agent_type, one, one_says, other, other_says, stores = conflict
     if stores:
         return (

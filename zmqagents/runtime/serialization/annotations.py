@@ -28,8 +28,7 @@ from typing_extensions import NotRequired, ReadOnly, Required, TypeAliasType, is
 
 from zmqagents.runtime.serialization.names import is_class
 
-# -- annotations ---------------------------------------------------------------------------------------------------
-# Reads the type annotations of a class's fields, and removes wrappers that don't affect serialization.
+# -- reading the annotations of fields -----------------------------------------------------------------------------
 
 _WRAPPERS = (Final, Required, NotRequired, ReadOnly)
 # Metadata for choosing or validating in pydantic, which doesn't change the JSON.
@@ -147,8 +146,7 @@ def _bound(variable: TypeVar) -> Any:
     return Any if variable.__bound__ is None else variable.__bound__
 
 
-# -- walk ----------------------------------------------------------------------------------------------------------
-# Searches the values inside a message, and the types inside an annotation.
+# -- searching values and annotations ------------------------------------------------------------------------------
 
 
 def children(value: Any) -> Iterable[tuple[Any, Any]]:

@@ -74,7 +74,8 @@ def _ignores_unknown_fields(cls: type[Any]) -> bool:
 
 
 def _writer(cls: type[Any], pack: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
-    instance, carries_unset = instance_of(cls), _ignores_unknown_fields(cls)
+    instance = instance_of(cls)
+    carries_unset = _ignores_unknown_fields(cls)
 
     def write(message: Any) -> bytes:
         data, tables = instance.dump(message, binary=True)
@@ -86,12 +87,15 @@ def _writer(cls: type[Any], pack: Callable[[Any], bytes]) -> Callable[[Any], byt
 
 
 def _reader(cls: type[Any], unpack: Callable[[Part], Any]) -> Callable[[Part], Any]:
-    instance, carries_unset = instance_of(cls), _ignores_unknown_fields(cls)
+    instance = instance_of(cls)
+    carries_unset = _ignores_unknown_fields(cls)
 
     def read(payload: Part) -> Any:
-        data, tables = unpack(payload), {}
+        data = unpack(payload)
+        tables = {}
         if isinstance(data, dict) and data.keys() == {_VALUE, _TYPES} and isinstance(data[_TYPES], dict):
-            data, tables = data[_VALUE], data[_TYPES]
+            tables = data[_TYPES]
+            data = data[_VALUE]
         unset = data.pop(_UNSET, None) if carries_unset and isinstance(data, dict) else None
         with restoring():
             message = instance.load(data, tables)

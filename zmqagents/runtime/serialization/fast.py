@@ -15,9 +15,7 @@ from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization.annotations import admits_none, field_annotations, initvars
 from zmqagents.runtime.serialization.long_text import LongText
 
-# -- fast ----------------------------------------------------------------------------------------------------------
-# Decides which dataclasses msgspec can read and write without our own code.
-#
+# -- dataclasses that msgspec can read and write by itself ---------------------------------------------------------
 # msgspec is several times faster than shapes, so it handles all flat dataclasses and most nested ones. It can't be used
 # if a class has to be called to be built (a pydantic dataclass, one with an InitVar, or one with its own ``__init__``),
 # if None replaces a missing value, or if msgspec would need a hook.
@@ -96,9 +94,7 @@ def _children(node: Any) -> Iterator[Any]:
         yield node.item_type
 
 
-# -- large json ----------------------------------------------------------------------------------------------------
-# A fast path for long strings in JSON, which msgspec processes byte by byte.
-#
+# -- long strings, which msgspec processes byte by byte ------------------------------------------------------------
 # **Writing.** orjson writes a long text of the message itself, and msgspec all else. From ``LONG`` on, the text isn't
 # written at once, but as it is sent (``long_text``).
 #
@@ -182,8 +178,9 @@ class TextReader:
         return self.read_small(payload)
 
     def read_long(self, payload: LongText) -> Any:
-        """As if it were called with the payload's bytes."""
-        before, after = payload.before + b'"}', payload.after
+        """The message of a LongText, as a call with the payload's bytes would return it."""
+        before = payload.before + b'"}'
+        after = payload.after
         try:
             rest = from_json(b"{" + after.removeprefix(b'",'), allow_inf_nan=False) if after != b'"}' else {}
             return self._build({**from_json(before, allow_inf_nan=False), payload.name: payload.text, **rest})

@@ -77,7 +77,8 @@ class LongText:
 
     def join(self) -> None:
         """Complete ``text``."""
-        text, self.text = self.text, ""
+        text = self.text
+        self.text = ""
         text += "".join(self._pending)  # in place, as this is the only reference; under a debugger, Python copies it
         self.text = text
         self._pending.clear()

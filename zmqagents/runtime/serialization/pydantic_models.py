@@ -23,8 +23,7 @@ from pydantic_core import to_jsonable_python
 
 from zmqagents.runtime.serialization.annotations import children, find, is_special, mentions, sent_fields
 
-# -- secret values -------------------------------------------------------------------------------------------------
-# Restores what pydantic replaces when it dumps JSON: the values of secrets, and lone surrogates in keys.
+# -- secrets, and lone surrogates in keys, which pydantic replaces in JSON -----------------------------------------
 
 MASK = "**********"
 REPLACED_SURROGATE = "\ufffd" * 3
@@ -55,17 +54,23 @@ def _has_replaced_key(data: Any) -> bool:
 
 
 def _reveal(data: Any, original: Any) -> Any:
-    """``data`` and ``original`` have one structure, except where a custom serializer has changed it."""
+    """The JSON dump ``data``, with the real secrets and keys of the Python dump ``original``.
+
+    The two have one structure, except where a custom serializer has changed it. Such a place is left as it is.
+    """
     if isinstance(original, SECRETS):
-        return to_jsonable_python(original.get_secret_value()) if data in (MASK, str(original)) else data
+        is_masked = data in (MASK, str(original))  # if not, a custom serializer has written the secret
+        return to_jsonable_python(original.get_secret_value()) if is_masked else data
     if type(data) is list and hasattr(original, "__len__") and len(data) == len(original):
         return list(map(_reveal, data, original))
     if type(data) is not dict or not isinstance(original, dict):
         return data
     if any(REPLACED_SURROGATE in name for name in data):
+        # Different keys may have become one, and lost their values, so the dictionary is dumped again.
         return {name: _reveal(_dumped(item), item) for name, item in original.items()}
     if len(data) != len(original):
         return data
+    # A key that is no string has another form in JSON, and is found by its position.
     pairs = zip(data.items(), original.values(), strict=True)
     return {name: _reveal(item, original.get(name, by_position)) for (name, item), by_position in pairs}
 
@@ -77,9 +82,7 @@ def _dumped(item: Any) -> Any:
     return list(map(_dumped, item)) if isinstance(item, (list, tuple)) else to_jsonable_python(item)
 
 
-# -- unset ---------------------------------------------------------------------------------------------------------
-# Records which fields of pydantic models were never set, so that ``exclude_unset`` works at the receiver.
-#
+# -- unset fields, so that ``exclude_unset`` works at the receiver -------------------------------------------------
 # Their values are still sent: a default may come from a factory, and a peer in another language has no defaults. The
 # *unset tree* mirrors the message: ``{"": [names of unset fields], field or position: tree}``.
 
@@ -103,6 +106,7 @@ def _tree(value: Any) -> dict[str, Any]:
         if unset := [name for name in sent_fields(type(value)) if name not in given]:
             tree[_HERE] = unset
     for place, child in _places(value):
+        # An extra field whose name is empty is skipped: its tree would replace the list of unset names.
         if type(child) not in _LEAVES and place != _HERE and (subtree := _tree(child)):
             tree[str(place)] = subtree
     return tree
@@ -128,8 +132,7 @@ def _places(value: Any) -> Iterable[tuple[Any, Any]]:
     return children(value)
 
 
-# -- model fields --------------------------------------------------------------------------------------------------
-# Finds the settings of a pydantic model with which its own JSON doesn't validate to an equal model.
+# -- settings with which a model's own JSON doesn't validate to an equal model -------------------------------------
 
 _SERIALIZERS = (PlainSerializer, WrapSerializer)
 

@@ -69,8 +69,7 @@ from zmqagents.runtime.serialization.tagged.compiler import simplified
 from zmqagents.runtime.serialization.values import NULL_NAME, VALUE_NAMES, VALUE_SERIALIZERS, ValueSerializer
 from zmqagents.runtime.validation import check_serializers
 
-# -- selection -----------------------------------------------------------------------------------------------------
-# The built-in serializers of a class, in order of preference.
+# -- the built-in codecs of a class --------------------------------------------------------------------------------
 
 
 class ClassCodec(NamedTuple):
@@ -87,7 +86,8 @@ class ClassCodec(NamedTuple):
         """The parts of a ``MessageSerializer`` that the registry needs."""
         if isinstance(serializer, Serializer):
             return cls(serializer.data_content_type, serializer.write, serializer.read, serializer.fits)
-        serialize, deserialize = serializer.serialize, serializer.deserialize
+        serialize = serializer.serialize
+        deserialize = serializer.deserialize
         origin = f"{type(serializer).__name__}.serialize"
         return cls(
             serializer.data_content_type,
@@ -140,7 +140,7 @@ def fallback_serializers(annotation: Any) -> list[MessageSerializer[Any]]:
     return list(VALUE_SERIALIZERS.get(cls, ()))
 
 
-# -- registry ------------------------------------------------------------------------------------------------------
+# -- the registry --------------------------------------------------------------------------------------------------
 
 Accepts = Mapping[str, Sequence[str]]
 """The content types that a receiver reads, by type name; see ``content_types.read_as``."""
@@ -329,16 +329,19 @@ class PayloadRegistry:
                 return UnknownPayload(type_name, *simplified(content_type, bytes(payload)))
             return message
         newest = latest(cls)
-        if newest is not cls and is_message_class(newest):
+        if newest is not cls and is_message_class(newest):  # redefined, as by a notebook cell that ran again
             custom = self._custom.get(type_name, {}).get(content_type)
             if isinstance(custom, StructuredSerializer):
                 return type(custom)(newest, type_name=type_name).deserialize(bytes(payload))
-            if custom is None:
+            if custom is None:  # a user's own serializer can't be rebuilt for the new class, and is used as it is
                 return _decode_as(newest, type_name, content_type, bytes(payload))
         return self.decode(type_name, content_type, payload)
 
     def _decode_unregistered(self, name: str, content_type: str, payload: bytes) -> Any:
-        """AutoGen's classes are never registered implicitly, so that their names stay free for the user's."""
+        """The message as one of AutoGen's classes, if it is one, or else as an UnknownPayload.
+
+        AutoGen's classes are never registered implicitly, so that their names stay free for the user's.
+        """
         cls = None if name in self._readable else autogen_class(name)
         if cls is not None and _has_fields_of(cls, content_type, payload):
             with contextlib.suppress(SerializationError):
@@ -380,17 +383,20 @@ class PayloadRegistry:
     def _prepare(self, cls: type[Any]) -> _Entry:
         """Create the entry of a class. Raises SerializationError if it can't be serialized."""
         if cls in VALUE_SERIALIZERS:
-            name, builtin = VALUE_NAMES[cls], builtin_codecs(cls)
+            name = VALUE_NAMES[cls]
+            builtin = builtin_codecs(cls)
             self._readers.update({(name, codec.content_type): codec.read for codec in builtin})
         elif is_message_class(cls):
             self.add_class(cls)
             name = self._own_names.get(cls) or type_name(cls)
             builtin = self._builtin[name]
         else:
-            name, builtin = type_name(cls), ()
-            if name in self._custom:
+            name = type_name(cls)
+            builtin = ()
+            if name in self._custom:  # serializers are found by name, so a second class of this name must be an error
                 self._claim(cls, name)
         custom = self._custom.get(name, {})
+        # The user's serializers come first, and are used even for a message that they represent with loss.
         codecs = [ClassCodec.of(serializer)._replace(fits=None) for serializer in custom.values()]
         codecs += [codec for codec in builtin if codec.content_type not in custom]
         if not codecs:
@@ -507,10 +513,8 @@ def _encode_unknown(message: UnknownPayload, accepts: Accepts) -> tuple[str, str
 
     Raises SerializationError if it can't be sent, or if the receiver reads its type in other content types only.
     """
-    name, content_type = (
-        _checked_type_name(message),
-        check_text("an UnknownPayload's content type", message.data_content_type),
-    )
+    name = _checked_type_name(message)
+    content_type = check_text("an UnknownPayload's content type", message.data_content_type)
     readable = content_types.read_as(accepts, name)
     if readable and content_type not in readable:
         raise SerializationError(f"the receiver reads {name!r} as {', '.join(readable)}, and not as {content_type}")

@@ -60,7 +60,8 @@ class Serializer(Generic[T]):
 
 def unwritable(message: Any, error: BaseException) -> SerializationError:
     """The error for a message that can't be written. It names the field where the format's library doesn't."""
-    reason, path = str(bounded(error)), None
+    reason = str(bounded(error))
+    path = None
     with contextlib.suppress(RecursionError):
         if isinstance(error, OverflowError):
             path = find(message, lambda value: isinstance(value, int) and not -(2**63) <= value < 2**64)

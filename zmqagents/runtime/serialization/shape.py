@@ -25,8 +25,6 @@ from typing import Any
 
 from pydantic import ValidationError
 
-# -- shape ---------------------------------------------------------------------------------------------------------
-
 TypeTable = str | dict[str, Any] | list[Any]
 Dumped = tuple[Any, TypeTable | None]
 
@@ -166,11 +164,7 @@ def bounded(error: BaseException) -> BaseException:
     return error if text else UnfitError(type(error).__name__)
 
 
-# -- numpy scalars -------------------------------------------------------------------------------------------------
-# Converts numpy's scalars to Python's, without importing numpy.
-
-
 def python_scalar(value: Any) -> Any:
-    """The equal ``bool``, ``int`` or ``float`` for a numpy scalar; any other value unchanged."""
+    """The equal ``bool``, ``int`` or ``float`` for a numpy scalar; any other value unchanged. Never imports numpy."""
     generic: Any = getattr(sys.modules.get("numpy"), "generic", ())
     return value.item() if isinstance(value, generic) and value.dtype.kind in "biuf" else value

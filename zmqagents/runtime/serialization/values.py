@@ -43,17 +43,22 @@ class ValueSerializer(Serializer[Any]):
         self.cls = cls
         self.type_name = VALUE_NAMES[cls]
         self.data_content_type = content_types.JSON
-        self.write, self.read = _encode, json.Decoder(cls).decode
+        self.write = _encode
+        self.read = json.Decoder(cls).decode
         if tagged:
             self.data_content_type = content_types.TAGGED_JSON
-            self.write, self.read = _write_tagged, self._read_tagged
+            self.write = _write_tagged
+            self.read = self._read_tagged
         elif cls is float:
-            self.write, self.read = _write_float, _read_float
+            self.write = _write_float
+            self.read = _read_float
         elif cls is str:
-            self.write, self.read = json_text.encode, _read_str
+            self.write = json_text.encode
+            self.read = _read_str
         elif cls is bytes:
             self.data_content_type = content_types.OCTETS
-            self.write, self.read = bytes, bytes
+            self.write = bytes
+            self.read = bytes
         elif cls in {list, dict, tuple}:
             self.fits = _ANYTHING.exact
 

@@ -2,6 +2,8 @@
 
 It has to cost next to nothing, so a message adds to a few numbers of its row, and nothing else is done until a
 poll. *Rejected:* OpenTelemetry's histograms, which take ten times as long for each record.
+
+Individual runs of handlers are recorded too, for viewers such as the dashboard.
 """
 
 from __future__ import annotations
@@ -23,9 +25,7 @@ from zmqagents.runtime.telemetry import stats
 from zmqagents.runtime.telemetry.stats import BIN_ENDS_S, BINS_US, Lag, Row, buckets_of
 from zmqagents.runtime.telemetry.watchdog import Watchdog
 
-# -- runs ----------------------------------------------------------------------------------------------------------
-# Records individual handlers for viewers.
-#
+# -- individual runs -----------------------------------------------------------------------------------------------
 # Running handlers are always tracked, because a viewer may arrive in the middle of a minute-long one. Ended handlers
 # are recorded only while a viewer polls, and sampled: fast, slow, long and failed ones each have a quota.
 
@@ -64,7 +64,7 @@ class RunRecorder:
         return started_s
 
     def end(self, handler: object, error: BaseException | None, chain: ChainId | None) -> None:
-        """Record its end; ``chain`` is that of its calls."""
+        """Record the end of a handler; ``chain`` is that of its calls."""
         run = self._running.pop(handler, None)
         if run is None or not self.watched:
             return
@@ -86,7 +86,8 @@ class RunRecorder:
     def _is_sampled(self, now_s: float, taken_s: float, error: BaseException | None) -> bool:
         slot = int(now_s / SLOT_S)
         if slot != self._slot:
-            self._slot, self._in_slot = slot, Counter()
+            self._slot = slot
+            self._in_slot = Counter()
         speed = "long" if taken_s >= LONG_S else "slow" if taken_s >= SLOW_S else "fast"
         category = speed if error is None or isinstance(error, CancelledError) else "failed"
         self._in_slot[category] += 1
@@ -101,7 +102,8 @@ class RunRecorder:
         """The runs that ended after number ``last``, and those still running. Recording continues for a while."""
         now_s = monotonic()
         self._stop_if_unwatched(now_s)
-        self.watched, self._until_s = True, now_s + WATCHED_S
+        self.watched = True
+        self._until_s = now_s + WATCHED_S
         ended = [run for run in self._ended if run.number > last]
         running = [self._report(run, now_s) for run, _ in zip(self._running.values(), range(MAX_RUNNING), strict=False)]
         return stats.Runs(self._last, ended, running, self._left_out)
@@ -115,7 +117,8 @@ class RunRecorder:
         agent, message_class, context, started_s = run
         taken_s = now_s - started_s
         began_ms = round((time.time() - taken_s) * 1_000, 1)
-        kind, sender = "call" if context.is_rpc else "event", context.sender
+        kind = "call" if context.is_rpc else "event"
+        sender = context.sender
         report = stats.Run(wire_text(agent), message_class.__name__, kind, began_ms, round(taken_s, 6))
         report.sender = "" if sender is None else wire_text(sender)
         return report
@@ -146,10 +149,10 @@ class Tally:
         self.count = 0
         self.histogram_us: defaultdict[int, int] = defaultdict(int)
         self.errors: dict[str, Tally] = {}
-        """Those that ended with an exception, by the name of its class."""
+        """The messages that ended with an exception, by the name of its class."""
 
     def add(self, taken_s: float) -> None:
-        """Record the duration of one that has ended."""
+        """Record the duration of a message that has ended."""
         self.total_s += taken_s
         self.count += 1
         self.histogram_us[BINS_US[bisect_right(BIN_ENDS_S, taken_s)]] += 1
@@ -171,7 +174,7 @@ class Tally:
         return self.started - self.count - sum(failed.count for failed in list(self.errors.values()))
 
     def failed(self, error: BaseException) -> Tally:
-        """The tally of those that end with such an exception."""
+        """The tally of the messages that end with an exception of this class."""
         name = type(error).__name__
         found = self.errors.get(name)
         if found is None:
@@ -214,8 +217,10 @@ class TallyTable(dict[Key, Tally]):
 
 
 def _row(row: Row, tally: Tally) -> Row:
-    row.count, row.total_s = tally.count, round(tally.total_s, 6)
-    row.buckets, row.histogram_us = tally.buckets, dict(tally.histogram_us)
+    row.count = tally.count
+    row.total_s = round(tally.total_s, 6)
+    row.buckets = tally.buckets
+    row.histogram_us = dict(tally.histogram_us)
     return row
 
 
@@ -238,7 +243,8 @@ class LagMeter:
         now_s = monotonic()
         if now_s - self._since_s >= LAG_S:
             self._before_s = self._longest_s if now_s - self._since_s < 2 * LAG_S else 0.0
-            self._since_s, self._longest_s = now_s, 0.0
+            self._since_s = now_s
+            self._longest_s = 0.0
 
     def lag(self) -> Lag:
         """The lag for ``Stats``."""
@@ -264,10 +270,10 @@ class Counts:
         self.seeking: Counter[str] = Counter()
         """Calls that wait for a process that has their agent, by agent type."""
         self.dead_letters: Counter[str] = Counter()
-        """By topic type."""
+        """The number of dead letters, by topic type."""
         self.input_tokens: Counter[str] = Counter()
         self.output_tokens: Counter[str] = Counter()
-        """Of the model calls of hosted agents, by agent type."""
+        """The input and output tokens of the model calls of hosted agents, by agent type."""
 
     def loop_turned(self, late_s: float) -> None:
         """Record a tick of the event loop's periodic timer, and its delay."""

@@ -16,7 +16,9 @@ from typing import NamedTuple, TypeAlias, TypeVar
 from zmqagents.runtime.telemetry.stats import BOUNDS_S, Backlog, Lag, Queue, Row, Stats
 
 SYSTEM = "zmqagents"
-AGENT, MESSAGE, SENDER = "zmqagents.agent.type", "zmqagents.message.type", "zmqagents.sender.type"
+AGENT = "zmqagents.agent.type"
+MESSAGE = "zmqagents.message.type"
+SENDER = "zmqagents.sender.type"
 
 Attributes: TypeAlias = "tuple[tuple[str, str], ...]"
 
@@ -36,7 +38,7 @@ class Durations:
     count: int
     total_s: float
     buckets: list[int]
-    """One for each of ``BOUNDS_S``, and one above."""
+    """The count of each bucket: one for each of ``BOUNDS_S``, and one above."""
 
     def __add__(self, other: Durations) -> Durations:
         return Durations(
@@ -52,7 +54,7 @@ class Metric(NamedTuple):
 
     name: str
     unit: str
-    """As UCUM writes it: ``s``, ``By``, ``{call}``."""
+    """The unit, as UCUM writes it: ``s``, ``By``, ``{call}``."""
     kind: MetricKind
     text: str
     values: Mapping[Attributes, float | Durations]

@@ -11,8 +11,6 @@ from collections.abc import Iterable, Mapping
 
 from msgspec import Struct, field
 
-# -- stats ---------------------------------------------------------------------------------------------------------
-
 BOUNDS_S = (
     *(0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5),
     *(1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0),
@@ -61,7 +59,7 @@ class Lag(Struct):
     """Event loop lag: the delay of its timers."""
 
     longest_s: float = 0.0
-    """Within the last 5 to 10 seconds."""
+    """The longest delay within the last 5 to 10 seconds."""
     count: int = 0
     total_s: float = 0.0
     buckets: list[int] = field(default_factory=list)
@@ -135,7 +133,7 @@ class Held(Struct):
     """The agent type."""
     message: str
     handler: str
-    """``Class.method``."""
+    """The handler, as ``Class.method``."""
     place: str
     """The file and line where it was."""
     count: int = 0
@@ -148,21 +146,21 @@ class Run(Struct, omit_defaults=True):
     """One execution of a handler."""
 
     agent: str
-    """``type/key``."""
+    """The agent, as ``type/key``."""
     message: str
     kind: str
     began_ms: float
-    """By the clock of its process, in milliseconds since 1970."""
+    """When it started, by the clock of its process, in milliseconds since 1970."""
     taken_s: float
-    """So far, if it is still running."""
+    """Its duration; so far, if it is still running."""
     sender: str = ""
     """``type/key`` of the agent that sent the message, if one did."""
     error: str = ""
     """The class of its exception, a colon, and the exception's message."""
     chain: str = ""
-    """The same for a handler and all that its calls have led to, in all processes; empty if it is alone."""
+    """The id that it shares with all handlers that its calls have led to, in all processes; empty if it is alone."""
     number: int = 0
-    """Of an ended run: runs are numbered in the order of their ends. 0 while it runs."""
+    """Its number in the order in which runs end; 0 while it runs."""
 
 
 class Runs(Struct):
@@ -184,7 +182,7 @@ class Stats(Struct):
     node: str
     """Its node id, in 32 hexadecimal digits."""
     version: str = ""
-    """Of zmqagents."""
+    """The version of zmqagents."""
     host: str = ""
     pid: int = 0
     started_ms: int = 0
@@ -216,11 +214,11 @@ class Stats(Struct):
     has_agent: bool = False
     """Whether the agent that was asked for is in the memory of the process."""
     runs: Runs | None = None
-    """Only if they were asked for."""
+    """Individual runs of handlers; None unless they were requested."""
     queues: list[Queue] = field(default_factory=list)
-    """Of the agent types that have concurrency limits."""
+    """The queue of each agent type that has concurrency limits."""
     backlogs: list[Backlog] = field(default_factory=list)
-    """Of the agent types that it hosts, if it has a store."""
+    """The backlog of each agent type that it hosts, if it has a store."""
     store_reachable: bool = True
     """False while its requests to the state store have been failing for some seconds."""
     split_from: list[str] = field(default_factory=list)
@@ -234,9 +232,7 @@ Figures = Stats
 """An alias of ``Stats``."""
 
 
-# -- histogram -----------------------------------------------------------------------------------------------------
-# Histograms of durations that are precise enough for percentiles.
-#
+# -- histograms that are precise enough for percentiles ------------------------------------------------------------
 # A duration is rounded down to two significant digits, and a percentile is the duration at its rank. It is therefore
 # never above the slowest message. Interpolating within ``BOUNDS_S`` would turn calls of 21 s into a p99 of 49 s.
 
@@ -249,7 +245,7 @@ _BUCKET_STARTS_US = (1, *(round(bound_s * 1e6) for bound_s in BOUNDS_S))
 
 
 def buckets_of(histogram_us: Mapping[int, int]) -> list[int]:
-    """The same counts by ``BOUNDS_S``, without trailing zeros."""
+    """A histogram's counts in the buckets of ``BOUNDS_S``, without trailing zeros."""
     buckets = [0] * (_BUCKET_OF_BIN[max(histogram_us)] + 1) if histogram_us else []
     for bin_us, count in histogram_us.items():
         buckets[_BUCKET_OF_BIN[bin_us]] += count
@@ -266,7 +262,8 @@ def merged(rows: Iterable[Row | Queue]) -> Counter[int]:
 
 def percentile_s(histogram_us: Mapping[int, int], percent: int) -> float:
     """The nearest-rank percentile; 0 if the histogram is empty."""
-    total, seen = sum(histogram_us.values()), 0
+    total = sum(histogram_us.values())
+    seen = 0
     for bin_us, count in sorted(histogram_us.items()):
         seen += count
         if count and 100 * seen >= percent * total:

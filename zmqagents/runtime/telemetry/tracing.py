@@ -1,9 +1,9 @@
 """OpenTelemetry traces across processes.
 
-Spans are those of ``spans.py`` or, on request, those of AutoGen's own runtime: ``create`` and ``send`` or ``publish``
-where a message is sent, ``process`` around a handler, ``ack`` for a response, ``intercept`` around an intervention
-handler. The receiver continues the sender's trace (W3C Trace Context in REQUEST and EVENT). Without a tracer provider,
-there are no spans, and no context is sent.
+Spans follow OpenTelemetry's semantic conventions. On request they are those of AutoGen's own runtime instead:
+``create`` and ``send`` or ``publish`` where a message is sent, ``process`` around a handler, ``ack`` for a response,
+``intercept`` around an intervention handler. The receiver continues the sender's trace (W3C Trace Context in REQUEST
+and EVENT). Without a tracer provider, there are no spans, and no context is sent.
 """
 
 from __future__ import annotations
@@ -40,9 +40,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from zmqagents.runtime.identities import without_uuids
 
-# -- trace parent --------------------------------------------------------------------------------------------------
-# ``traceparent`` of W3C Trace Context, by hand where nothing else travels with a message.
-#
+# -- the ``traceparent`` header, written by hand where nothing else travels with a message -------------------------
 # OpenTelemetry's propagators take three times as long, which each message pays twice, also if its trace isn't sampled.
 # The header of such a trace is propagated unchanged (``UnsampledParent``), and parsed only if its ids are needed.
 
@@ -102,9 +100,7 @@ def _read(carrier: Mapping[str, str]) -> trace.SpanContext | None:
     return trace.SpanContext(trace_id, span_id, is_remote=True, trace_flags=trace.TraceFlags(flags))
 
 
-# -- spans ---------------------------------------------------------------------------------------------------------
-# Spans by OpenTelemetry's semantic conventions: CLIENT and SERVER for a call, PRODUCER and CONSUMER for an event.
-#
+# -- spans: CLIENT and SERVER for a call, PRODUCER and CONSUMER for an event ---------------------------------------
 # They are started by hand, since ``start_as_current_span`` takes a cancelled handler for a successful one, and costs
 # half as much again. If a trace isn't sampled and the sampler is known to follow the parent, only its context is
 # propagated.
@@ -181,7 +177,7 @@ class Spans:
         return self._start(SpanKind.CLIENT, recipient.type, message, here, {"zmqagents.agent": str(recipient)})
 
     def publishing(self, topic: TopicId, message: object) -> AbstractContextManager[None]:
-        """Around the sending of an event."""
+        """A span around the sending of an event."""
         here = contexts.get_current()
         if self.skips_unsampled and _is_unsampled(here):
             return _NOTHING
@@ -190,7 +186,7 @@ class Spans:
         return CurrentSpan(self._start(SpanKind.PRODUCER, topic.type, message, here, attributes), here)
 
     def submitting(self, recipient: AgentId, message: object, job_id: str) -> AbstractContextManager[None]:
-        """Around the submission of a job."""
+        """A span around the submission of a job."""
         here = contexts.get_current()
         if self.skips_unsampled and _is_unsampled(here):
             return _NOTHING
@@ -199,7 +195,7 @@ class Spans:
         return CurrentSpan(self._start(SpanKind.PRODUCER, recipient.type, message, here, attributes), here)
 
     def step(self, name: str) -> AbstractContextManager[None]:
-        """Around a step. Names often contain an item, so the span's own name is fixed."""
+        """A span around a step. Names often contain an item, so the span's own name is fixed."""
         here = contexts.get_current()
         if self.skips_unsampled and _is_unsampled(here):
             return _NOTHING
@@ -215,7 +211,7 @@ class Spans:
         body: str | None,
         links: Sequence[Link] = (),
     ) -> AbstractContextManager[None]:
-        """Around a handler; ``origin`` is the sender's context if it came from another process."""
+        """A span around a handler; ``origin`` is the sender's context if it came from another process."""
         started_in = contexts.get_current() if origin is None else origin
         if self.skips_unsampled and _is_unsampled(started_in):
             return CurrentSpan(trace.get_current_span(started_in), started_in)
@@ -246,7 +242,8 @@ class Spans:
         name = f"{without_uuids(destination)}/{type(message).__name__}"
         attributes["service.instance.id"] = self._instance_id
         if kind in _CALLS:
-            attributes["rpc.system.name"], attributes["rpc.method"] = SYSTEM, name
+            attributes["rpc.system.name"] = SYSTEM
+            attributes["rpc.method"] = name
         else:
             attributes["messaging.system"] = SYSTEM
         return self._tracer.start_span(name, context, kind, attributes, links or None)
@@ -273,7 +270,7 @@ def _is_unsampled(context: Context) -> bool:
 _CALLS = (SpanKind.CLIENT, SpanKind.SERVER)
 
 
-# -- tracing -------------------------------------------------------------------------------------------------------
+# -- a runtime's tracing, in either style --------------------------------------------------------------------------
 
 Operation: TypeAlias = Literal["create", "send", "publish", "intercept", "process", "ack"]
 Destination: TypeAlias = AgentId | TopicId | str | None
@@ -344,7 +341,7 @@ class Telemetry:
         )
 
     def calling(self, recipient: AgentId, message: object, *, is_here: bool) -> AbstractContextManager[Any]:
-        """Around a call, until its response. Within this process, the handler's span suffices."""
+        """A span around a call, until its response. Within this process, the handler's span suffices."""
         if self._as_autogen:
             return self.span("create", recipient, message=message)
         span = None if is_here else self._spans.calling(recipient, message)
@@ -363,17 +360,17 @@ class Telemetry:
         return EndingSpan(span) if span.is_recording() else _NOTHING, self.carrier(span)
 
     def publishing(self, topic: TopicId, message: object) -> AbstractContextManager[Any]:
-        """Around the sending of an event."""
+        """A span around the sending of an event."""
         return (
             self.span("create", topic, message=message) if self._as_autogen else self._spans.publishing(topic, message)
         )
 
     def submitting(self, recipient: AgentId, message: object, job_id: str) -> AbstractContextManager[Any]:
-        """Around the submission of a job, whose attempts become children of this span."""
+        """A span around the submission of a job, whose attempts become children of this span."""
         return self._spans.submitting(recipient, message, job_id) if self.enabled else _NOTHING
 
     def step(self, name: str) -> AbstractContextManager[Any]:
-        """Around a step that runs."""
+        """A span around a step that runs."""
         return self._spans.step(name) if self.enabled else _NOTHING
 
     def acknowledging(self, sender: AgentId | None) -> AbstractContextManager[Any]:
@@ -381,7 +378,7 @@ class Telemetry:
         return self.span("ack", sender)
 
     def intercepting(self, handler: object) -> AbstractContextManager[Any]:
-        """Around an intervention handler."""
+        """A span around an intervention handler."""
         name = type(handler).__name__
         return self.span("intercept", name) if self._as_autogen else self._tracer.start_as_current_span(name)
 
@@ -401,7 +398,7 @@ class Telemetry:
         carrier: dict[str, str] | None,
         text_of: Callable[[Any], str],
     ) -> AbstractContextManager[Any]:
-        """Around a message handler; ``text_of`` returns a message's body."""
+        """A span around a message handler; ``text_of`` returns a message's body."""
         linked = carrier.get(_LINK) if carrier else None
         if self._as_autogen:
             carrier = carrier if linked is None else {"traceparent": linked}

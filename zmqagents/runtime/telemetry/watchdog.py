@@ -70,8 +70,10 @@ class Watchdog:
                 self._ticked_s = monotonic()
                 self._awake.set()
             if self._thread is None or not self._thread.is_alive():
-                self._loop, self._loop_thread = weakref.ref(asyncio.get_running_loop()), get_ident()
-                self._closing, self._ticked_s = Event(), monotonic()
+                self._loop = weakref.ref(asyncio.get_running_loop())
+                self._loop_thread = get_ident()
+                self._closing = Event()
+                self._ticked_s = monotonic()
                 self._thread = Thread(target=self._watch, name="zmqagents-held-loop", daemon=True)
                 self._thread.start()
 
@@ -118,21 +120,22 @@ class Watchdog:
         since_s = self._ticked_s
         frame = sys._current_frames().get(self._loop_thread)  # noqa: SLF001 - there is no other way
         held = None if frame is None else _blocker(frame)
-        if held is None:
+        if held is None:  # the runtime itself is busy, or the loop is just resuming
             return
+        # Wait for the next tick, to report the whole duration. A handler may never return, so also report at REPORT_S.
         reported = False
         while self._ticked_s == since_s and self._is_running() and not self._closing.wait(POLL_S / 5):
             if not reported and monotonic() - since_s >= REPORT_S:
                 reported = True
                 held = self._record(held, monotonic() - since_s)
         blocked_s = (monotonic() if self._ticked_s == since_s else self._ticked_s) - since_s
-        if reported:
+        if reported:  # it is counted already, and only its duration has grown
             held.longest_s = max(held.longest_s, round(blocked_s, 1))
         else:
             self._record(held, blocked_s)
 
     def _record(self, held: Held, blocked_s: float) -> Held:
-        """Count it, and log it the first time. Returns the entry for its place."""
+        """Count a blocking handler, and log it the first time. Returns the entry for its place."""
         known = self._found.get((held.handler, held.place))
         if known is None:
             if len(self._found) >= MAX_PLACES:
@@ -171,13 +174,17 @@ def _blocker(innermost: FrameType) -> Held | None:
         if file.startswith(_OURS):
             if not user_frames:
                 return None
+            # The frame that has called the handler is recognised by its local variables, which costs messages nothing.
             known = frame.f_locals
-            identity, message = known.get("identity"), known.get("message")
+            identity = known.get("identity")
+            message = known.get("message")
             if isinstance(identity, autogen_core.AgentId) and message is not None:
-                agent_type, agent = without_uuids(identity.type), known.get("agent")
+                agent_type = without_uuids(identity.type)
+                agent = known.get("agent")
                 return _blocked_by(user_frames, agent_type, type(message).__name__, type(agent).__name__)
         elif not file.startswith(_AUTOGEN):
             user_frames.append(frame)
+    # No handler is on the stack: report the application's own task or callback, if one is.
     user_frames = [frame for frame in user_frames if not is_library_file(frame.f_code.co_filename)]
     return _blocked_by(user_frames, "", "", "") if user_frames else None
 
@@ -191,6 +198,7 @@ def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
 def _blocked_by(frames: list[FrameType], agent_type: str, message: str, class_name: str) -> Held:
     """``frames`` are those of the handler and what it has called, the innermost first."""
     own = [frame for frame in frames if not is_library_file(frame.f_code.co_filename)] or frames
-    where, handler = own[0], own[-1].f_code.co_name
+    where = own[0]
+    handler = own[-1].f_code.co_name
     place = f"{Path(where.f_code.co_filename).name}:{where.f_lineno}"
     return Held(agent_type, message, f"{class_name}.{handler}" if class_name else handler, place)

@@ -1,4 +1,4 @@
-"""Compiles type annotations into shapes, once per class and process.
+"""Tagged JSON: compiles type annotations into shapes, once per class and process, and writes and reads its documents.
 
 A class inside a pydantic model is compiled separately from the same class inside a dataclass (``in_model``), because
 pydantic writes some values, such as bytes, in its own way.
@@ -75,7 +75,7 @@ from zmqagents.runtime.serialization.tagged.scalars import (
     SecretBytesShape,
 )
 
-# -- compiler ------------------------------------------------------------------------------------------------------
+# -- compiling annotations -----------------------------------------------------------------------------------------
 
 _SEQUENCES: dict[Any, tuple[type, bool]] = {
     list: (list, False),
@@ -197,7 +197,8 @@ def _annotated(annotation: Any) -> Shape | None:
     if shape.closed and not has_serializer:
         return None
     try:
-        annotated, leaf = LeafShape(annotation), LeafShape(bare)
+        annotated = LeafShape(annotation)
+        leaf = LeafShape(bare)
     except (PydanticUserError, NameError):
         return None
     # Release 0.1.0 accepts no type table here, so there is one only if the value would change without it.
@@ -214,13 +215,15 @@ def _union(annotation: Any, *, in_model: bool) -> Shape:
 
 
 def _container(annotation: Any, *, in_model: bool) -> Shape | None:
+    """The shape for a tuple, sequence or mapping; None for any other annotation."""
     origin = get_origin(annotation) or annotation
     arguments = get_args(annotation)
     if origin is tuple:
         if len(arguments) == 2 and arguments[1] is Ellipsis:
             return ArrayShape(tuple, shape_of(arguments[0], in_model=in_model))
-        if not arguments and annotation is tuple:
+        if not arguments and annotation is tuple:  # unlike tuple[()], which may have no arguments either
             return ArrayShape(tuple, _any_shape())
+        # Python 3.10 reports the arguments of tuple[()] as ((),).
         return ArrayShape(tuple, tuple(shape_of(arg, in_model=in_model) for arg in arguments if arg != ()))
     if origin in _SEQUENCES:
         kind, abstract = _SEQUENCES[origin]
@@ -294,8 +297,7 @@ def _mentions(annotation: Any, alias: Any) -> bool:
     return annotation is alias or any(_mentions(arg, alias) for arg in get_args(annotation))
 
 
-# -- document ------------------------------------------------------------------------------------------------------
-# The document of tagged JSON: ``{"value": ..., "types": ..., "unset": ...}`` (SPEC.md section 8.7).
+# -- documents: ``{"value": ..., "types": ..., "unset": ...}`` (SPEC.md section 8.7) -------------------------------
 
 _PLAIN_START = b'{"plain":true,'
 
@@ -324,13 +326,15 @@ def read(payload: Part, load: Callable[[Any, Any], Any], read_plain: Callable[[P
     """The message, built by ``load(data, table)``, or by ``read_plain`` if the document wraps plain JSON."""
     if read_plain is not None and payload[: len(_PLAIN_START)] == _PLAIN_START:
         wrapper = _parse(payload)
-        message, unset = read_plain(bytes(wrapper.value)), wrapper.unset
+        message = read_plain(bytes(wrapper.value))
+        unset = wrapper.unset
     else:
         document = json_text.decode(payload)
         if type(document) is not dict or "value" not in document:
             raise UnfitError('expected {"value": ..., "types": ...}')
         with restoring():
-            message, unset = load(document["value"], document.get("types")), document.get("unset")
+            message = load(document["value"], document.get("types"))
+            unset = document.get("unset")
     restore_unset(message, unset)
     return message
 

@@ -35,8 +35,7 @@ from zmqagents.runtime.serialization.tagged.scalars import (
     validated,
 )
 
-# -- containers ----------------------------------------------------------------------------------------------------
-# Shapes of lists, tuples, sets and dictionaries.
+# -- lists, tuples, sets and dictionaries --------------------------------------------------------------------------
 
 KINDS: dict[str, type] = {
     "builtins:list": list,
@@ -112,7 +111,7 @@ class ArrayShape(Shape):
         return not isinstance(self._items, tuple) or len(value) == len(self._items)
 
     def _shapes(self) -> Iterable[Shape]:
-        """One for each item."""
+        """The shape of each item."""
         return self._items if isinstance(self._items, tuple) else repeat(self._items)
 
     def __str__(self) -> str:
@@ -211,8 +210,7 @@ def _exact(shape: Shape, item: Any) -> bool:
     return shape.exact(item)
 
 
-# -- polymorphic ---------------------------------------------------------------------------------------------------
-# Shapes for annotations that don't determine the class: base classes, unions, and Any.
+# -- base classes, unions and Any ----------------------------------------------------------------------------------
 
 # Values that are written unchanged. CBOR has more, but we never write those.
 _PLAIN = NATIVE | {float, bytes}
@@ -234,7 +232,7 @@ class ClassShape(Shape):
 
     @cached_property
     def _own(self) -> Instance:
-        """Created on first use, as a class may contain itself."""
+        """How the declared class itself is written. Created on first use, as a class may contain itself."""
         return self._instance(self.cls)
 
     def key_of(self, value: Any) -> str:
@@ -306,12 +304,12 @@ class UnionShape(Shape):
         self._objects = [m for m in members if isinstance(m, (DictShape, ClassShape))]
         self._classes = {class_key(m.cls): m for m in members if isinstance(m, ClassShape)}
         dicts = [m for m in members if isinstance(m, DictShape)]
-        self._indexed = [*self._arrays * (len(self._arrays) > 1), *dicts * (len(dicts) > 1)]
+        self._indexed = [member for alike in (self._arrays, dicts) if len(alike) > 1 for member in alike]
         known = (NativeShape, FloatShape, ArrayShape, DictShape, ClassShape)
         # With a date or an enum beside str, for instance, even a string needs a key.
         self._others = any(not isinstance(m, known) for m in members)
-        single = not self._others and len(self._arrays) <= 1 and len(self._objects) <= 1
-        self.closed = single and all(m.closed for m in members)
+        is_unambiguous = not self._others and len(self._arrays) <= 1 and len(self._objects) <= 1
+        self.closed = is_unambiguous and all(m.closed for m in members)
 
     def exact(self, value: Any) -> bool:
         if value is None:
@@ -378,6 +376,7 @@ class UnionShape(Shape):
         raise UnfitError(f"{key!r} is none of the types declared here, or its module isn't loaded")
 
     def _by_data(self, data: Any) -> Shape | None:
+        """The only member that data without a key can belong to; None if there are several or none."""
         if type(data) is list:
             return self._arrays[0] if len(self._arrays) == 1 else None
         if type(data) is dict:
@@ -388,12 +387,13 @@ class UnionShape(Shape):
 
     def _plain_member(self, value: Any) -> Shape | None:
         """The member that the plain data of ``value`` would be read as; None if a key is needed."""
-        if self._others:
+        if self._others:  # a member such as a date or an enum, whose plain data looks like that of another
             return None
         cls = type(value)
         if cls in NATIVE or cls is float:
             return next((m for m in self._members if m.key == class_key(cls)), None)
         if cls in KIND_KEYS:
+            # Lists, tuples and sets all become JSON arrays, as dictionaries and classes below all become objects.
             return self._arrays[0] if len(self._arrays) == 1 and cls is self._arrays[0].kind else None
         if len(self._objects) == 1:
             only = self._objects[0]

@@ -32,8 +32,6 @@ from zmqagents.runtime.serialization.shape import (
     split,
 )
 
-# -- scalars -------------------------------------------------------------------------------------------------------
-
 NATIVE: frozenset[type] = frozenset({str, int, bool, NoneType})
 """What JSON can always represent directly."""
 
@@ -296,8 +294,7 @@ def validated(adapter: TypeAdapter[Any], data: Any) -> Any:
         raise UnfitError(str(bounded(error))) from None  # the error's text can be a thousand times longer than the data
 
 
-# -- special -------------------------------------------------------------------------------------------------------
-# Shapes for values that pydantic's JSON would refuse or change.
+# -- values that pydantic's JSON would refuse or change ------------------------------------------------------------
 
 _BYTES = BytesShape(keyed=True)
 _FALLBACK = "$fallback"
@@ -406,7 +403,8 @@ def _equal(sent: Any, received: Any) -> bool:
     """Like ``==``, but objects that compare by identity, such as images, only need the same class."""
     if isinstance(sent, float) and sent - sent != 0:  # pydantic writes infinity and NaN as null
         return False
-    inside, others = dict(children(sent)), dict(children(received))
+    inside = dict(children(sent))
+    others = dict(children(received))
     if not inside or isinstance(sent, (set, frozenset)):
         cls: Any = type(sent)
         return cls is type(received) if cls.__eq__ is object.__eq__ else bool(sent == received)
