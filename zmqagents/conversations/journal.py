@@ -59,6 +59,10 @@ class StepStore:
         """The notes of earlier attempts."""
         return []
 
+    async def may_be_legacy(self) -> bool:
+        """Whether notes can't be stored, or steps are stored already, which release 0.3.0 may have done."""
+        return True
+
 
 class TurnJournal(StepStore):
     """The journal of the running job.

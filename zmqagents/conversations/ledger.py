@@ -22,6 +22,8 @@ from zmqagents.errors import PeerLost, StoreError
 from zmqagents.runtime.serialization.exceptions import match_as
 
 Path = tuple[str, ...]
+"""The runtime's ``step_prefix``, and then the names of the enclosing steps and of the step."""
+Unsettled = set[Path]
 Kind = Literal["model", "tool", "other"]
 
 _OUTAGES = (OSError, asyncio.TimeoutError, StoreError, PeerLost)
@@ -37,10 +39,18 @@ class Ledger:
         self.usage = Usage()
         self.keys: list[Any] = []
         """For ``StepNames``."""
+        self.entries: list[Any] = []
+        """The adapter's log."""
+        self.is_legacy = False
+        """Whether release 0.3.0, which has no notes, has begun the turn or may continue it."""
         self.fatal: set[Path] = set()
         """The steps whose failures have ended an attempt."""
         self._kinds: dict[Path, Kind] = {}
-        self._suspects: list[Path] = []
+        self._answers: list[Path] = []
+        """The model calls that no tool has acted on."""
+        self._error_results: list[Path] = []
+        """Those that no step has acted on."""
+        self._has_begun = False
         self._failures: list[tuple[BaseException, Path, Kind]] = []
         """Inner steps come first."""
 
@@ -48,6 +58,7 @@ class Ledger:
         """Read the notes of earlier attempts."""
         if self._journal is None:
             return
+        self.is_legacy = await self._journal.may_be_legacy()
         for note in await self._journal.notes():
             if not isinstance(note, dict):
                 continue
@@ -55,15 +66,27 @@ class Ledger:
                 self.usage += Usage(*note["usage"])
             if note.get("revision") != self._journal.revision:
                 continue
-            if "key" in note:
+            if "is_legacy" in note:
+                self.is_legacy = note["is_legacy"]
+                self._has_begun = True
+            elif "entry" in note:
+                self.entries.append(note["entry"])
+            elif "key" in note:
                 self.keys.append(note["key"])
             elif "kind" in note:
                 self._kinds[tuple(note["step"])] = note["kind"]
             elif "fatal" in note:
                 self.fatal.add(tuple(note["fatal"]))
 
+    def begin(self) -> None:
+        """Something is about to be stored. Later attempts can't tell by the steps which release has stored them."""
+        if not self._has_begun:
+            self._has_begun = True
+            self._note(is_legacy=self.is_legacy)
+
     def _note(self, **members: Any) -> None:
         if self._journal is not None:
+            self.begin()
             self._journal.add_note({"revision": self._journal.revision, **members})
 
     def add_usage(self, usage: Usage) -> None:
@@ -73,6 +96,10 @@ class Ledger:
             self._note(usage=[usage.input_tokens, usage.output_tokens])
         if self._on_usage is not None:
             self._on_usage(usage)
+
+    def add_entry(self, entry: Any) -> None:
+        """Store an entry of the adapter's log."""
+        self._note(entry=entry)
 
     def add_key(self, entry: Any) -> None:
         """Store an entry of ``StepNames``."""
@@ -88,19 +115,27 @@ class Ledger:
         """That of a replayed step. One without a note may have had any effect."""
         return self._kinds.get(path, "tool")
 
-    def suspects(self) -> list[Path]:
-        """The model calls that no tool has acted on so far."""
-        return list(self._suspects)
-
-    def add_suspect(self, path: Path) -> None:
+    def add_answer(self, path: Path) -> None:
         """A model call has finished."""
-        self._suspects.append(path)
+        self._answers.append(path)
 
-    def clear_suspects(self, before: list[Path], inside: Path | None = None) -> None:
-        """A tool has finished. It may have acted on the answers ``before`` it, and on those ``inside`` it."""
-        self._suspects = [
-            path for path in self._suspects if path not in before and (inside is None or not _is_in(path, inside))
-        ]
+    def add_error_result(self, path: Path) -> None:
+        """A step has returned an error, as for the model to see."""
+        self._error_results.append(path)
+
+    def unsettled(self) -> Unsettled:
+        """The finished steps that a retry would run again if the attempt failed now."""
+        return {*self._answers, *self._error_results}
+
+    def settle(self, earlier: Unsettled, path: Path | None, kind: Kind) -> None:
+        """A step has finished. It may have acted on the ``earlier`` ones, and on those inside it."""
+
+        def remaining(paths: list[Path]) -> list[Path]:
+            return [one for one in paths if one not in earlier and (path is None or not _is_in(one, path))]
+
+        self._error_results = remaining(self._error_results)
+        if kind == "tool":
+            self._answers = remaining(self._answers)
 
     def add_failure(self, path: Path, kind: Kind, error: BaseException) -> None:
         """A step has raised."""
@@ -115,16 +150,17 @@ class Ledger:
         failed = [path for raised, path, _ in self._failures if any(raised is one for one in chain)]
         for path in failed:
             self._note(fatal=list(path))
-        if any(isinstance(one, _OUTAGES) for one in chain):
-            return
-        origin = failed[0] if failed else ()
-        suspects = [path for path in self._suspects if _is_in(path, origin)]
+        released = list(self._error_results)
+        if not any(isinstance(one, _OUTAGES) for one in chain):
+            released += self._suspects_in(failed[0] if failed else ())
+        if released:
+            await self._journal.release(released)
+
+    def _suspects_in(self, origin: Path) -> list[Path]:
+        suspects = [path for path in self._answers if _is_in(path, origin)]
         # A replayed suspect, such as a graph's node, has hidden the model calls inside it.
-        hidden = [
-            path for path, kind in self._kinds.items() if kind == "model" and any(_is_in(path, s) for s in suspects)
-        ]
-        if suspects:
-            await self._journal.release(list(dict.fromkeys(suspects + hidden)))
+        answers = (path for path, kind in self._kinds.items() if kind == "model" and path not in suspects)
+        return suspects + [path for path in answers if any(_is_in(path, outer) for outer in suspects)]
 
     def _wrapped_by(self, error: BaseException) -> Iterator[BaseException]:
         """The exceptions that frameworks have wrapped in this one. A tool's own ``raise ... from`` is no wrapper."""

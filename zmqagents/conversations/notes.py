@@ -33,6 +33,9 @@ class TurnNotes:
     keys: list[Any] = field(default_factory=list)
     """For ``StepNames``."""
     has_tools: bool = False
+    log: list[Any] = field(default_factory=list)
+    is_legacy: bool = False
+    """Whether release 0.3.0 has begun the turn, or may continue it."""
     editable: list[str] = field(default_factory=list)
     """The approvals that may be answered with other arguments."""
 
@@ -53,7 +56,9 @@ class TurnNotes:
             dict(stored.get("cancelled", {})),
             list(stored.get("order", ())),
             list(stored.get("keys", ())),
-            stored.get("has_tools", False),
+            stored.get("has_tools", bool(stored["steps"])),
+            list(stored.get("log", ())),
+            stored.get("is_legacy", True),
         )
         notes.newest_answers = frozenset(answers)
         return notes

@@ -95,6 +95,8 @@ _HISTORY = re.compile(r"[^#]*#([0-9a-f]{1,13})\.(b|[0-9])\.")
 
 current_step: ContextVar[str] = ContextVar("zmqagents_step_path", default="")
 """Equal events are counted within their step, since a replay skips those of the steps that it doesn't run."""
+step_prefix: ContextVar[Callable[[], str]] = ContextVar("zmqagents_step_prefix", default=str)
+"""Returns what precedes the names of outermost steps, for a framework whose own replay skips finished parts."""
 
 _idempotent_messages = cache(idempotent_messages)
 

@@ -1,0 +1,259 @@
+"""Runs or replays the steps of one attempt at a turn.
+
+A step is recorded twice. In a job, the runtime stores it, for the next attempt. In every turn, it is also noted in
+memory, for ``ask``. A replay looks at the notes first, since the turn that answers is another job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Any, Generic, TypeVar
+
+from zmqagents.conversations.journal import StepStore
+from zmqagents.conversations.ledger import Kind, Ledger, Path, Unsettled
+from zmqagents.conversations.messages import Usage
+from zmqagents.conversations.notes import TurnNotes
+from zmqagents.conversations.step_names import StepNames
+from zmqagents.conversations.turn import TurnToken
+from zmqagents.errors import MessageTooLargeError, SerializationError
+from zmqagents.runtime.events.storage import step_prefix
+
+T = TypeVar("T")
+
+
+@dataclass(eq=False)
+class StepScope:
+    """A turn, or a running step."""
+
+    recording: Recording
+    outer: StepScope | None = None
+    names: Path = ()
+    kind: Kind = "other"
+    contains: set[Kind] = field(default_factory=set)
+    is_declined: bool = False
+    why_declined: str | None = None
+    sources: dict[str, str] = field(default_factory=dict)
+    """The source under which it streams, by the source that the adapter gave."""
+
+    @property
+    def path(self) -> str:
+        """Its key in the notes."""
+        return _text_of(self.names)
+
+    def decline(self, why: str | None) -> None:
+        """See ``TurnContext.decline``."""
+        self.is_declined = True
+        self.why_declined = why
+
+    def add_content(self, kind: Kind) -> None:
+        """A call has finished inside it."""
+        self.contains.add(kind)
+        if self.outer is not None:
+            self.outer.add_content(kind)
+
+    def final_kind(self) -> Kind:
+        """A step that is neither a model call nor a tool counts as what it contains."""
+        if self.kind != "other":
+            return self.kind
+        if "tool" in self.contains:
+            return "tool"
+        return "model" if "model" in self.contains else "other"
+
+
+_scope: ContextVar[StepScope | None] = ContextVar("zmqagents_turn_scope", default=None)
+
+
+@dataclass
+class Call(Generic[T]):
+    """The arguments of ``TurnContext.step``."""
+
+    name: str
+    function: Callable[[], Awaitable[T]]
+    dump: Callable[[T], Any]
+    load: Callable[[Any], T]
+    usage: Callable[[T], Usage] | None
+    key: object
+    is_tool: bool
+    is_failure: Callable[[T], bool] | None
+    results: list[T] = field(default_factory=list)
+    """Empty unless the function has run and returned."""
+
+    @property
+    def kind(self) -> Kind:
+        """As the adapter has declared it."""
+        if self.usage is not None:
+            return "model"
+        return "tool" if self.is_tool else "other"
+
+
+class Recording:
+    """The steps of one attempt. All its methods belong in the turn's event loop."""
+
+    def __init__(self, journal: StepStore | None, notes: TurnNotes, ledger: Ledger, token: TurnToken) -> None:
+        self._journal = journal
+        self._notes = notes
+        self._ledger = ledger
+        self._token = token
+        self._names = StepNames(self._remember_key)
+        self._root = StepScope(self)
+        self.running: set[StepScope] = set()
+        self.is_catching_up = bool(notes.steps)
+
+    async def run(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Run the turn, with what earlier attempts have left."""
+        await self._ledger.load()
+        self._notes.keys += self._ledger.keys
+        self._names.restore(self._notes.keys)
+        for names in self._ledger.fatal:
+            self._notes.forget_failure(_text_of(names))
+        with self._token.sharing(_scope, self._root):
+            return await work()
+
+    def _remember_key(self, entry: Any) -> None:
+        self._notes.keys.append(entry)
+        self._ledger.add_key(entry)
+
+    # -- the caller's place --------------------------------------------------------------------------------------
+
+    def scope(self) -> StepScope:
+        """The step that the caller runs in, or the turn."""
+        current = _scope.get()
+        return current if current is not None and current.recording is self else self._root
+
+    def _outer_names(self) -> Path:
+        return self.scope().names or (step_prefix.get()(),)
+
+    def number(self, name: str) -> tuple[str, str]:
+        """The path of the caller's step, and a numbered name in it for something that has no key."""
+        outer = _text_of(self._outer_names())
+        return outer, self._names.next(outer, name)
+
+    def own_source(self, source: str) -> str:
+        """Concurrent steps stream under different sources, so that a client can tell their texts apart."""
+        scope = self.scope()
+        if source not in scope.sources:
+            beside = (one for one in self.running if not scope.path.startswith(one.path))
+            taken = {used for one in beside if not one.path.startswith(scope.path) for used in one.sources.values()}
+            numbered = (source if number == 1 else f"{source} #{number}".lstrip() for number in count(1))
+            scope.sources[source] = next(one for one in numbered if one not in taken)
+        return scope.sources[source]
+
+    def add_tool(self) -> None:
+        """A tool has finished, which may not be a step."""
+        scope = self.scope()
+        if scope.kind == "other":
+            scope.add_content("tool")
+            self._notes.has_tools = True
+            self._ledger.settle(self._ledger.unsettled(), None, "tool")
+
+    def repeated(self) -> list[str]:
+        """See ``StepNames.repeated``."""
+        return self._names.repeated()
+
+    # -- steps ---------------------------------------------------------------------------------------------------
+
+    async def step(self, call: Call[T]) -> tuple[T, str | None]:
+        """Return the call's result, and the reason if it could not be recorded."""
+        outer, outer_names = self.scope(), self._outer_names()
+        async with self._names.using(_text_of(outer_names), call.name, call.key) as numbered:
+            scope = StepScope(self, outer, (*outer_names, numbered), call.kind)
+            earlier = self._ledger.unsettled()
+            is_noted = self._notes.has_outcome(scope.path)
+            record = await self._record_of(scope, call, is_noted=is_noted)
+        result = call.results[0] if call.results else call.load(record)
+        is_unfinished = scope.is_declined and scope.why_declined is None
+        if not is_unfinished:
+            self._account_for(scope, call, result, earlier, is_noted=is_noted)
+        return result, scope.why_declined
+
+    async def _record_of(self, scope: StepScope, call: Call[Any], *, is_noted: bool) -> Any:
+        """From the notes, the journal or the function."""
+        loop = asyncio.get_running_loop()
+        started_s = loop.time()
+        self._notes.moves_on()
+        self.running.add(scope)
+        try:
+            record = await (self._notes.replay(scope.path) if is_noted else self._store(scope, call))
+        except Exception as error:
+            self._ledger.add_failure(scope.names, scope.kind, error)
+            if not is_noted and not scope.is_declined:
+                self._notes.add_failure(scope.path, error)
+            raise
+        except asyncio.CancelledError:
+            if not is_noted and not scope.is_declined and not self._token.is_cancelled():  # as by a timeout
+                self._notes.add_failure(scope.path, loop.time() - started_s)
+            raise
+        finally:
+            self.running.remove(scope)
+        if not is_noted and not scope.is_declined:
+            self._notes.add_result(scope.path, record)
+        return record
+
+    def _account_for(self, scope: StepScope, call: Call[T], result: T, earlier: Unsettled, *, is_noted: bool) -> None:
+        """A step has finished, after the ``earlier`` ones."""
+        kind = scope.final_kind()
+        if scope.kind == "other" and not call.results:  # a replay hides what it contained
+            kind = "other" if is_noted else self._ledger.kind_of(scope.names)
+        scope.add_content(kind)
+        if kind == "tool":
+            self._notes.has_tools = True
+        self._ledger.settle(earlier, scope.names, kind)
+        if is_noted or scope.is_declined:  # the journal has nothing to release
+            return
+        if kind == "model":
+            self._ledger.add_answer(scope.names)
+        if call.is_failure is not None and call.is_failure(result):
+            self._ledger.add_error_result(scope.names)
+
+    async def _store(self, scope: StepScope, call: Call[Any]) -> Any:
+        await self._notes.wait_if_cancelled(scope.path)
+        if self.is_catching_up and not self._notes.has_steps_in(scope.path):
+            self.is_catching_up = False
+        if self._journal is None:
+            return await self._perform(scope, call)
+        self._ledger.begin()
+        try:
+            return await self._journal.step(
+                scope.names[-1], lambda: self._perform(scope, call), is_tool=scope.kind == "tool"
+            )
+        except (SerializationError, MessageTooLargeError) as error:
+            if not call.results:  # the function has raised it
+                raise
+            scope.decline(f"its result can't be stored: {error}")
+            return None
+
+    async def _perform(self, scope: StepScope, call: Call[Any]) -> Any:
+        previous = _scope.set(scope)
+        try:
+            call.results.append(await call.function())
+            return self._dump(scope, call)
+        finally:
+            _scope.reset(previous)
+            # A step that ends with its turn was not cancelled by the agent, and must run in the next attempt.
+            is_cut_off = self._token.is_cancelled() and not call.results
+            if self._journal is not None and (scope.is_declined or is_cut_off):
+                self._journal.discard()
+
+    def _dump(self, scope: StepScope, call: Call[Any]) -> Any:
+        (result,) = call.results
+        has_no_result = scope.is_declined and result is None
+        if call.usage is not None and not has_no_result:
+            scope.add_content("model")
+            self._ledger.add_usage(call.usage(result))
+        if scope.is_declined:
+            return None
+        try:
+            record = call.dump(result)
+        except Exception as error:  # noqa: BLE001 - the call has succeeded, so the turn continues
+            scope.decline(f"its result can't be stored: {error!r:.200}")
+            return None
+        self._ledger.set_kind(scope.names, scope.final_kind())
+        return record
+
+
+def _text_of(path: Path) -> str:
+    return "".join([*path[:1], *(f"{name}/" for name in path[1:])])
