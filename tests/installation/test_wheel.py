@@ -3,6 +3,7 @@
 import contextlib
 import hashlib
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -45,16 +46,26 @@ def python_with(version, resolution, extras):
     if resolution == "lowest-direct" and not extras:
         requirements = [line.replace(">=", "==") for line in requirements]
 
+    return environment_with(version, resolution, requirements)
+
+
+def environment_with(version, resolution, requirements, overrides=()):
+    """An interpreter with these packages. ``overrides`` replace what any package requires of the same name."""
+
     def install_python(folder):
         create = [require_tool("micromamba"), "create", "--yes", "--override-channels", "--channel=conda-forge"]
         subprocess.run([*create, "--prefix", folder, f"python={version}"], check=True)
 
     def install_packages(folder):
         uv("venv", "--python", base / "bin/python", folder)
-        uv("pip", "install", "--python", folder, "--only-binary=:all:", "--resolution", resolution, *requirements)
+        options = ["--only-binary=:all:", "--resolution", resolution]
+        if overrides:
+            (folder / "overrides.txt").write_text("\n".join(overrides))
+            options += ["--override", folder / "overrides.txt"]
+        uv("pip", "install", "--python", folder, *options, *requirements)
 
     base = cached(f"python-{version}", install_python)
-    digest = hashlib.sha256(" ".join(requirements).encode()).hexdigest()[:12]
+    digest = hashlib.sha256(" ".join([*requirements, *overrides]).encode()).hexdigest()[:12]
     return cached(f"packages-{version}-{resolution}-{digest}", install_packages) / "bin/python"
 
 
@@ -90,7 +101,20 @@ def test_wheel_carries_every_module_and_data_file(wheel):
     ],
 )
 def test_installed_wheel_works(*, version, resolution, extras, server, wheel, tmp_path, request):
-    python, site = python_with(version, resolution, extras), tmp_path / "site"
+    state = request.getfixturevalue(server).fresh_url() if server else "sqlite:state.db"
+    run_installed(python_with(version, resolution, extras), wheel, tmp_path, ["smoke.py", *extras], state)
+
+
+def test_documented_override_of_protobuf_works_beside_current_langgraph_api(wheel, tmp_path):
+    [override] = re.findall(r"echo '(.*)' > overrides.txt", (ROOT / "docs/troubleshooting.md").read_text())
+    requirements = [*declared_requirements(["langgraph"], python_version="3.14"), "langgraph-api"]
+    python = environment_with("3.14", "highest", requirements, [override])
+    run_installed(python, wheel, tmp_path, ["protobuf_6.py"], "sqlite:state.db")
+
+
+def run_installed(python, wheel, tmp_path, arguments, state):
+    """Run a program of this folder on the installed wheel. It must end by printing where it has imported that from."""
+    site = tmp_path / "site"
     uv("pip", "install", "--python", python, "--no-deps", "--no-cache", "--target", site, wheel)
     environment = clean_environment() | {
         "PATH": str(site / "bin"),
@@ -98,9 +122,9 @@ def test_installed_wheel_works(*, version, resolution, extras, server, wheel, tm
         "ZMQAGENTS_CLUSTER": new_name(),
         "ZMQAGENTS_CLUSTER_KEY": make_key(),
         "ZMQAGENTS_LISTEN": "loopback",
-        "ZMQAGENTS_STATE": request.getfixturevalue(server).fresh_url() if server else "sqlite:state.db",
+        "ZMQAGENTS_STATE": state,
     }
-    command = [python, Path(__file__).with_name("smoke.py"), *extras]
+    command = [python, Path(__file__).with_name(arguments[0]), *arguments[1:]]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen(command, cwd=tmp_path, env=environment, start_new_session=True, **pipes) as smoke:
         try:

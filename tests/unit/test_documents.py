@@ -1,11 +1,14 @@
-"""The project's documents have short lines and working links."""
+"""The project's documents have short lines and working links, and name all that is public."""
 
 from __future__ import annotations
 
 import re
+from importlib import import_module
 from pathlib import Path
 
 import pytest
+
+from tests.compatibility.interface import MODULES, is_available
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = sorted(
@@ -16,6 +19,8 @@ DOCUMENTS = sorted(
     if ".pytest_cache" not in path.parts
 )
 LINE = 120
+# The version, an alias for programs of 0.1.0, and what zmqagents.state exports for the rest of the package.
+UNDOCUMENTED = {"__version__", "Figures", "OUTCOMES_KEPT_S", "default_url", "describe_store", "file_of", "open_store"}
 
 
 def name_of(document: Path) -> str:
@@ -57,6 +62,17 @@ def test_every_document_can_be_reached_from_the_readme() -> None:
         links = {(page.parent / link).resolve() for page in new for link in re.findall(r"\]\(([^)#\s]+)", prose(page))}
         new = {link for link in links if link.suffix == ".md"} - reached
     assert reached == set(DOCUMENTS)
+
+
+def test_tables_of_the_readme_have_short_lines_too() -> None:
+    assert [line for line in (ROOT / "README.md").read_text().splitlines() if len(line) > LINE] == []
+
+
+@pytest.mark.parametrize("module", [module for module in MODULES if is_available(module)])
+def test_every_exported_name_appears_in_the_manual(module: str) -> None:
+    words = {word for page in (ROOT / "docs").glob("*.md") for word in re.findall(r"\w+", page.read_text())}
+    exported = set(getattr(import_module(module), "__all__", ()))
+    assert sorted(exported - words - UNDOCUMENTED) == []
 
 
 def test_modules_that_architecture_names_exist() -> None:
