@@ -41,7 +41,7 @@ class ClusterView:
         self._operations = operations
         self._refresh_record = refresh_record
         self._where = where
-        # Each job asks these several times, so they are not wrapped.
+        # Each job or event asks these several times, so they are not wrapped.
         self.home: Callable[[AgentKey], NodeId | None] = node.directory.home
         """The process that schedules an agent's durable messages; None if its type has no host."""
         self.hosts: Callable[[str], Mapping[NodeId, HostedType]] = node.directory.hosts
@@ -50,6 +50,10 @@ class ClusterView:
         """The record of a process that has neither left nor been declared dead."""
         self.is_keyless: Callable[[AgentKey], bool] = node.directory.is_keyless
         """Whether any host of the agent's type may take its messages."""
+        self.handles = node.directory.handles
+        """Whether a given process, or any host of a type, has a handler for a message class."""
+        self.subscribers: Callable[[str], tuple[str, ...]] = node.directory.agent_types
+        """The agent types that subscribe to a topic type, for a while also after their last host has gone."""
 
     # -- members -----------------------------------------------------------------------------------------------
 

@@ -130,7 +130,7 @@ async def test_jobs_stored_without_a_host_are_moved_to_a_backlog(wired, data, st
 
 async def test_backlog_returns_to_the_type_queue_for_an_earlier_release(host, data, monkeypatch):
     jobs = await submit_all(host)
-    monkeypatch.setattr(scheduler, "BACKLOGS", "a feature that the host lacks")
+    monkeypatch.setattr("zmqagents.runtime.cluster.view.BACKLOGS", "a feature that the host lacks")
     await eventually(lambda: queues_of(data)["pending/serial"] == len(NAMES))
     gates["g"].set()
     await results(jobs)

@@ -1,12 +1,16 @@
-"""What the store remembers of agent types while they have no host: their message classes and subscriptions."""
+"""Agent types without a host: what the store remembers of them, and whether a failure is due to such an outage.
+
+While a type has hosts, they renew records of its message classes and its subscriptions (SPEC.md section 8.5). These
+outlast the last host by ``event_retention_s``.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import NamedTuple, TypeAlias
+from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 from autogen_core.exceptions import UndeliverableException
@@ -18,7 +22,7 @@ from zmqagents.protocol.wire.records import ANY_MESSAGE, STORES_EVENTS, Record, 
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.failures import Cause
 from zmqagents.runtime.durable.store.message import DurableMessage, encode
-from zmqagents.runtime.durable.store.schema import ANNOUNCED, ANNOUNCEMENT, SUBSCRIBED, SUBSCRIPTIONS
+from zmqagents.runtime.durable.store.schema import ANNOUNCEMENT, SUBSCRIPTIONS, RecordKind
 from zmqagents.runtime.durable.store.storage import Clock, MessageStore, by_prefix, clock_of, new_version
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
@@ -28,17 +32,73 @@ from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transacti
 logger = logging.getLogger("zmqagents")
 
 
-# -- announcements -------------------------------------------------------------------------------------------------
-# Which message classes the hosts of a type have announced within ``event_retention_s`` (SPEC.md section 8.5).
-#
-# After a rollback no live host knows a class that the next deploy brings back, and its durable work has to wait for
-# that. A class that no host has announced is one that the type ignores, or a mistake. Each announcement is a record of
-# its own, so hosts of different releases never overwrite each other's.
+RENEWALS = 24  # of a record within the retention time
+MAX_CACHED = 10_000  # entries of each cache, and warnings that are not repeated
+
+ValueT = TypeVar("ValueT")
+
+
+class RenewedRecords(Generic[ValueT]):
+    """The records of one kind that this process keeps from expiring. Each has a name, and a value as its header."""
+
+    def __init__(self, kind: RecordKind, header_of: Callable[[ValueT], bytes], clock: Clock, retention_ms: int) -> None:
+        self._kind = kind
+        self._header_of = header_of
+        self._clock = clock
+        self._retention_ms = retention_ms
+        self.period_ms = retention_ms // RENEWALS
+        self._period_started_ms = 0
+        self.saved: dict[str, ValueT] = {}
+        """By name: what has been written in this period."""
+
+    def begin_period_if_due(self) -> bool:
+        """Whether a new period begins, in which every record has to be written again."""
+        now_ms = self._clock.now_ms()
+        if abs(now_ms - self._period_started_ms) < self.period_ms:  # the store's clock may also be set back
+            return False
+        self.saved = {}
+        self._period_started_ms = now_ms
+        return True
+
+    async def write(self, store: RecordStore, values: Mapping[str, ValueT], *, only_if_absent: bool = False) -> None:
+        """Write the values that this period has not written yet. Raises StoreError."""
+        unsaved = {name: value for name, value in values.items() if name not in self.saved or self.saved[name] != value}
+        if not unsaved:
+            return
+        # A host may go just before its next renewal, and the record must last for the retention time from then.
+        until_ms = self._clock.now_ms() + self.period_ms + self._retention_ms
+        [queue] = self._kind.queues
+        records = [
+            # A new version fails the deletion by a purge that has just read the record as expired.
+            StoredRecord(self._kind.prefix + name, new_version(), queue.name, until_ms, self._header_of(value), b"")
+            for name, value in unsaved.items()
+        ]
+        expected = ABSENT if only_if_absent else None
+        await store.transact([Transaction([Write(record.key, expected, record)]) for record in records])
+        self.saved.update(unsaved)
+
+
+class _Warnings:
+    """Logs each warning about an agent type once."""
+
+    def __init__(self) -> None:
+        self._logged: set[tuple[str, ...]] = set()
+
+    def warn(self, text: str, agent_type: str, *arguments: str) -> None:
+        warning = agent_type, text, *arguments
+        if warning not in self._logged and len(self._logged) < MAX_CACHED:
+            self._logged.add(warning)
+            logger.warning(text, agent_type, *arguments)
+
+    def reset(self, has_recovered: Callable[[str], bool]) -> None:
+        """Allow the warnings about these types again."""
+        self._logged = {warning for warning in self._logged if not has_recovered(warning[0])}
+
+
+# -- message classes -----------------------------------------------------------------------------------------------
 
 THE_TYPE = ""  # in place of a class: the type itself had a host
-RENEWALS = 24  # of a record within the retention time
 CACHE_MS = 60_000
-MAX_CACHED = 10_000
 
 _Class = tuple[str, str]
 """Agent type and type name."""
@@ -47,23 +107,28 @@ IS_ANNOUNCED = OperationSpec[_Class, bool](Operation.IS_ANNOUNCED, _Class, bool,
 
 
 class Announcements:
-    """Persists and looks up announcements. Without ``store``, a member that has one is asked."""
+    """The message classes that the hosts of each type have announced within ``event_retention_s``.
+
+    After a rollback no live host knows a class that the next deploy brings back, and its durable work has to wait for
+    that. A class that no host has announced is one that the type ignores, or a mistake. Each announcement is a record
+    of its own, so hosts of different releases never overwrite each other's. Without ``store``, a member is asked.
+    """
 
     def __init__(
         self, view: ClusterView, operations: Operations, store: MessageStore | None, retention_ms: int
     ) -> None:
-        self._node = view.node
+        self._view = view
         self._operations = operations
         self._store = store
         self._clock = clock_of(None) if store is None else store.clock
         self.retention_ms = retention_ms
         self._unsaved: set[_Class] = set()
-        """Those of members that have changed, and may be gone by now."""
-        self._saved: set[_Class] = set()
-        self._renewed_ms = 0
+        """The classes of members that have changed, and may be gone by now."""
+        self._records = RenewedRecords[None](ANNOUNCEMENT, lambda _: b"", self._clock, retention_ms)
         self._cache: dict[_Class, tuple[bool, int]] = {}
+        """Whether each class was announced, and when that was checked."""
         self._lookups = asyncio.Lock()  # messages pass in their order of arrival
-        self._logged: set[tuple[str, _Class]] = set()
+        self._warnings = _Warnings()
 
     def handlers(self) -> list[Handler]:
         """The operations that it serves."""
@@ -71,7 +136,7 @@ class Announcements:
 
     def is_unhandled(self, agent: AgentKey, type_name: str) -> bool:
         """Whether this process hosts the agent's type without a handler for the class."""
-        return not self._node.directory.handles(agent_type_of(agent), type_name, self._node.node_id)
+        return not self._view.handles(agent_type_of(agent), type_name, self._view.own)
 
     async def is_expected(self, agent: AgentKey, type_name: str) -> bool:
         """Whether work of a class that ``is_unhandled`` here should wait for another host.
@@ -83,7 +148,7 @@ class Announcements:
         async with self._lookups:
             is_announced = await self._is_announced(name)
         if not is_announced:
-            self._warn_once("no host of %r has announced a handler for %.100r, so such messages don't wait", name)
+            self._warnings.warn("no host of %r has announced a handler for %.100r, so such messages don't wait", *name)
         return is_announced
 
     def block(
@@ -92,43 +157,32 @@ class Announcements:
         """As ``DurableMessage.blocked_by``, with a warning for each type and class."""
         obstacle = "has a handler for them" if error is None else "can load their agents' states"
         text = f"durable messages for %r of class %.100r wait in the store until a host {obstacle}"
-        self._warn_once(text, (agent_type_of(message.agent), message.type_name))
+        self._warnings.warn(text, agent_type_of(message.agent), message.type_name)
         return message.blocked_by(error, now_ms, until_ms)
-
-    def _warn_once(self, text: str, name: _Class) -> None:
-        if (text, name) not in self._logged and len(self._logged) < MAX_CACHED:
-            self._logged.add((text, name))
-            logger.warning(text, *name)
 
     async def is_known_type(self, agent_type: str) -> bool:
         """Whether a process hosts the type, or has done so within the retention time. Raises StoreError."""
-        return self._node.directory.process_count(agent_type) > 0 or await self._is_announced((agent_type, THE_TYPE))
+        return self._view.is_hosted(agent_type) or await self._is_announced((agent_type, THE_TYPE))
 
     def member_changed(self, record: Record) -> None:
         """A member's record has arrived, or is gone."""
         for name in _classes_of([record]):
             self._remember(name, is_announced=True)
-            if self._store is not None and name not in self._saved:
+            if self._store is not None and _name_of(name) not in self._records.saved:
                 self._unsaved.add(name)
 
     async def save(self, store: RecordStore, hosts: Iterable[Record]) -> None:
         """Write what is new, and renew the announcements of ``hosts`` when they are due. Raises StoreError."""
-        renewal_ms, now_ms = self.retention_ms // RENEWALS, self._clock.now_ms()
-        if abs(now_ms - self._renewed_ms) >= renewal_ms:
-            self._saved, self._renewed_ms = set(), now_ms
-        names = self._unsaved | (set(_classes_of(hosts)) - self._saved)
-        if names:
-            until_ms = now_ms + self.retention_ms + renewal_ms
-            records = [StoredRecord(_key_of(name), 1, ANNOUNCED.name, until_ms, b"", b"") for name in names]
-            await store.transact([Transaction([Write(one.key, None, one)]) for one in records])
-            self._saved |= names
-            self._unsaved -= names
+        self._records.begin_period_if_due()
+        classes = self._unsaved | set(_classes_of(hosts))
+        await self._records.write(store, dict.fromkeys(map(_name_of, classes)))
+        self._unsaved -= classes
 
     async def _is_announced(self, name: _Class) -> bool:
-        if self._node.directory.handles(*name) or name in self._unsaved:
+        if self._view.handles(*name) or name in self._unsaved:
             return True
         is_announced, checked_ms = self._cache.get(name, (False, 0))
-        if abs(self._clock.now_ms() - checked_ms) >= min(CACHE_MS, self.retention_ms // RENEWALS):
+        if abs(self._clock.now_ms() - checked_ms) >= min(CACHE_MS, self._records.period_ms):
             is_announced = await self._look_up(name)
             self._remember(name, is_announced=is_announced)
         return is_announced
@@ -140,7 +194,7 @@ class Announcements:
 
     async def _look_up(self, name: _Class) -> bool:
         if self._store is not None:
-            [record] = await self._store.store.get_records([_key_of(name)])
+            [record] = await self._store.store.get_records([ANNOUNCEMENT.prefix + _name_of(name)])
             return record is not None and record.due_ms > self._clock.now_ms()
         for member in self._members_with_store():
             try:
@@ -150,12 +204,12 @@ class Announcements:
         return False
 
     def _members_with_store(self) -> list[NodeId]:
-        live = self._node.membership.live()
+        live = self._view.members()
         return [one.node_id for one in live if any(feature.startswith(STORES_EVENTS) for feature in one.features)]
 
 
 def _classes_of(hosts: Iterable[Record]) -> Iterator[_Class]:
-    """A type whose name has a UUID never comes back."""
+    """The classes that these hosts announce. A type whose name has a UUID never comes back."""
     for host in hosts:
         for agent_type, hosted in host.types.items():
             if without_uuids(agent_type) == agent_type:
@@ -163,18 +217,11 @@ def _classes_of(hosts: Iterable[Record]) -> Iterator[_Class]:
                 yield from ((agent_type, name) for name in (THE_TYPE, *names) if name != ANY_MESSAGE)
 
 
-def _key_of(name: _Class) -> str:
-    return f"{ANNOUNCEMENT.prefix}{name[0]}/{name[1]}"
+def _name_of(name: _Class) -> str:
+    return f"{name[0]}/{name[1]}"
 
 
-# -- subscribers ---------------------------------------------------------------------------------------------------
-# The subscriptions of agent types that have no host at the moment.
-#
-# Hosts with a store write one record for each type, and renew it while they run. The record is replaced as a whole, so
-# a subscription that a new version of the program has dropped is gone with its first start. It counts only while the
-# type has no host: otherwise the members' own subscriptions do.
-
-MAX_CACHED_TOPICS = 10_000
+# -- subscriptions -------------------------------------------------------------------------------------------------
 
 Entries: TypeAlias = frozenset[SubscriptionEntry]
 _decode = msgspec.msgpack.Decoder(Entries).decode
@@ -187,20 +234,27 @@ class _Known(NamedTuple):
 
 
 class Subscribers:
-    """What this process knows of them, from the store and from the members that it has seen go."""
+    """The subscriptions of types without a host, from the store and from the members that this process has seen go.
+
+    Hosts with a store write one record for each type. It is replaced as a whole, so a subscription that a new version
+    of the program has dropped is gone with its first start. It counts only while the type has no host: otherwise the
+    members' own subscriptions do.
+    """
 
     def __init__(self, view: ClusterView, clock: Clock, retention_ms: int) -> None:
+        self._view = view
         self._clock = clock
-        self._node = view.node
         self._retention_ms = retention_ms
         self.known: dict[str, _Known] = {}
-        self._saved: dict[str, Entries] = {}
-        self._saved_version = self._saved_ms = -1
+        """By agent type."""
+        self._records = RenewedRecords[Entries](SUBSCRIPTIONS, encode, clock, retention_ms)
+        self._saved_version = -1
         self.recipients: set[str] = set()
         """The types for which events were stored. Each needs a record, or nobody would expire them."""
         self._matches: dict[str, list[str]] = {}
+        """By topic type: the known types without a host that subscribe to it."""
         self._matches_version = -1
-        self._warned: set[tuple[str, str]] = set()
+        self._warnings = _Warnings()
 
     def stored(self, topic_type: str) -> list[str]:
         """The types without a host whose events on this topic wait in the store."""
@@ -208,11 +262,10 @@ class Subscribers:
 
     def stored_for_peer(self, topic_type: str) -> list[str]:
         """As ``stored``, plus the types whose subscriptions linger here: a peer that joined later never saw those."""
-        directory = self._node.directory
         lingering = [
             name
-            for name in directory.agent_types(topic_type)
-            if not directory.process_count(name) and name in self.known and self.known[name].is_stored
+            for name in self._view.subscribers(topic_type)
+            if not self._view.is_hosted(name) and name in self.known and self.known[name].is_stored
         ]
         return [*self.stored(topic_type), *lingering]
 
@@ -222,26 +275,26 @@ class Subscribers:
             self._warn_once(name, "misses the events that are published now, except those with durable=True")
 
     def warn_of_waiting(self, agent_type: str) -> None:
-        """Log, once for each absence, that its events are parked."""
+        """Log, once for each absence, that a type's events are parked."""
         self._warn_once(agent_type, "its durable events, and those of persisted agents, wait in the store")
 
     def _warn_once(self, agent_type: str, consequence: str) -> None:
-        if (agent_type, consequence) not in self._warned:
-            self._warned.add((agent_type, consequence))
-            logger.warning("agent type %r has no host and %s", agent_type, consequence)
+        self._warnings.warn("agent type %r has no host and %s", agent_type, consequence)
 
     def _absent(self, topic_type: str) -> list[str]:
-        directory = self._node.directory
-        if self._matches_version != directory.version or len(self._matches) >= MAX_CACHED_TOPICS:
-            self._matches_version, self._matches = directory.version, {}
-            self._warned = {one for one in self._warned if not directory.process_count(one[0])}
+        """Every publication asks, so the matches are cached until the cluster changes."""
+        view = self._view
+        if self._matches_version != view.version or len(self._matches) >= MAX_CACHED:
+            self._matches_version = view.version
+            self._matches = {}
+            self._warnings.reset(view.is_hosted)
         names = self._matches.get(topic_type)
         if names is None:
             names = self._matches[topic_type] = [
                 name
                 for name, known in self.known.items()
-                if not directory.process_count(name)
-                and name not in directory.agent_types(topic_type)
+                if not view.is_hosted(name)
+                and name not in view.subscribers(topic_type)  # a subscription that lingers makes it a recipient anyway
                 and any(_is_match(entry, topic_type) for entry in known.entries)
             ]
         return names and [name for name in names if self.known[name].until_ms > self._clock.now_ms()]
@@ -270,38 +323,32 @@ class Subscribers:
 
     async def save(self, store: RecordStore) -> None:
         """Write the subscriptions of the types hosted here, if they have changed or are due. Raises StoreError."""
-        renewal_ms, version = self._retention_ms // RENEWALS, self._node.directory.version
-        if abs(self._clock.now_ms() - self._saved_ms) >= renewal_ms:
-            self._saved, self._saved_ms, self._saved_version = {}, self._clock.now_ms(), -1
-        own = self._node.record
-        current = {} if version == self._saved_version else _subscriptions(own, [own, *self._node.membership.live()])
-        changed = {name: entries for name, entries in current.items() if self._saved.get(name) != entries}
-        others: dict[str, Entries] = dict.fromkeys(self.recipients - self._saved.keys() - changed.keys(), frozenset())
-        transactions = []
-        for name, entries in (changed | others).items():
-            until_ms = self._clock.now_ms() + self._retention_ms + renewal_ms
-            record = StoredRecord(
-                SUBSCRIPTIONS.prefix + name, new_version(), SUBSCRIBED.name, until_ms, encode(entries), b""
-            )
-            if name in others:
-                transactions.append(Transaction([Write(record.key, ABSENT, record)]))
-            elif entries or name in self.known or name in self._saved:
-                transactions.append(Transaction([Write(record.key, None, record)]))
-            else:  # it has never subscribed to anything
-                del changed[name]
-        await store.transact(transactions)
-        self._saved |= changed | others
-        self._saved_version = version
-        self.recipients -= self._saved.keys()
+        if self._records.begin_period_if_due():
+            self._saved_version = -1
+        version = self._view.version
+        if version != self._saved_version:
+            await self._records.write(store, self._own_subscriptions())
+            self._saved_version = version
+        # The hosts of these types know their subscriptions, so an empty record must not replace theirs.
+        unlisted = self.recipients - self._records.saved.keys()
+        await self._records.write(store, dict.fromkeys(unlisted, frozenset()), only_if_absent=True)
+        self.recipients -= self._records.saved.keys()
+
+    def _own_subscriptions(self) -> dict[str, Entries]:
+        """A type without subscriptions gets a record only to replace one that it had before."""
+        own = self._view.node.record
+        current = _subscriptions(own, [own, *self._view.members()])
+        had_record = self.known.keys() | self._records.saved.keys()
+        return {name: entries for name, entries in current.items() if entries or name in had_record}
 
 
 def hosted_types(record: Record) -> set[str]:
-    """With those of its registered instances."""
+    """A member's agent types, with those of its registered instances."""
     return {*record.types, *map(agent_type_of, record.pinned)}
 
 
 def _subscriptions(host: Record, members: Iterable[Record]) -> dict[str, Entries]:
-    """By the types of ``host``. A type whose name has a UUID, as those of AgentChat's teams do, never comes back."""
+    """The subscriptions of each type of ``host``. One with a UUID, as those of AgentChat's teams, never comes back."""
     names = () if host.guest else hosted_types(host)
     found: dict[str, set[SubscriptionEntry]] = {name: set() for name in names if without_uuids(name) == name}
     for member in members if found else ():
@@ -316,7 +363,7 @@ def _is_match(entry: SubscriptionEntry, topic_type: str) -> bool:
 
 
 # -- outages -------------------------------------------------------------------------------------------------------
-# Distinguishes a handler's own faults from outages, which use up no attempt.
+# An outage uses up no attempt, unlike a fault of the handler itself.
 
 LOST_PEER = "@lost"
 """A peer that was lost during a nested call, which may have been the cause."""
