@@ -45,7 +45,6 @@ def python_with(version, resolution, extras):
     requirements = declared_requirements(extras, python_version=version)
     if resolution == "lowest-direct" and not extras:
         requirements = [line.replace(">=", "==") for line in requirements]
-
     return environment_with(version, resolution, requirements)
 
 
@@ -107,8 +106,8 @@ def test_installed_wheel_works(*, version, resolution, extras, server, wheel, tm
 
 def test_documented_override_of_protobuf_works_beside_current_langgraph_api(wheel, tmp_path):
     [override] = re.findall(r"echo '(.*)' > overrides.txt", (ROOT / "docs/troubleshooting.md").read_text())
-    requirements = [*declared_requirements(["langgraph"], python_version="3.14"), "langgraph-api"]
-    python = environment_with("3.14", "highest", requirements, [override])
+    requirements = [*declared_requirements(["langgraph"], python_version="3.11"), "langgraph-api>=0.16"]
+    python = environment_with("3.11", "highest", requirements, [override])
     run_installed(python, wheel, tmp_path, ["protobuf_6.py"], "sqlite:state.db")
 
 
