@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import base64
+import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
@@ -20,14 +20,27 @@ from autogen_agentchat.messages import (
     ToolCallRequestEvent,
 )
 from autogen_core import CancellationToken, Image
+from pydantic import BaseModel
+from pydantic_core import PydanticSerializationError
 
 from zmqagents.agentchat import gaps, steps
-from zmqagents.agentchat.compat import Participant, is_shipped, resources_of
+from zmqagents.agentchat.compat import Participant, is_shipped, resources_of, speaker
+from zmqagents.agentchat.images import file_of, image_of
 from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.seat import History, Seat
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.messages import File, TextDelta, ToolCall, ToolResult, TurnInput, TurnPart, TurnResponse
+from zmqagents.conversations.messages import (
+    File,
+    TextDelta,
+    ToolCall,
+    ToolResult,
+    TurnInput,
+    TurnPart,
+    TurnResponse,
+    to_json,
+)
+from zmqagents.conversations.objects import setting
 
 T = TypeVar("T")
 
@@ -99,40 +112,66 @@ class AgentChatAdapter(Adapter[Participant]):
         """See Adapter."""
 
         async def send(event: BaseAgentEvent | BaseChatMessage) -> None:
-            for part in _parts_of(event):
+            for part in _parts_of(event, "" if event.source == self.agent.name else event.source):
                 await turn.emit(part)
 
-        messages = [_message_of(turn.input)]
-        response, state = await self.using(turn.state, turn.token, lambda one: respond(one, messages, turn.token, send))
-        return TurnResult(state, TurnResponse() if response is None else neutral(response.chat_message))
+        task = await _task_of(turn.input)
+        message, state = await self.using(turn.state, turn.token, lambda agent: _run_task(agent, task, turn, send))
+        if isinstance(message, MultiModalMessage):  # its images may need encoding
+            return TurnResult(state, await asyncio.to_thread(neutral, message))
+        return TurnResult(state, TurnResponse() if message is None else neutral(message))
+
+
+async def _run_task(
+    agent: Participant, task: str | BaseChatMessage, turn: TurnContext, send: Send
+) -> BaseChatMessage | None:
+    """Run it as its user would: through ``run_stream``, which a subclass may override."""
+    options = {**turn.options, "task": task, "cancellation_token": turn.token}
+    if isinstance(agent, Team):
+        messages = [TextMessage(content=task, source="user") if isinstance(task, str) else task]
+        if (addressed := await gaps.addressed(agent, messages)) is not messages:
+            options["task"] = addressed
+        response = await _run_team(agent, options, send)
+        return None if response is None else response.chat_message
+    result = None
+    with setting(speaker, agent):
+        async with aclosing(agent.run_stream(**options)) as stream:
+            async for event in stream:
+                if isinstance(event, TaskResult):
+                    result = event
+                else:
+                    await send(event)
+    message = None if result is None else _last_chat_message(result.messages)
+    if message is None:
+        raise RuntimeError(f"{agent.name} did not respond: its on_messages_stream has to end with a Response")
+    return message
 
 
 async def respond(
     agent: Participant, messages: Sequence[BaseChatMessage], token: CancellationToken, send: Send
 ) -> Response | None:
-    """None if a team has ended without a message."""
+    """Respond as the member of a team would. None if a team has ended without a message."""
     if isinstance(agent, Team):
-        return await _respond_as_team(agent, await gaps.addressed(agent, messages), token, send)
+        task = list(await gaps.addressed(agent, messages)) or None
+        return await _run_team(agent, {"task": task, "cancellation_token": token}, send)
     response = None
-    async with aclosing(agent.on_messages_stream(messages, token)) as stream:
-        async for message in stream:
-            if isinstance(message, Response):
-                response = message
-            else:
-                await send(message)
+    with setting(speaker, agent):
+        async with aclosing(agent.on_messages_stream(messages, token)) as stream:
+            async for message in stream:
+                if isinstance(message, Response):
+                    response = message
+                else:
+                    await send(message)
     if response is None:
         raise RuntimeError(f"{agent.name} did not respond: its on_messages_stream has to end with a Response")
     return response
 
 
-async def _respond_as_team(
-    team: Team, messages: Sequence[BaseChatMessage], token: CancellationToken, send: Send
-) -> Response | None:
+async def _run_team(team: Team, options: Mapping[str, Any], send: Send) -> Response | None:
     """The team's last message is its response."""
     said: list[BaseAgentEvent | BaseChatMessage] = []
     last: BaseChatMessage | None = None  # not sent ahead, as it may be the response
-    stream = team.run_stream(task=list(messages) or None, cancellation_token=token, output_task_messages=False)
-    async with aclosing(stream):
+    async with aclosing(team.run_stream(**{**options, "output_task_messages": False})) as stream:
         async for message in stream:
             if isinstance(message, TaskResult):
                 said = list(message.messages)
@@ -144,50 +183,72 @@ async def _respond_as_team(
                 last = message
             else:
                 await send(message)
-    final = next((message for message in reversed(said) if isinstance(message, BaseChatMessage)), None)
+    final = _last_chat_message(said)
     if final is None:
         return None
     return Response(chat_message=final, inner_messages=[message for message in said if message is not final])
 
 
-def _message_of(given: TurnInput) -> BaseChatMessage:
+def _last_chat_message(messages: Sequence[BaseAgentEvent | BaseChatMessage]) -> BaseChatMessage | None:
+    return next((message for message in reversed(messages) if isinstance(message, BaseChatMessage)), None)
+
+
+async def _task_of(given: TurnInput) -> str | BaseChatMessage:
     data = [] if given.data is None else [json.dumps(given.data, ensure_ascii=False)]
-    contents = [*filter(None, [given.text]), *data, *map(_content_of, given.files)]
+    contents = [*filter(None, [given.text]), *data, *[await _content_of(file) for file in given.files]]
     if any(isinstance(content, Image) for content in contents):
         return MultiModalMessage(content=contents, source="user")
-    return TextMessage(content="\n\n".join(map(str, contents)), source="user")
+    return "\n\n".join(map(str, contents))
 
 
-def _content_of(file: File) -> str | Image:
+async def _content_of(file: File) -> str | Image:
     label = f"{file.name or 'A file'} ({file.media_type})"
     if file.content is None:
         return f"{label}: {file.url}"
     try:
         if file.media_type.startswith("image/"):
-            return Image.from_base64(base64.b64encode(file.content).decode())
+            return await image_of(file.content)
         return f"{label}:\n{file.content.decode()}"
     except (ValueError, OSError):
         raise ValueError(f"AgentChat takes images and UTF-8 text, and can't read {label}") from None
 
 
+def text_of(message: BaseChatMessage) -> str:
+    """As ``to_text``, which raises for structured content with binary data."""
+    if isinstance(message, StructuredMessage) and not _is_json(message.content) and message.format_string is None:
+        return json.dumps(_output_of(message.content), ensure_ascii=False)
+    return str(message.to_text())
+
+
+def _is_json(content: BaseModel) -> bool:
+    try:
+        content.model_dump_json()
+    except PydanticSerializationError:
+        return False
+    return True
+
+
+def _output_of(content: BaseModel) -> Any:
+    return content if _is_json(content) else to_json(content.model_dump())
+
+
 def neutral(message: BaseChatMessage) -> TurnResponse:
     """A chat message as callers without AgentChat get it."""
-    if not isinstance(message, MultiModalMessage):
-        return TurnResponse(message.to_text(), message.content if isinstance(message, StructuredMessage) else None)
-    images = [one for one in message.content if isinstance(one, Image)]
-    files = tuple(File("image/png", base64.b64decode(image.to_base64())) for image in images)
-    return TurnResponse(str(message.to_text()), files=files)
+    if isinstance(message, StructuredMessage):
+        return TurnResponse(text_of(message), _output_of(message.content), output_type=type(message.content).__name__)
+    contents = message.content if isinstance(message, MultiModalMessage) else ()
+    return TurnResponse(text_of(message), files=tuple(file_of(one) for one in contents if isinstance(one, Image)))
 
 
-def _parts_of(event: BaseAgentEvent | BaseChatMessage) -> Iterator[TurnPart]:
+def _parts_of(event: BaseAgentEvent | BaseChatMessage, source: str) -> Iterator[TurnPart]:
     if isinstance(event, ModelClientStreamingChunkEvent):
-        yield TextDelta(event.content)
+        yield TextDelta(event.content, source)
     elif isinstance(event, ToolCallRequestEvent):
         for call in event.content:
             arguments: Any = call.arguments
             with suppress(ValueError):
                 arguments = json.loads(arguments)
-            yield ToolCall(call.id, call.name, arguments)
+            yield ToolCall(call.id, call.name, arguments, source)
     elif isinstance(event, ToolCallExecutionEvent):
         for result in event.content:
-            yield ToolResult(result.call_id, result.name, result.content, bool(result.is_error))
+            yield ToolResult(result.call_id, result.name, result.content, bool(result.is_error), source)

@@ -10,7 +10,7 @@ from autogen_agentchat.base import Response
 from autogen_agentchat.messages import BaseAgentEvent, BaseChatMessage, TextMessage
 from autogen_core import AgentId, MessageContext, rpc
 
-from zmqagents.agentchat.adapter import AgentChatAdapter, neutral, respond
+from zmqagents.agentchat.adapter import AgentChatAdapter, neutral, respond, text_of
 from zmqagents.agentchat.compat import ChatToken, Participant
 from zmqagents.agentchat.remote import forgotten
 from zmqagents.agentchat.seat import Seat, persistable
@@ -127,7 +127,7 @@ class Chat(ConversationAgent):
             inner = None if response.inner_messages is None else list(map(write, response.inner_messages))
             return TurnResult(state, neutral(response.chat_message)), (write(response.chat_message), inner)
 
-        given = TurnInput("\n\n".join(message.to_text() for message in messages))
+        given = TurnInput("\n\n".join(map(text_of, messages)))
         outcome = await self._converse(TurnRequest(dump(given), turn_id, native=NativeTurn(digest, run)), ctx)
         if outcome.native is not None:
             return ChatTurnAnswer(*outcome.native)

@@ -13,15 +13,17 @@ import atexit
 import copy
 import inspect
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import aclosing, nullcontext
 from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, TypeAlias
+from weakref import WeakSet
 
 from autogen_agentchat.base import ChatAgent, Team
 from autogen_agentchat.teams import BaseGroupChat
 from autogen_agentchat.teams._group_chat._base_group_chat_manager import BaseGroupChatManager
+from autogen_agentchat.teams._group_chat._chat_agent_container import ChatAgentContainer
 from autogen_agentchat.teams._group_chat._sequential_routed_agent import FIFOLock, SequentialRoutedAgent
 from autogen_agentchat.tools._task_runner_tool import TaskRunnerTool
 from autogen_core import CancellationToken, MessageContext
@@ -31,14 +33,32 @@ from autogen_core.tools import BaseTool, FunctionTool, StaticWorkbench, Workbenc
 from zmqagents._tasks import create_task
 from zmqagents.conversations.adapter import Resource
 from zmqagents.conversations.context import current_context
-from zmqagents.conversations.objects import referenced_by
+from zmqagents.conversations.objects import is_in_factory, referenced_by, setting
+from zmqagents.conversations.private_names import require_names
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.runtime.autogen_compat import patch
+from zmqagents.runtime.events.storage import current_step
+
+require_names(
+    "autogen-agentchat",
+    {
+        BaseGroupChat: "_participants _team_id",
+        BaseGroupChatManager: "_active_speakers _output_message_queue",
+        ChatAgentContainer: "_agent",
+        FunctionTool: "_func",
+        SequentialRoutedAgent: "_fifo_lock",
+    },
+)
 
 Participant: TypeAlias = ChatAgent | Team
 
 lease: ContextVar[Any] = ContextVar("zmqagents_lease", default=None)
 """The running turn's view of the agents inside tools; see ``seat.py``."""
+speaker: ContextVar[Any] = ContextVar("zmqagents_speaker", default=None)
+"""The innermost agent that is responding, or the manager of a team."""
+
+_IS_OWN = "_zmqagents_made_by_factory"
+_made_by_factories: WeakSet[type[Any]] = WeakSet()
 
 
 class ChatToken(TurnToken):
@@ -114,17 +134,49 @@ def inner_agents(owner: Any, *, named: bool) -> Iterator[Participant]:
             yield from _named_by(item)
 
 
+def team_of(responding: Any, agents: Iterable[Participant]) -> Any:
+    """The team, if ``responding`` is the manager of one of these; otherwise ``responding`` itself."""
+    if not _is_a(responding, BaseGroupChatManager):
+        return responding
+    return next((one for one in agents if isinstance(one, BaseGroupChat) and one._team_id == responding.id.key), None)
+
+
 def resources_of(agent: Participant) -> Iterator[Resource]:
     """Its workbenches and code executors. A model client or a memory may wrap a shared connection, and is left open."""
     for item in _contents(agent):
         if _is_a(item, Workbench, CodeExecutor) and not _is_a(item, StaticWorkbench):
-            yield Resource(item, partial(_stop_mcp, item) if is_shipped(item, "McpWorkbench") else item.stop)
+            yield Resource(item, partial(_stop, item))
 
 
-async def _stop_mcp(workbench: Any) -> None:
-    if (actor := workbench._actor) is not None:
+async def _stop(resource: Any) -> None:
+    """What the factory has taken from a pool stays open.
+
+    The first result of a factory may be older than this module. It is judged by the later ones.
+    """
+    if not vars(resource).get(_IS_OWN, type(resource) in _made_by_factories):
+        return
+    if not is_shipped(resource, "McpWorkbench"):
+        await resource.stop()
+    elif (actor := resource._actor) is not None:
         atexit.unregister(actor._sync_shutdown)
-        await workbench.stop()
+        await resource.stop()
+
+
+def _note_creations(base: Any) -> None:
+    def create(cls: type[Any], *arguments: Any, **options: Any) -> Any:
+        inherited = super(base, cls).__new__
+        resource = inherited(cls) if inherited is object.__new__ else inherited(cls, *arguments, **options)
+        vars(resource)[_IS_OWN] = is_in_factory.get()
+        if is_in_factory.get():
+            _made_by_factories.add(cls)
+        return resource
+
+    base.__new__ = staticmethod(create)
+
+
+# On import, since the first call of a factory precedes ``install_patches``.
+_note_creations(CodeExecutor)
+_note_creations(Workbench)
 
 
 def install_patches() -> None:
@@ -133,6 +185,7 @@ def install_patches() -> None:
     patch(TaskRunnerTool, "run_stream", _abortable_tool)
     patch(FunctionTool, "run", _within_turn)
     if (mcp := sys.modules.get("autogen_ext.tools.mcp._actor")) is not None:
+        require_names("autogen-ext", {mcp.McpSessionActor: "_sync_shutdown"})
         patch(mcp.McpSessionActor, "call", _shielded)
 
 
@@ -142,7 +195,8 @@ def _abortable_handler(original: Callable[..., Any]) -> Callable[..., Any]:
         if not isinstance(token, ChatToken):
             return await original(self, message, ctx)
         try:
-            with token.including_this_task():
+            responding = self._agent if isinstance(self, ChatAgentContainer) else self
+            with token.including_this_task(), setting(speaker, responding):
                 token.team_agents.add(self)
                 return await original(self, message, ctx)
         except asyncio.CancelledError:
@@ -173,6 +227,8 @@ def _within_turn(original: Callable[..., Any]) -> Callable[..., Any]:
         turn, tool = current_context(), self
         if turn is None:
             return await original(self, args, cancellation_token)
+        if turn.is_durable and not current_step.get():
+            await turn.unrecorded(f"the tool {self.name!r}", "it is not called by an AssistantAgent, or in a step")
         named, inner = _named_by(self), lease.get()
         with turn.token.including_this_task():
             async with inner.borrowing(named) if named and inner is not None else nullcontext():

@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 import json
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
@@ -24,8 +25,25 @@ from autogen_core import AgentId
 from autogen_core.model_context import ChatCompletionContext, ChatCompletionContextState
 
 from zmqagents.agentchat.compat import Participant, is_shipped
-from zmqagents.conversations.objects import copied
+from zmqagents.agentchat.images import undecoded
+from zmqagents.conversations.objects import copied, setting
+from zmqagents.conversations.private_names import require_names
 from zmqagents.runtime.autogen_compat import patch
+
+require_names(
+    "autogen-agentchat",
+    {
+        AndTerminationCondition: "_conditions _stop_messages",
+        BaseGroupChat: "_group_chat_manager_name _group_chat_manager_topic_type _init _initialized _is_running"
+        " _participant_names _runtime _termination_condition",
+        ChatCompletionContext: "_initial_messages",
+        GraphFlowManager: "_activation _enqueued_any _graph _message_thread _origin_remaining _ready _remaining"
+        " _reset_execution_state _save_triggered_activation_group _triggered_activation_groups",
+        MessageFactory: "_message_types",
+        OrTerminationCondition: "_conditions",
+        SelectorGroupChatManager: "_model_context",
+    },
+)
 
 OCCUPANCY = "_zmqagents_occupancy"
 
@@ -105,13 +123,11 @@ def saves_plain_messages(agent: Any) -> bool:
     return is_assistant and type(agent.model_context).save_state is ChatCompletionContext.save_state
 
 
-async def load_state(agent: Participant, state: Mapping[str, Any]) -> None:
-    """Load a state with the corrections of this module."""
-    previous = _loading.set(True)
-    try:
-        await agent.load_state(state)
-    finally:
-        _loading.reset(previous)
+@contextmanager
+def loading() -> Iterator[None]:
+    """States that are loaded during the block get the corrections of this module."""
+    with setting(_loading, value=True), undecoded():
+        yield
 
 
 # -- termination conditions --------------------------------------------------------------------------------------------
@@ -178,7 +194,7 @@ async def addressed(team: Participant, messages: Sequence[BaseChatMessage]) -> S
 
 
 def install_patches() -> None:
-    """Idempotent. They act only within ``load_state`` of this module."""
+    """Idempotent. They act only within ``loading``."""
     patch(MessageFactory, "create", _with_any_message)
     patch(BaseGroupChat, "load_state", _with_present_members)
     patch(GraphFlowManager, "load_state", _with_triggers)

@@ -68,7 +68,8 @@ class Member:
         """Restore a state, by default the initial one."""
         if state is not None and _WITH_MODELS in state:
             state = _with_models(state[_WITH_MODELS])
-        await gaps.load_state(self.agent, copied(dict((self.occupancy.initial if state is None else state) or {})))
+        with gaps.loading():
+            await self.agent.load_state(copied(dict((self.occupancy.initial if state is None else state) or {})))
 
     async def clear(self) -> None:
         """Remove another conversation's history, including what its state doesn't cover."""
@@ -105,7 +106,8 @@ class PartMember(Member):
 
     async def load(self, state: Mapping[str, Any] | None) -> None:
         """See Member."""
-        await self._part.load(copied(dict((self.occupancy.initial if state is None else state) or {})))
+        with gaps.loading():
+            await self._part.load(copied(dict((self.occupancy.initial if state is None else state) or {})))
 
     async def clear(self) -> None:
         """See Member."""

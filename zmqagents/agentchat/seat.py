@@ -15,9 +15,10 @@ from typing import Any
 
 from autogen_core import CancellationToken
 
-from zmqagents.agentchat import compat, gaps, steps
+from zmqagents.agentchat import compat, gaps, models, steps
 from zmqagents.agentchat.compat import ChatToken, Participant, control
 from zmqagents.agentchat.members import Member, Members, PartMember, VolatileState
+from zmqagents.conversations.objects import call_factory
 from zmqagents.runtime.context import RunningHandler, running_handler
 from zmqagents.runtime.limits.pool import UNKNOWN
 
@@ -46,13 +47,14 @@ class Seat:
         self._seat(agent)
 
     def _seat(self, agent: Participant) -> None:
-        for module in (compat, gaps, steps):
+        for module in (compat, gaps, models, steps):
             module.install_patches()
         self.agent = agent
         self.members = Members(agent, is_shared=self.is_shared)
         for inner in self.members.agents.values():
             gaps.unshare_termination(inner)
-            steps.record_model_calls(inner)
+            for client in models.clients_of(inner):
+                models.record_calls_of(client)
 
     def has(self, chat: History) -> bool:
         """Whether the agent has the history of that conversation."""
@@ -72,7 +74,7 @@ class Seat:
         """
         token = token or ChatToken()
         if self._factory is not None and not await self.has_stopped():
-            self._seat(self._factory())
+            self._seat(call_factory(self._factory))
         held = self.members.held
         async with _locked(held):
             if not self.has(chat):
@@ -133,6 +135,7 @@ class _Lease:
 
     def __init__(self, members: Members, chat: History) -> None:
         self._members = members
+        self.agents = list(members.agents.values())
         self._held = set(members.held)
         paths = {member.path for member in members.all if member not in self._held}
         self.borrowed = {path: state for path, state in chat.inner.items() if path in paths}

@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 from autogen_agentchat.messages import BaseChatMessage, BaseMessage, ModelClientStreamingChunkEvent, TextMessage
 from pydantic import BaseModel
 
+from zmqagents.agentchat.images import undecoded
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization import json_text
@@ -97,9 +98,10 @@ def read(written: Sequence[str], base: type[BaseModel] = BaseMessage) -> Any:
     key, text = written
     plain, tagged = _serializers(_class_of(key, base))
     value, document = split_state(text.encode()) if '"$types"' in text else (None, None)
-    if document is None:
-        return plain.deserialize(text.encode())
-    return tagged.deserialize(json_text.encode(document | {"value": value}))
+    with undecoded():
+        if document is None:
+            return plain.deserialize(text.encode())
+        return tagged.deserialize(json_text.encode(document | {"value": value}))
 
 
 @lru_cache(maxsize=256)

@@ -202,7 +202,7 @@ class TurnContext:
             call.function = lambda: _run_on(caller, function)
             result, why_unrecorded = await _run_on(self._loop, lambda: self._recording.step(call))
         if why_unrecorded is not None:
-            await self.unrecorded(" ".join(name.split()[:2]), why_unrecorded)  # without the id of the call
+            await self.unrecorded(_subject_of(name), why_unrecorded)
         return result
 
     @asynccontextmanager
@@ -246,6 +246,8 @@ class TurnContext:
                 yield step
             except GeneratorExit:  # the reader has stopped early; as a cancelled step, it would hang in a replay
                 step.decline()
+                if not self.token.is_cancelled():
+                    await self.unrecorded(_subject_of(name), "its reader has stopped before its end")
                 raise
             except Exception as error:  # noqa: BLE001 - the step records it, and raises it below
                 outcome.set_exception(error)
@@ -381,6 +383,11 @@ class TurnContext:
             self._is_paused = self.token.abort()
         else:
             self._pausing = self._loop.call_later(SETTLE_S, self._pause, deadline_s)
+
+
+def _subject_of(name: str) -> str:
+    """The name of a step without the id of its call, which follows the second word or a colon."""
+    return " ".join(name.partition(":")[0].split()[:2])
 
 
 async def _run_on(loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[T]]) -> T:

@@ -16,6 +16,7 @@ from zmqagents.config import Concurrency
 from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, TRANSCRIPT_KEY, ConversationAgent, Hosting, OptionsOf
 from zmqagents.conversations.history import StateFiles
+from zmqagents.conversations.objects import call_factory
 from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.transcript import Transcript
 from zmqagents.conversations.turn import agent_type
@@ -143,7 +144,7 @@ def source_of(agent: Any, adapter: Any) -> AgentSource:
     first, factory = agent, None
     found = _adapter_for(first, adapter)
     if found is None and callable(agent):
-        first, factory = agent(), agent
+        first, factory = call_factory(agent), agent
         found = _adapter_for(first, adapter)
     if found is None:
         frameworks = "AgentChat, Agent Framework, LangGraph or Pydantic AI (for others, pass adapter=)"

@@ -1,11 +1,12 @@
-"""Copies and inspects the application's objects."""
+"""Creates, copies and inspects the application's objects."""
 
 from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
 from types import NoneType
 from typing import Any
@@ -13,6 +14,26 @@ from typing import Any
 from zmqagents.runtime.serialization.state import JsonList
 
 _IMMUTABLE = frozenset({str, int, float, bool, NoneType})
+
+is_in_factory = ContextVar("zmqagents_in_factory", default=False)
+"""Whether the factory of a hosted agent is running."""
+
+
+@contextmanager
+def setting(variable: ContextVar[Any], value: Any) -> Iterator[None]:
+    """The variable has this value during the block."""
+    previous = variable.set(value)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector is closing the coroutine, in another context
+            variable.reset(previous)
+
+
+def call_factory(factory: Callable[[], Any]) -> Any:
+    """Call the factory of a hosted agent, so that an adapter can tell what it constructs from what it reuses."""
+    with setting(is_in_factory, value=True):
+        return factory()
 
 
 def copied(value: Any) -> Any:

@@ -12,6 +12,7 @@ from typing import Any
 from weakref import finalize
 
 from zmqagents.conversations.adapter import Adapter
+from zmqagents.conversations.objects import call_factory
 
 logger = logging.getLogger("zmqagents")
 
@@ -39,7 +40,7 @@ class AgentSource:
         """The adapter for a conversation. Raises what the factory raises."""
         if self._factory is None:
             return self._adapter_class._create(self._agent, is_shared=True)  # noqa: SLF001
-        return self._unused.pop() if self._unused else self._adapt(self._factory())
+        return self._unused.pop() if self._unused else self._adapt(call_factory(self._factory))
 
     def _adapt(self, agent: object) -> Adapter[Any]:
         if not self._adapter_class.accepts(agent):
@@ -62,7 +63,7 @@ class AgentSource:
             return
         if self._created == 1:
             try:
-                self._unused.append(self._adapt(self._factory()))
+                self._unused.append(self._adapt(call_factory(self._factory)))
             except Exception:
                 logger.debug("the factory has raised, so its only agent counts as unshared", exc_info=True)
         for key, resource in resources.items():
