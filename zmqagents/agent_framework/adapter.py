@@ -22,16 +22,17 @@ from agent_framework import (
     WorkflowAgent,
 )
 from agent_framework._mcp import MCPTool
-from pydantic import PydanticUserError, TypeAdapter
+from pydantic import BaseModel, PydanticUserError, TypeAdapter
 
 from zmqagents.agent_framework import checkpoints, steps
 from zmqagents.agent_framework.contents import agents_in, tools_of, workflows_with_history
+from zmqagents.agent_framework.guardrails import TurnText, current_text
 from zmqagents.agent_framework.streams import as_stream
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.messages import File, InputRequest, TextDelta, TurnInput, TurnResponse
-from zmqagents.conversations.objects import copied
+from zmqagents.conversations.messages import File, InputRequest, TurnInput, TurnResponse
+from zmqagents.conversations.objects import copied, setting
 
 logger = logging.getLogger("zmqagents")
 
@@ -150,18 +151,17 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         after["requests"] = {request.id: _without_event(content) for content, request in requests.values()}
         self._cached = after["session"], session
         neutral = tuple(request for _, request in requests.values())
+        value = _value_of(response)
+        kind = type(value).__name__ if isinstance(value, BaseModel) else ""
         return response, TurnResult(
-            after, TurnResponse(response.text, _value_of(response), _files_of(response), neutral)
+            after, TurnResponse(response.text, value, _files_of(response), neutral, output_type=kind)
         )
 
     async def run(self, turn: TurnContext) -> TurnResult:
         """See Adapter."""
-
-        async def send(update: AgentResponseUpdate) -> None:
-            if update.text:
-                await turn.emit(TextDelta(update.text))
-
-        state = turn.state or new_state()
+        if own := sorted(turn.options.keys() & {"messages", "session", "stream"}):
+            raise TypeError(f"options= has returned {own[0]!r}, which the host passes to the agent's run() itself")
+        state, reasons = turn.state or new_state(), {}
         if turn.input.answers is None:
             contents = list(_contents_of(turn.input))
         elif isinstance(self.agent, WorkflowAgent) and not checkpoints.is_waiting(self.agent):
@@ -169,8 +169,15 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         else:
             requests = {key: Content.from_dict(copied(one)) for key, one in state["requests"].items()}
             contents = [await self._answer(requests[key], answer) for key, answer in turn.input.answers.items()]
+            for key, decision in turn.input.decisions.items():
+                if decision.reason and turn.input.answers[key] is False:
+                    reasons[(requests[key].function_call or requests[key]).call_id] = decision.reason
         role = "tool" if all(content.type == "function_result" for content in contents) else "user"
-        _, result = await self.converse(state, [Message(role, contents)], {}, send)
+        text = TurnText(turn, self.agent)
+        send = text.send if turn.is_streaming else None
+        with setting(current_text, text), setting(steps.rejections, reasons):
+            response, result = await self.converse(state, [Message(role, contents)], turn.options, send)
+        await text.finish(response)
         return result
 
     def _requests_of(self, response: AgentResponse[Any]) -> Iterator[tuple[str, tuple[Content, InputRequest]]]:

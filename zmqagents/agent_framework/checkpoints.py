@@ -16,13 +16,24 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from agent_framework import WorkflowAgent, WorkflowCheckpoint, WorkflowEvent, WorkflowRunState
+from agent_framework import AgentResponse, Workflow, WorkflowAgent, WorkflowCheckpoint, WorkflowEvent, WorkflowRunState
+from agent_framework._workflows._runner import RunnerImpl
 from pydantic import BaseModel
 
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.objects import copied
+from zmqagents.conversations.private_names import require_names
 from zmqagents.runtime.serialization.names import class_key, is_class, loaded_by_key
 from zmqagents.runtime.serialization.state import encode_state
+
+require_names(
+    "agent-framework-core",
+    {
+        AgentResponse: "_response_format",
+        RunnerImpl: "build_checkpoint restore_checkpoint",
+        Workflow: "_runner _runner_context _status",
+    },
+)
 
 logger = logging.getLogger("zmqagents")
 
@@ -50,7 +61,7 @@ async def save(agent: WorkflowAgent) -> dict[str, Any] | VolatileCheckpoint | No
         checkpoint = await agent.workflow._runner.build_checkpoint()
         try:
             fields = {name: value for name, value in checkpoint.to_dict().items() if name not in _PER_CHECKPOINT}
-            return {"checkpoint": _dump(fields), "status": agent.workflow.status.value}
+            return {"checkpoint": dump(fields), "status": agent.workflow.status.value}
         except (TypeError, ValueError, RecursionError) as error:
             _warn_once(agent, "is lost when its host stops", error)
             return VolatileCheckpoint(copy.deepcopy(checkpoint), agent.workflow.status)
@@ -73,7 +84,7 @@ async def restore(agent: WorkflowAgent, saved: Mapping[str, Any] | VolatileCheck
     if isinstance(saved, VolatileCheckpoint):
         checkpoint, status = copy.deepcopy(saved.checkpoint), saved.status
     else:
-        checkpoint, status = WorkflowCheckpoint.from_dict(_load(saved["checkpoint"])), WorkflowRunState(saved["status"])
+        checkpoint, status = WorkflowCheckpoint.from_dict(load(saved["checkpoint"])), WorkflowRunState(saved["status"])
     await agent.workflow._runner.restore_checkpoint(checkpoint)
     agent.workflow._status = status
 
@@ -82,43 +93,54 @@ def _is_frameworks(cls: type[Any]) -> bool:
     return cls.__module__.startswith("agent_framework") and hasattr(cls, "from_dict") and hasattr(cls, "to_dict")
 
 
-def _dump(value: Any) -> Any:
+def dump(value: Any) -> Any:
+    """A value of a workflow as standard values. Raises TypeError or ValueError if it can't be persisted."""
     cls = type(value)
     if cls in _PLAIN:
         return value
     if cls is dict:
-        items = {key: _dump(item) for key, item in value.items()}
+        items = {key: dump(item) for key, item in value.items()}
         if not all(type(key) is str for key in items):
             encode_state({"keys": list(items)})
         return {_ITEMS: items} if _CLASS in items or _ITEMS in items else items
     if cls in (list, tuple):
-        return cls(map(_dump, value))
+        return cls(map(dump, value))
     if isinstance(value, enum.Enum | BaseModel) or dataclasses.is_dataclass(cls) or _is_frameworks(cls):
         if loaded_by_key(class_key(cls)) is not cls:
             raise TypeError(f"{cls.__qualname__} can't be found by name; define it at the top level of a module")
-        return {_CLASS: class_key(cls), "data": _data_of(value)}
+        return {_CLASS: class_key(cls), "data": _data_of(value), **_format_of(value)}
     encode_state({cls.__name__: value})
     return copied(value)
 
 
+def _format_of(value: Any) -> dict[str, Any]:
+    """The ``value`` of a response is parsed from its text, with a format that ``to_dict`` omits."""
+    expected = value._response_format if isinstance(value, AgentResponse) else None
+    return {"format": class_key(expected) if is_class(expected) else dump(expected)} if expected else {}
+
+
 def _data_of(value: Any) -> Any:
     if isinstance(value, enum.Enum):
-        return _dump(value.value)
+        return dump(value.value)
     if isinstance(value, BaseModel):
-        return _dump(dict(value))
+        return dump(dict(value))
     if dataclasses.is_dataclass(value):
-        return {field.name: _dump(getattr(value, field.name)) for field in dataclasses.fields(value)}
-    return _dump(value.to_dict() if isinstance(value, WorkflowEvent) else to_dict(value))
+        return {field.name: dump(getattr(value, field.name)) for field in dataclasses.fields(value)}
+    return dump(value.to_dict() if isinstance(value, WorkflowEvent) else to_dict(value))
 
 
-def _load(data: Any) -> Any:
+def load(data: Any) -> Any:
+    """The inverse of ``dump``."""
     if type(data) in (list, tuple):
-        return type(data)(map(_load, data))
+        return type(data)(map(load, data))
     if type(data) is not dict:
         return copied(data)
     if _CLASS in data:
-        return _instance(data[_CLASS], _load(data["data"]))
-    return {key: _load(item) for key, item in data.get(_ITEMS, data).items()}
+        instance = _instance(data[_CLASS], load(data["data"]))
+        if expected := load(data.get("format")):
+            instance._response_format = loaded_by_key(expected) if isinstance(expected, str) else expected
+        return instance
+    return {key: load(item) for key, item in data.get(_ITEMS, data).items()}
 
 
 def _instance(key: str, data: Any) -> Any:

@@ -3,41 +3,60 @@
 The patches act only within a turn. *Rejected:* middleware, which misses clients without ``ChatMiddlewareLayer``, agents
 in tools, and agents in workflows that have middleware of their own.
 """
+# ruff: noqa: SLF001
 
 from __future__ import annotations
 
 import inspect
-import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from agent_framework import (
-    AgentSession,
     BaseChatClient,
     ChatResponse,
     ChatResponseUpdate,
     Content,
-    Executor,
+    Message,
+    MiddlewareTermination,
     ResponseStream,
     WorkflowAgent,
+    _middleware,
     _tools,
 )
+from agent_framework.exceptions import UserInputRequiredException
 
-from zmqagents.agent_framework import checkpoints
+from zmqagents.agent_framework import checkpoints, executors, guardrails
 from zmqagents.agent_framework.contents import agents_in_tool, workflows_with_history
-from zmqagents.agent_framework.sessions import is_same, read_state, snapshot, write_state
+from zmqagents.agent_framework.effects import Effects, Holder, is_data
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.context import TurnContext, current_context
-from zmqagents.conversations.messages import ToolCall, ToolResult
+from zmqagents.conversations.messages import ToolCall, ToolResult, Usage
+from zmqagents.conversations.objects import setting
+from zmqagents.conversations.private_names import require_names
+from zmqagents.conversations.turn import digest_of
 from zmqagents.runtime.autogen_compat import patch
 
-_executor = ContextVar("zmqagents_executor", default="")
-"""Tells apart the steps of a workflow's concurrent agents."""
+require_names(
+    "agent-framework-core",
+    {
+        _middleware.FunctionMiddlewarePipeline: "_middleware",
+        _tools: "_auto_invoke_function _process_model_function_calls _replace_approval_contents_with_results",
+        BaseChatClient: "_inner_get_response",
+    },
+)
+require_names(
+    "agent-framework-core",
+    {
+        _tools._auto_invoke_function: "custom_args function_call_content invocation_session live_tools"
+        " middleware_pipeline tool_map",
+        _tools._process_model_function_calls: "response",
+    },
+)
 
-_applied: WeakKeyDictionary[AgentSession, dict[str, int]] = WeakKeyDictionary()
+rejections: ContextVar[Mapping[str, str] | None] = ContextVar("zmqagents_rejections", default=None)
+"""The reasons for which the turn's answers reject tool calls, by the ids of those calls."""
 
 
 def unrecorded(agent: Any) -> Iterator[str]:
@@ -50,19 +69,10 @@ def install_patches() -> None:
     """Idempotent."""
     patch(BaseChatClient, "get_response", _with_recorded_class)
     patch(_tools, "_auto_invoke_function", _recorded_tool_call)
-    patch(Executor, "execute", _named)
-
-
-def _named(original: Callable[..., Any]) -> Callable[..., Any]:
-    async def execute(self: Executor, *arguments: Any, **options: Any) -> Any:
-        previous = _executor.set(f"{_executor.get()} {self.id}")
-        try:
-            return await original(self, *arguments, **options)
-        finally:
-            with suppress(ValueError):  # it is being closed by the garbage collector
-                _executor.reset(previous)
-
-    return execute
+    patch(_tools, "_process_model_function_calls", _announcing_calls)
+    patch(_tools, "_replace_approval_contents_with_results", _with_reasons)
+    executors.install_patches()
+    guardrails.install_patches()
 
 
 # -- model calls -------------------------------------------------------------------------------------------------------
@@ -82,32 +92,34 @@ def _with_recorded_class(original: Callable[..., Any]) -> Callable[..., Any]:
 def _recorded_model_call(original: Callable[..., Any]) -> Callable[..., Any]:
     def inner_get_response(self: object, *arguments: Any, **options: Any) -> Any:
         turn = current_context()
-        if turn is None or type(self)._inner_get_response is not inner_get_response:  # type: ignore[attr-defined] # noqa: SLF001
+        if turn is None or type(self)._inner_get_response is not inner_get_response:  # type: ignore[attr-defined]
             return original(self, *arguments, **options)  # also through super(), within a subclass's step
-        call = _ModelCall(turn, lambda: original(self, *arguments, **options), options.get("options") or {})
+        call = _ModelCall(turn, lambda: original(self, *arguments, **options), options)
         return ResponseStream(call.stream(), finalizer=call.finalize) if options.get("stream") else call.run()
 
     return inner_get_response
 
 
 class _ModelCall:
-    def __init__(self, turn: TurnContext, call: Callable[[], Any], options: Any) -> None:
+    def __init__(self, turn: TurnContext, call: Callable[[], Any], arguments: Mapping[str, Any]) -> None:
+        options = arguments["options"]
         self._turn = turn
         self._call = call
-        self._name = f"model{_executor.get()}"
+        self._name = f"model{executors.path.get()}"
         self._format = options.get("response_format")
+        self._how: dict[str, Any] = {"dump": to_dict, "load": self._load, "usage": _usage_of}
+        self._how["key"] = _key_of(options.get("instructions"), arguments["messages"])
         self._response: ChatResponse[Any] | None = None
 
     def _load(self, record: dict[str, Any]) -> ChatResponse[Any]:
         return ChatResponse.from_dict({**record, **({"response_format": self._format} if self._format else {})})
 
     async def run(self) -> ChatResponse[Any]:
-        response: ChatResponse[Any] = await self._turn.step(self._name, self._call, dump=to_dict, load=self._load)
-        await self._announce_calls(response)
+        response: ChatResponse[Any] = await self._turn.step(self._name, self._call, **self._how)
         return response
 
     async def stream(self) -> AsyncIterator[ChatResponseUpdate]:
-        async with self._turn.open_step(self._name, dump=to_dict, load=self._load) as step:
+        async with self._turn.open_step(self._name, **self._how) as step:
             if step.is_replayed:
                 for update in _updates_of(step.result):
                     yield update
@@ -120,15 +132,19 @@ class _ModelCall:
                         yield update
                     step.result = await stream.get_final_response()
         self._response = step.result
-        await self._announce_calls(step.result)
 
     def finalize(self, updates: Any) -> ChatResponse[Any]:
         return self._response or ChatResponse.from_updates(updates)
 
-    async def _announce_calls(self, response: ChatResponse[Any]) -> None:
-        for content in (content for message in response.messages for content in message.contents):
-            if content.type == "function_call":
-                await self._turn.emit(ToolCall(content.call_id or "", content.name or "", arguments_of(content)))
+
+def _usage_of(response: ChatResponse[Any]) -> Usage:
+    details = response.usage_details or {}
+    return Usage(details.get("input_token_count") or 0, details.get("output_token_count") or 0)
+
+
+def _key_of(instructions: str | None, messages: Sequence[Message]) -> str:
+    """Tells apart the concurrent calls within one tool or executor."""
+    return digest_of([instructions, *(message.text for message in (*messages[:1], *messages[-1:]))])
 
 
 def _updates_of(response: ChatResponse[Any]) -> Iterator[ChatResponseUpdate]:
@@ -143,6 +159,10 @@ def _updates_of(response: ChatResponse[Any]) -> Iterator[ChatResponseUpdate]:
             response_id=response.response_id,
             conversation_id=response.conversation_id,
             finish_reason=response.finish_reason if is_last else None,
+            model=response.model,
+            created_at=response.created_at,
+            continuation_token=response.continuation_token,
+            additional_properties=dict(response.additional_properties),
         )
 
 
@@ -154,67 +174,146 @@ def arguments_of(call: Content) -> Any:
 # -- tool calls --------------------------------------------------------------------------------------------------------
 
 
-def _recorded_tool_call(original: Callable[..., Any]) -> Callable[..., Any]:
-    async def auto_invoke_function(function_call_content: Content, *arguments: Any, **options: Any) -> Any:
-        def invoke() -> Any:
-            return original(function_call_content, *arguments, **options)
+def _announcing_calls(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Here the model's response has passed the middleware, which may have removed calls from it."""
 
+    async def process_model_function_calls(*, response: ChatResponse[Any], **options: Any) -> Any:
+        if (turn := current_context()) is not None:
+            for call in (content for message in response.messages for content in message.contents):
+                if call.type == "function_call":
+                    source = executors.source.get()
+                    await turn.emit(ToolCall(call.call_id or "", call.name or "", arguments_of(call), source))
+        return await original(response=response, **options)
+
+    return process_model_function_calls
+
+
+def _with_reasons(original: Callable[..., Any]) -> Callable[..., Any]:
+    """An approval's response has no field for a reason, so it is added to the result that reports the rejection."""
+
+    def replace_approval_contents_with_results(*arguments: Any, **options: Any) -> Any:
+        results, reasons = original(*arguments, **options), rejections.get() or {}
+        for result in results:
+            if result.type == "function_result" and result.call_id in reasons:
+                result.result = f"{result.result} Reason: {reasons[result.call_id]}"
+                result.items = [Content.from_text(result.result)]
+        return results
+
+    return replace_approval_contents_with_results
+
+
+def _recorded_tool_call(original: Callable[..., Any]) -> Callable[..., Any]:
+    async def auto_invoke_function(function_call_content: Content, **options: Any) -> Any:
+        invoke = partial(original, function_call_content)
         turn, call = current_context(), function_call_content.function_call or function_call_content
         if turn is None or call.type != "function_call":
-            return await invoke()
-        tool = options.get("tool_map", {}).get(call.name)
-        result = await _tool_step(turn, call, invoke, options.get("invocation_session"), tool)
+            return await invoke(**options)
+        result, is_last = await _ToolCall(turn, call, invoke, options).take_step()
         if result.type == "function_result":
-            await turn.emit(ToolResult(call.call_id or "", call.name or "", result.result, bool(result.exception)))
+            is_error, source = bool(result.exception), executors.source.get()
+            await turn.emit(ToolResult(call.call_id or "", call.name or "", result.result, is_error, source))
+        if is_last:
+            raise MiddlewareTermination(result=result)
         return result
 
     return auto_invoke_function
 
 
-async def _tool_step(
-    turn: TurnContext, call: Content, invoke: Callable[[], Any], session: AgentSession | None, tool: Any
-) -> Content:
-    """Its record includes the values that have changed in the session, and the workflows inside the tool."""
-    workflows = [one for agent in agents_in_tool(tool) for one in workflows_with_history(agent)]
-    state = {} if session is None else session.state
-    results: list[Content] = []
+class _ToolCall:
+    """A tool with its function middleware. The record has its effects on the run, and the workflows inside it."""
 
-    async def run() -> dict[str, Any]:
-        before = snapshot(state)
-        results.append(await invoke())
-        return {
-            "changed": {
-                key: value for key, value in state.items() if key not in before or not is_same(before[key], value)
-            },
-            "dropped": [key for key in before if key not in state],
-            "workflows": [await checkpoints.save(one) for one in workflows],
-        }
+    def __init__(self, turn: TurnContext, call: Content, invoke: Callable[..., Any], options: dict[str, Any]) -> None:
+        self._turn = turn
+        self._call = call
+        self._invoke = invoke
+        self._options = options
+        self._tool = options["tool_map"].get(call.name)
+        self._workflows = [one for agent in agents_in_tool(self._tool) for one in workflows_with_history(agent)]
+        self._effects = Effects(turn, options["invocation_session"], dict(self._holders()))
+        self._result: Content | None = None
+        self._is_last = False
 
-    def dump(record: dict[str, Any]) -> dict[str, Any]:
-        if results[0].type != "function_result" or any(type(one) is not dict for one in record["workflows"]):
-            raise TypeError("it has ended with a request, or has a workflow that can't be persisted")
-        changed = write_state(record["changed"])
-        return {**record, "changed": changed, "result": to_dict(results[0]), "order": time.time_ns()}
+    def _holders(self) -> Iterator[tuple[str, Holder]]:
+        """Of a tool and its middleware, which all conversations may share, only the counters and flags."""
+        for name, value in (self._options["custom_args"] or {}).items():
+            if is_data(value) and name not in ("middleware", "session") and not name.startswith("_"):
+                yield f"argument {name}", Holder(value)
+        if self._tool is not None and (self._tool.max_invocations or self._tool.max_invocation_exceptions):
+            yield f"tool {self._tool.name}{executors.path.get()}", Holder(self._tool, _is_counter)
+        pipeline = self._options["middleware_pipeline"]
+        for number, middleware in enumerate(() if pipeline is None else pipeline._middleware):
+            yield f"{type(middleware).__name__} {number}{executors.path.get()}", Holder(middleware, _is_counter)
 
-    record = await turn.step(f"tool {call.name}{_executor.get()}:{call.call_id}", run, dump=dump)
-    if results:
-        return results[0]
-    if session is not None:
-        _replay_changes(session, record)
-    for workflow, saved in zip(workflows, record["workflows"], strict=False):
-        await checkpoints.restore(workflow, saved)
-    result = Content.from_dict(record["result"])
-    result.id = result.id and call.id  # the framework generates these anew in each run
-    return result
+    async def take_step(self) -> tuple[Content, bool]:
+        """Returns the result, and whether middleware has ended the loop of tool calls with it."""
+        name = f"tool {self._call.name}{executors.path.get()}:{self._call.call_id}"
+        record = await self._turn.step(name, self._run, is_failure=lambda one: bool(one["result"].get("exception")))
+        if self._result is not None:
+            return self._result, self._is_last
+        self._effects.replay(record)
+        self._change_tools([], record.get("removed", ()))
+        for workflow, saved in zip(self._workflows, record["workflows"], strict=False):
+            await checkpoints.restore(workflow, saved)
+        result = Content.from_dict(record["result"])
+        result.id = result.id and self._call.id  # the framework generates these anew in each run
+        return result, record.get("is_last", False)
+
+    async def _run(self) -> dict[str, Any]:
+        # The tool gets a list of its own, so that what it adds and removes is not mixed with a parallel tool's.
+        before = list(self._options["live_tools"] or ())
+        own = None if self._options["live_tools"] is None else list(before)
+        self._effects.begin()
+        try:
+            self._result = await self._outcome({**self._options, "live_tools": own})
+        finally:
+            added = [tool for tool in own or () if not any(tool is one for one in before)]
+            removed = [_name_of(tool) for tool in before if not any(tool is one for one in own or ())]
+            self._change_tools(added, removed)
+        workflows = [await checkpoints.save(one) for one in self._workflows]
+        if added:
+            self._turn.decline("it adds tools to its run")
+        elif self._result.type != "function_result":
+            self._turn.decline("it has ended with a request")
+        elif any(type(one) is not dict for one in workflows):
+            self._turn.decline("it has a workflow that can't be persisted")
+        try:
+            record = {**self._effects.dump(), "workflows": workflows, "result": to_dict(self._result)}
+        except (TypeError, ValueError, RecursionError) as error:
+            self._turn.decline(f"what it has changed can't be stored: {error}")
+            return {"result": {}}
+        return record | {key: value for key, value in (("removed", removed), ("is_last", self._is_last)) if value}
+
+    async def _outcome(self, options: Mapping[str, Any]) -> Content:
+        call, invocations = self._call, self._count_invocations()
+        try:
+            with setting(executors.source, call.name or ""), setting(guardrails.current_text, None):
+                result: Content = await self._invoke(**options)
+        except MiddlewareTermination as termination:
+            self._is_last = True
+            if self._count_invocations() == invocations:  # no tool has run, and a handoff notes its target in memory
+                self._turn.decline()
+            if isinstance(termination.result, Content):
+                return termination.result
+            return Content.from_function_result(call.call_id or "", id=call.id, result=termination.result)
+        except UserInputRequiredException:
+            self._turn.decline("it has ended with a request")
+            raise
+        return result
+
+    def _count_invocations(self) -> int:
+        return 0 if self._tool is None else int(self._tool.invocation_count)
+
+    def _change_tools(self, added: Sequence[Any], removed: Sequence[str]) -> None:
+        tools = self._options["live_tools"]
+        if tools is not None and (added or removed):
+            tools[:] = [tool for tool in tools if _name_of(tool) not in removed]
+            tools += [tool for tool in added if _name_of(tool) not in map(_name_of, tools)]
 
 
-def _replay_changes(session: AgentSession, record: dict[str, Any]) -> None:
-    """Of parallel tools that have changed one value, the last to finish has recorded the changes of all."""
-    applied, changed = _applied.setdefault(session, {}), read_state(record["changed"])
-    for key in (*changed, *record["dropped"]):
-        if applied.get(key, 0) <= record["order"]:
-            applied[key] = record["order"]
-            if key in changed:
-                session.state[key] = changed[key]
-            else:
-                session.state.pop(key, None)
+def _is_counter(_name: str, value: object) -> bool:
+    return isinstance(value, int | float)
+
+
+def _name_of(tool: Any) -> str:
+    """A provider's own tool is a dictionary."""
+    return str(getattr(tool, "name", tool))

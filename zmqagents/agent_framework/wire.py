@@ -82,7 +82,7 @@ def agent_type(name: str) -> str:
 
 def answer_of(response: AgentResponse[Any]) -> FrameworkAnswer:
     """The response, without a session."""
-    expected = getattr(response, "_response_format", None)
+    expected = response._response_format  # noqa: SLF001
     return FrameworkAnswer(to_dict(response), None, class_key(expected) if is_class(expected) else expected)
 
 

@@ -1,0 +1,171 @@
+"""Makes each run of a handler in the application's own executors a step.
+
+A replay repeats what the handler did through its ``WorkflowContext``, and restores the executor's state. The executors
+of the framework run again instead: they only route messages, and call agents, whose calls are steps.
+
+*Rejected:* the workflow's checkpoint storage. It resumes at a superstep, so the steps of agents would be counted anew
+from there, and an executor beside an unfinished one would run twice.
+"""
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from typing import Any
+
+from agent_framework import Executor, FunctionExecutor, Workflow, WorkflowAgent, WorkflowContext, WorkflowEvent
+
+from zmqagents.agent_framework import checkpoints
+from zmqagents.agent_framework.effects import Effects, Holder
+from zmqagents.conversations.context import TurnContext, current_context
+from zmqagents.conversations.objects import setting
+from zmqagents.conversations.private_names import require_names
+from zmqagents.runtime.autogen_compat import patch
+
+require_names(
+    "agent-framework-core", {Executor: "_find_handler", WorkflowContext: "_state", WorkflowEvent: "_request_id"}
+)
+
+path = ContextVar("zmqagents_executor", default="")
+"""The ids of the running executors, from the outermost. It tells apart the steps of concurrent agents."""
+source = ContextVar("zmqagents_source", default="")
+"""For parts: the innermost executor or tool."""
+
+_FRAMEWORKS_OWN = frozenset(vars(Executor("any", defer_discovery=True)))
+
+
+def install_patches() -> None:
+    """Idempotent. They act only within a turn."""
+    patch(Executor, "_find_handler", _recorded_handler)
+
+
+def _recorded_handler(original: Callable[..., Any]) -> Callable[..., Any]:
+    def find_handler(self: Executor, message: Any) -> Any:
+        handler, turn = original(self, message), current_context()
+        if turn is None:
+            return handler
+
+        async def handle(data: Any, context: WorkflowContext[Any, Any]) -> None:
+            with setting(path, f"{path.get()} {self.id}"), setting(source, self.id):
+                # Release 0.3.0 has recorded the steps within a handler without one around them.
+                if _is_applications(self) and not turn.notes.is_legacy:
+                    await _handler_step(turn, self, lambda: handler(data, context), context)
+                else:
+                    await handler(data, context)
+
+        return handle
+
+    return find_handler
+
+
+def _is_applications(executor: Executor) -> bool:
+    inherited = (cls for cls in type(executor).__mro__ if cls not in (*Executor.__mro__, FunctionExecutor))
+    return not any(cls.__module__.startswith("agent_framework") for cls in inherited)
+
+
+async def _handler_step(
+    turn: TurnContext, executor: Executor, handle: Callable[[], Awaitable[None]], context: WorkflowContext[Any, Any]
+) -> None:
+    has_checkpoint = type(executor).on_checkpoint_save is not Executor.on_checkpoint_save
+    attributes = Holder(executor, lambda name, _: name not in _FRAMEWORKS_OWN)
+    effects = Effects(turn, None, {} if has_checkpoint else {f"executor{path.get()}": attributes})
+    log = _ContextLog()
+    has_run = False
+    errors: list[Exception] = []
+
+    async def run() -> dict[str, Any]:
+        nonlocal has_run
+        has_run = True
+        log.watch(context)
+        effects.begin()
+        try:
+            await handle()
+        except Exception as error:  # noqa: BLE001 - raised below
+            # Outside the step, so that a retry asks again for an earlier agent's answer that the handler has refused.
+            errors.append(error)
+            turn.decline()
+            return {}
+        if any(isinstance(one, Workflow | WorkflowAgent) for one in vars(executor).values()):
+            turn.decline("it runs a workflow of its own")
+        try:
+            state = await executor.on_checkpoint_save() if has_checkpoint else {}
+            return {**effects.dump(), "calls": log.dump(), "state": checkpoints.dump(state)}
+        except Exception as error:  # noqa: BLE001 - on_checkpoint_save may raise anything
+            turn.decline(f"what it has sent or changed can't be stored: {error}")
+            return {}
+
+    record = await turn.step(f"executor{path.get()}", run)
+    if errors:
+        raise errors[0]
+    if has_run:
+        return
+    effects.replay(record)
+    if has_checkpoint:
+        await executor.on_checkpoint_restore(checkpoints.load(record["state"]))
+    for method, arguments in checkpoints.load(record["calls"]):
+        await _repeat(context, method, arguments)
+
+
+class _ContextLog:
+    """The calls by which a handler acts on its workflow."""
+
+    def __init__(self) -> None:
+        self._calls: list[Any] = []
+        self._failure: Exception | None = None
+
+    def watch(self, context: WorkflowContext[Any, Any]) -> None:
+        """The framework has created the context for this run of the handler alone."""
+        for method in ("send_message", "yield_output", "request_info", "add_event"):
+            setattr(context, method, self.logging(getattr(context, method)))
+        context._state = _WatchedState(context._state, self)  # type: ignore[assignment]
+
+    def logging(self, method: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments: Any, **options: Any) -> Any:
+            given = inspect.signature(method).bind(*arguments, **options).arguments
+            try:  # at once, since the receiver may change a message
+                self._calls.append(checkpoints.dump([method.__name__, _storable(method.__name__, given)]))
+            except (TypeError, ValueError, RecursionError) as error:
+                self._failure = error
+            return method(*arguments, **options)
+
+        return call
+
+    def dump(self) -> list[Any]:
+        if self._failure is not None:
+            raise self._failure
+        return self._calls
+
+
+class _WatchedState:
+    """The workflow's shared state, which parallel executors change as well."""
+
+    def __init__(self, state: Any, log: _ContextLog) -> None:
+        self._state = state
+        self._log = log
+
+    def __getattr__(self, name: str) -> Any:
+        member = getattr(self._state, name)
+        return self._log.logging(member) if name in ("set", "delete", "clear") else member
+
+
+def _storable(method: str, arguments: dict[str, Any]) -> dict[str, Any]:
+    if method == "request_info":  # the event knows how to store a type
+        request_id = arguments.pop("request_id", None) or ""
+        return {"event": WorkflowEvent.request_info(request_id=request_id, source_executor_id="", **arguments)}
+    if method == "add_event":
+        return {name: getattr(arguments["event"], name) for name in ("type", "data", "executor_id")}
+    return dict(arguments)
+
+
+async def _repeat(context: WorkflowContext[Any, Any], method: str, arguments: dict[str, Any]) -> None:
+    if method == "request_info":
+        event = arguments["event"]
+        await context.request_info(event.data, event.response_type, request_id=event._request_id or None)
+    elif method == "add_event":
+        await context.add_event(WorkflowEvent(**arguments))
+    elif method in ("send_message", "yield_output"):
+        await getattr(context, method)(**arguments)
+    else:
+        getattr(context.state, method)(**arguments)

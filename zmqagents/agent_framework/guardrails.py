@@ -1,0 +1,83 @@
+"""Holds back a turn's text while middleware may still reject or replace the response.
+
+The framework streams it out first, unless the middleware asks for buffering. That is the caller's choice where the
+caller streams. Here the host has chosen to stream, and the text of a job is stored for any reader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any
+
+from agent_framework import AgentContext, AgentResponse, AgentResponseUpdate, ChatContext, WorkflowAgent, _middleware
+
+from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.messages import TextDelta
+from zmqagents.conversations.private_names import require_names
+from zmqagents.runtime.autogen_compat import patch
+
+_HOOKS = "stream_buffer_updates stream_result_gates_after stream_result_gates_before stream_result_transforms"
+require_names(
+    "agent-framework-core",
+    {_middleware: "AgentMiddlewarePipeline ChatMiddlewarePipeline", AgentContext: _HOOKS, ChatContext: _HOOKS},
+)
+
+current_text: ContextVar[TurnText | None] = ContextVar("zmqagents_turn_text", default=None)
+"""None within a tool: the text of an agent in it is not streamed."""
+
+
+class TurnText:
+    """Emits the text of a response."""
+
+    def __init__(self, turn: TurnContext, agent: object) -> None:
+        self._turn = turn
+        self._is_workflow = isinstance(agent, WorkflowAgent)
+        self._sent: list[str] = []
+        self._held: list[TextDelta] = []
+        self.is_guarded = False
+
+    async def send(self, update: AgentResponseUpdate) -> None:
+        """Emit the text of an update, or hold it back."""
+        if not update.text:
+            return
+        part = TextDelta(update.text, (update.author_name or "") if self._is_workflow else "")
+        if self.is_guarded:
+            self._held.append(part)
+        else:
+            self._sent.append(part.text)
+            await self._turn.emit(part)
+
+    async def finish(self, response: AgentResponse[Any]) -> None:
+        """The response has passed all middleware. That of a workflow consists of its updates."""
+        parts = self._held
+        if parts and not self._is_workflow:
+            parts = [TextDelta(response.text.removeprefix("".join(self._sent)))]
+        for part in parts:
+            if part.text:
+                await self._turn.emit(part)
+
+
+def install_patches() -> None:
+    """Idempotent. They act only within a turn."""
+    patch(_middleware.AgentMiddlewarePipeline, "execute", _noticing_guards)
+    patch(_middleware.ChatMiddlewarePipeline, "execute", _noticing_guards)
+
+
+def _noticing_guards(original: Callable[..., Any]) -> Callable[..., Any]:
+    async def execute(self: object, context: AgentContext | ChatContext, *arguments: Any, **options: Any) -> Any:
+        result = await original(self, context, *arguments, **options)
+        if (text := current_text.get()) is not None and context.stream and _judges_result(context):
+            text.is_guarded = True
+        return result
+
+    return execute
+
+
+def _judges_result(context: AgentContext | ChatContext) -> bool:
+    """Middleware that transforms the updates as well was written for streaming. The framework's own only observes."""
+    if context.stream_buffer_updates:
+        return False
+    transforms = () if context.stream_update_transforms else context.stream_result_transforms
+    is_transformed = any(not getattr(one, "__module__", "").startswith("agent_framework") for one in transforms)
+    return is_transformed or bool(context.stream_result_gates_before or context.stream_result_gates_after)
