@@ -29,7 +29,7 @@ from zmqagents.cli.session import CommandError
 from zmqagents.cli.state_actions import agents_of, reminders_of
 from zmqagents.cli.store import StoreTarget
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable.store.schema import reminder_row_of
+from zmqagents.runtime.durable.store.schema import REMINDER_ROWS, reminder_row_of
 from zmqagents.runtime.legacy import reminders
 from zmqagents.runtime.serialization.state import join_state, split_state
 from zmqagents.state.group_commit import GroupCommit
@@ -63,7 +63,8 @@ async def _documents(store: GroupCommit, prefix: str, damaged: list[str]) -> Asy
         try:
             state, types = split_state(value)
         except (ValueError, RecursionError):
-            state = types = None
+            damaged.append(key)
+            continue
         if isinstance(state, dict):
             yield {"agent": key, "state": state} | ({"types": types} if types else {})
         else:
@@ -93,7 +94,7 @@ async def import_states(target: StoreTarget, path: str, *, partial: bool, max_li
                     counts["records"] = counts.get("records", 0) + len(records)
                 await _write_rows(store, rows)
                 done(len(rows) + len(records))
-                reminder_count = sum(key.startswith("@") for key in rows)
+                reminder_count = sum(key.startswith(REMINDER_ROWS) for key in rows)
                 counts["reminders"] += reminder_count
                 counts["agents"] += len(rows) - reminder_count
     if as_json:
@@ -121,7 +122,8 @@ def _spool() -> BinaryIO:
 
 async def _check(file: BinaryIO, checked: io.BufferedIOBase, *, partial: bool, max_line_chars: int) -> None:
     """Copy the lines that hold a row. Raises CommandError for an invalid line, or a truncated export."""
-    marks, number = Marks(), 0
+    marks = Marks()
+    number = 0
     with progress("checked") as done:
         async for number, line in read_lines(file, max_line_chars):
             try:
@@ -153,7 +155,9 @@ def _batches(lines: Iterable[bytes]) -> Iterator[tuple[dict[str, bytes], dict[st
         size_bytes += len(line)
         if len(rows) + len(records) >= BATCH_ROWS or size_bytes >= BATCH_BYTES:
             yield rows, records
-            rows, records, size_bytes = {}, {}, 0
+            rows = {}
+            records = {}
+            size_bytes = 0
     yield rows, records
 
 

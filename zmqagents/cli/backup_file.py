@@ -24,10 +24,12 @@ _READ_BYTES = 1 << 20
 async def marked(documents: AsyncIterator[dict[str, Any]]) -> AsyncIterator[str]:
     """The lines of an export."""
     first = await anext(documents, None)
-    latest, count = {**(first or {}), "begin": {"format": FORMAT}}, 1
+    latest = {**(first or {}), "begin": {"format": FORMAT}}  # held back, since the last line gets the end mark
+    count = 1
     async for document in documents:
         yield json.dumps(latest) + "\n"
-        latest, count = document, count + 1
+        latest = document
+        count += 1
     yield json.dumps({**latest, "end": {"lines": count}}) + "\n"
 
 
@@ -35,7 +37,11 @@ class Marks:
     """Counts the lines and marks of a file, which may be sorted, or consist of several exports."""
 
     def __init__(self) -> None:
-        self._lines = self._announced = self._unfinished = 0
+        self._lines = 0
+        self._announced = 0
+        """The number of lines that the end marks add up to."""
+        self._unfinished = 0
+        """Begin marks minus end marks."""
 
     def read(self, line: str) -> dict[str, Any] | None:
         """The line's object; None if it has only marks. Raises ValueError, TypeError or KeyError."""
@@ -69,13 +75,16 @@ class Marks:
 async def read_lines(file: BinaryIO, max_chars: int) -> AsyncIterator[tuple[int, str]]:
     """The numbered lines that aren't blank. Raises CommandError for one that is too long, before it fills memory."""
     parts: list[str] = []
-    number, length = 1, 0
+    number = 1
+    length = 0
     async for text in _decoded(file):
         for index, part in enumerate(text.split("\n")):
-            if index:
+            if index:  # a newline precedes this part, and ends the line so far
                 if line := "".join(parts).lstrip(BOM).strip():
                     yield number, line
-                parts, number, length = [], number + 1, 0
+                parts = []
+                number += 1
+                length = 0
             parts.append(part)
             length += len(part)
             if length > max_chars:
@@ -85,6 +94,7 @@ async def read_lines(file: BinaryIO, max_chars: int) -> AsyncIterator[tuple[int,
 async def _decoded(file: BinaryIO) -> AsyncIterator[str]:
     """The text, and a final newline."""
     chunk = b""
+    # A pipe may deliver fewer bytes than it takes to tell the encoding.
     while len(chunk) < len(codecs.BOM_UTF32) and (more := await _read(file.fileno())):
         chunk += more
     decoder = text_decoder(chunk)

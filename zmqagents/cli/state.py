@@ -112,7 +112,7 @@ def forget(
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
-    """Delete the states of agents, and their reminders and jobs.
+    """Delete the states of agents, and their reminders, jobs and receipts of events.
 
     Each agent is recreated by its next message. Deletes nothing if one of them is unknown.
     """

@@ -66,11 +66,13 @@ class Lifecycle:
         self._later: asyncio.Task[None] | None = None
         """A stop that a handler has requested; referenced so that it isn't garbage-collected."""
         self._stopped = asyncio.Event()
-        self._background: BaseException | None = None
+        self._handler_error: BaseException | None = None
+        """The first exception of an event handler that is not to be ignored; ``stop`` raises it."""
         self._failure: BaseException | None = None
         """Why the last start failed."""
         self._closed = False
         self._has_left = False
+        """Whether it has stopped, or is so far in its stop that it can send nothing more."""
         self._loop_end: LoopEnd | None = None
         self._watch: asyncio.Task[None] | None = None
         self._has_warned_of_waiting = False
@@ -176,7 +178,7 @@ class Lifecycle:
         closing = self._close(self._stopping)
         if self._stopping is None:
             await closing
-        else:
+        else:  # a handler has called this, and the stop waits for that handler
             self._later = create_task(closing)
 
     async def _close(self, stopping: asyncio.Task[None] | None) -> None:
@@ -197,10 +199,13 @@ class Lifecycle:
         require_native_threads()
         if self.process_id != this_process.id:  # created before a fork: the parent or other children may use its label
             self.config = self._given.labelled()
-        self.process_id, self._thread_id = this_process.id, get_ident()
+        self.process_id = this_process.id
+        self._thread_id = get_ident()
         enter(self)
         self._failure = None
-        self._closed = self._has_left = self._has_warned_of_waiting = False
+        self._closed = False
+        self._has_left = False
+        self._has_warned_of_waiting = False
         self._stopped = asyncio.Event()  # the old one may belong to another event loop
         with until(None), outside_of_spans():  # incoming messages are handled in the context of this task
             self._starting = create_task(self._start())
@@ -216,7 +221,8 @@ class Lifecycle:
             running = self.running = Services(
                 config, self._registry, self.startup_queue, ignore_unhandled=self._ignore_unhandled
             )
-            self.dead_letters, self.stats = running.dead_letters, running.stats
+            self.dead_letters = running.dead_letters
+            self.stats = running.stats
             if config.metrics:
                 self._page = PrometheusPage(config.metrics, running.stats.take_elsewhere)
             self._loop_end = LoopEnd(asyncio.get_running_loop(), self._loop_closed)
@@ -232,7 +238,9 @@ class Lifecycle:
         self.startup_queue.open()
 
     async def _abort(self, error: BaseException) -> None:
-        running, self.running = self.running, None
+        """Undo a start that has failed or was cancelled, however far it got."""
+        running = self.running
+        self.running = None
         self._starting = None
         self._failure = error
         self._close_watchers()
@@ -287,8 +295,8 @@ class Lifecycle:
         """Remember what an event handler has raised, for ``stop`` to raise, unless that is to be ignored."""
         if self._ignore_unhandled:
             return
-        if self._background is None:
-            self._background = error
+        if self._handler_error is None:
+            self._handler_error = error
         self.changed()
 
     def changed(self) -> None:
@@ -312,7 +320,7 @@ class Lifecycle:
         running = self.running
         if running is not None:
             await running.causality.wait_until_idle(
-                idle, lambda: self._background is not None, self.config.idle_timeout_s
+                idle, lambda: self._handler_error is not None, self.config.idle_timeout_s
             )
         await self.stop()
 
@@ -329,7 +337,8 @@ class Lifecycle:
         if self._is_called_by_handler():
             return
         await asyncio.shield(self._stopping)
-        error, self._background = self._background, None
+        error = self._handler_error
+        self._handler_error = None
         if error is not None:
             raise error
 
@@ -355,11 +364,12 @@ class Lifecycle:
         except Exception:
             logger.exception("%s was stopped with an error", self.config.instance_id)
         finally:
-            self.config, self._delivery_s = replace(self.config, drain_timeout_s=usual_s), 0.0
+            self.config = replace(self.config, drain_timeout_s=usual_s)
+            self._delivery_s = 0.0
 
     async def _stop(self) -> None:
         try:
-            if self._starting is not None:
+            if self._starting is not None:  # a start under way ends first; if it fails, it leaves nothing running
                 await asyncio.wait([self._starting])
             running = self.running
             if running is not None:
@@ -379,16 +389,23 @@ class Lifecycle:
         if self.running is not None:
             self.running.tasks.close()
             self.running.stats.end()
-        self.running = self.joined = None
-        self._starting = self._stopping = None
+        self._forget_start()
         self._stopped.set()
+
+    def _forget_start(self) -> None:
+        self.running = None
+        self.joined = None
+        self._starting = None
+        self._stopping = None
 
     async def _watch_loop(self, running: Services) -> None:
         """Stop if all tasks are cancelled, as ``asyncio.run`` does at its end, and nobody has called ``stop``."""
         try:
             await running.tasks.sentinel
         except asyncio.CancelledError:
-            if self.joined is running and self._stopping is None and not self.inherited:
+            # Not if it has been stopped or started again since. A forked child must leave its parent's sockets alone.
+            is_left_running = self.joined is running and self._stopping is None
+            if is_left_running and not self.inherited:
                 self._warn_of_loop_end()
                 await self.stop_quickly(LOOP_END_DRAIN_S)
             raise
@@ -401,7 +418,7 @@ class Lifecycle:
         if self._stopping is None:
             self._warn_of_loop_end()
         self.startup_queue.forget()
-        self.running = self.joined = self._starting = self._stopping = None
+        self._forget_start()
         self._has_left = True
         self._close_watchers()
         running.cluster.close_now()
@@ -414,16 +431,20 @@ class Lifecycle:
         )
 
     async def _drain(self, running: Services) -> None:
+        """Let handlers finish and agents migrate, cancel what takes too long, and then leave the cluster."""
         stopped = RuntimeNotStartedError("the runtime was stopped before the message was sent")
         running.cluster.announce_leaving()
         running.subscriptions.poll()
         running.durable.close()
-        node, agents, timeout_s = running.node, running.node.agents, self.config.drain_timeout_s
-        driver, deadline_s = running.driver, running.driver.now_s + timeout_s
+        driver = running.driver
+        agents = running.node.agents
+        timeout_s = self.config.drain_timeout_s
+        deadline_s = driver.now_s + timeout_s
         grace_s = min(timeout_s, HANDOFF_GRACE_S)
 
         def is_drained() -> bool:
-            return not (running.is_working() or self.startup_queue.busy or node.is_receiving) and agents.is_empty
+            is_busy = running.is_working() or self.startup_queue.busy or running.node.is_receiving
+            return not is_busy and agents.is_empty
 
         if not await driver.wait_until(is_drained, timeout_s) and not running.is_working():
             await running.finish_handoff(grace_s)  # no handler has to be cancelled, so events keep flowing
@@ -435,7 +456,7 @@ class Lifecycle:
             await running.tasks.cancel_all()
             await driver.wait_until(lambda: not agents.is_migrating, min(timeout_s, LAST_MIGRATIONS_S))
             await running.finish_handoff(grace_s)
-        if running.handoff.packers:
+        if running.handoff.packers:  # a save_state() that hangs must not keep the process from ending
             logger.warning(
                 "%d calls of save_state() still ran after drain_timeout_s=%g and were cancelled",
                 len(running.handoff.packers),
@@ -443,7 +464,8 @@ class Lifecycle:
             )
             await running.handoff.packers.cancel_all()
         await running.durable.stop()
-        self.joined, self._has_left = None, True
+        self.joined = None
+        self._has_left = True
         _abandon_calls(running)
         running.handoff.log_lost_states()
         running.subscriptions.log_lost()

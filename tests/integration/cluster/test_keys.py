@@ -22,7 +22,7 @@ from zmqagents import ConfigError, ZmqAgentRuntime
 from zmqagents.discovery.advert import write_txt
 from zmqagents.discovery.base import Advertisement
 from zmqagents.keys import curve_secret, make_key
-from zmqagents.runtime.cluster.membership import _has_other_people, _warn_of_local_users
+from zmqagents.runtime.cluster.membership import _has_other_users, _warn_of_local_users
 
 pytestmark = pytest.mark.integration
 
@@ -196,7 +196,7 @@ async def test_start_without_a_key_logs_local_access_once_and_warns_if_other_use
     cluster: Cluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, others: bool, level: int
 ) -> None:
     caplog.set_level(logging.INFO)
-    monkeypatch.setattr("zmqagents.runtime.cluster.membership._has_other_people", lambda: others)
+    monkeypatch.setattr("zmqagents.runtime.cluster.membership._has_other_users", lambda: others)
     _warn_of_local_users.cache_clear()
     await cluster.pair()
     assert [record.levelno for record in caplog.records if "every user of this machine" in record.message] == [level]
@@ -218,5 +218,5 @@ def test_other_users_are_named_accounts_with_running_processes(
     with monkeypatch.context() as patched:
         patched.setattr("os.scandir", lambda _: [SimpleNamespace(stat=lambda: SimpleNamespace(st_uid=user))])
         patched.setattr("pwd.getpwuid", name_of)
-        found = _has_other_people()
+        found = _has_other_users()
     assert found is counts

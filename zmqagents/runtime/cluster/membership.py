@@ -54,8 +54,7 @@ from zmqagents.transport.zeromq import ZeroMqTransport
 logger = logging.getLogger("zmqagents")
 
 
-# -- peer info -----------------------------------------------------------------------------------------------------
-# What ``ZmqAgentRuntime.peers`` returns.
+# -- what ZmqAgentRuntime.peers returns ----------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +130,7 @@ def _hosted_agents(agent_type: str, hosted: HostedType) -> HostedAgents:
 
 
 def info_of(record: Record, reach: Reachability, source: str | None) -> PeerInfo:
-    """The process of ``record``; ``source`` is the discovery that showed it, if one did."""
+    """Describes the process of ``record``. ``source`` is the discovery that has shown it, if one did."""
     return PeerInfo(
         instance_id=record.instance_id,
         node_id=record.node_id.hex(),
@@ -157,15 +156,16 @@ def info_of(record: Record, reach: Reachability, source: str | None) -> PeerInfo
     )
 
 
-# -- cluster -------------------------------------------------------------------------------------------------------
+# -- joining and leaving -------------------------------------------------------------------------------------------
 
 LAST_RESPONSES_S = 1.0  # a call that was forwarded at the very end: its caller is to learn that it did not run
 
 ABSENT_AGAIN_S = 60.0  # between two warnings that nobody hosts an agent type
 MAX_ABSENT = 1_024  # types to remember for that
+MAX_SOURCES = 8_192  # processes whose discovery is remembered; anyone on the network can announce more
 
-MAX_CLUES, MAX_CLUE_CHARS = 5, 400  # an exception is read by people
-
+MAX_CLUES = 5  # an exception is read by people
+MAX_CLUE_CHARS = 400
 
 _PEOPLE = range(1_000, 60_001)  # user ids that Linux gives to people (login.defs)
 
@@ -184,6 +184,7 @@ class Cluster:
         self._forwarders_named = not config.forwarders()
         """False while the names of forwarders are still being resolved."""
         self._sources: dict[bytes, str] = {}
+        """By node id: the discovery that has shown the process."""
         self._absent: dict[str, float] = {}
         """When the last warning about each type without a host was logged."""
         self._node_id = make_node_id(secrets.token_bytes(16))
@@ -249,14 +250,15 @@ class Cluster:
 
     async def join(self, application: Application) -> None:
         """Find the other processes, learn what they know, and only then become a full member."""
-        driver, node = self.driver, self.driver.node
+        driver = self.driver
+        node = driver.node
         self._warn_of_open_access()
         driver.attach(application)
         own = advertisement_of(driver)
         self._seeds = StaticDiscovery(self._config.seeds, withdrawn=node.remove_seed)
         self._forwarders = StaticDiscovery(self._config.forwarders(), what="forwarder", withdrawn=node.remove_forwarder)
-        await self._seeds.start(own, self._sighted)
-        await self._presence.start(driver, self._sighted)
+        await self._seeds.start(own, self._discovered)
+        await self._presence.start(driver, self._discovered)
         await self._forwarders.start(own, self._forwarder_named)
         await self._seeds.settled()
         await self._presence.mdns.settled()
@@ -272,7 +274,8 @@ class Cluster:
         Joining earlier could create agents that already exist elsewhere. If this process itself was held up,
         the time starts again.
         """
-        driver, loop = self.driver, asyncio.get_running_loop()
+        driver = self.driver
+        loop = asyncio.get_running_loop()
         since_s = loop.time()
         while not await driver.wait_until(self._has_joined, self._config.join_timeout_s):
             if driver.closed or not driver.node.has_stalled_since(since_s, loop.time()):
@@ -312,14 +315,14 @@ class Cluster:
                 ", ".join(exposed),
             )
 
-    def _sighted(self, sighting: DiscoveredPeer) -> None:
-        if sighting.node_id is not None and len(self._sources) < 8_192:
-            self._sources[sighting.node_id] = sighting.source
-        self.driver.peer_discovered(sighting.endpoints, sighting.node_id)
+    def _discovered(self, peer: DiscoveredPeer) -> None:
+        if peer.node_id is not None and len(self._sources) < MAX_SOURCES:
+            self._sources[peer.node_id] = peer.source
+        self.driver.peer_discovered(peer.endpoints, peer.node_id)
 
-    def _forwarder_named(self, sighting: DiscoveredPeer) -> None:
-        self._forwarders_named = self._forwarders_named or bool(sighting.endpoints)
-        for endpoint in sighting.endpoints:
+    def _forwarder_named(self, peer: DiscoveredPeer) -> None:
+        self._forwarders_named = self._forwarders_named or bool(peer.endpoints)
+        for endpoint in peer.endpoints:
             self.driver.node.add_forwarder(endpoint, self.driver.now_s)
         self.driver.perform()
 
@@ -336,8 +339,11 @@ class Cluster:
         node = self.driver.node
         clues = self.driver.drop_log.refusals(self.driver.now_s)
         mentioned = " ".join(clues)
-        silent = {"no forwarder responds at": node.missing_forwarders()}
-        silent["no response from the seed"] = node.unanswered_seeds()
+        silent = {
+            "no forwarder responds at": node.missing_forwarders(),
+            "no response from the seed": node.unanswered_seeds(),
+        }
+        # An endpoint that has refused us is silent too, and the refusal says more.
         clues += [f"{what} {endpoint}" for what, at in silent.items() for endpoint in at if endpoint not in mentioned]
         clues += [*self._forwarders.clues(), *self._seeds.clues(), *self._presence.mdns.clues()]
         if not clues:
@@ -376,9 +382,8 @@ class Cluster:
             await self._seeds.stop()
             await self._forwarders.stop()
             node = self.driver.node
-            await self.driver.wait_acknowledged(
-                timeout_s
-            )  # the states of agents have to arrive before the calls that follow them
+            # The states of agents have to arrive before the calls that follow them.
+            await self.driver.wait_acknowledged(timeout_s)
             silent = ", ".join(map(node.label, node.unconfirmed()))
             if silent:
                 logger.warning("%s did not confirm within %g s what was sent: it may be lost", silent, timeout_s)
@@ -411,14 +416,14 @@ class Cluster:
 def _warn_of_local_users() -> None:
     """Log once per process. It is a warning only if other people use this machine."""
     logger.log(
-        logging.WARNING if _has_other_people() else logging.INFO,
+        logging.WARNING if _has_other_users() else logging.INFO,
         "no cluster key: every user of this machine can call the agents of this process, and impersonate them."
         " `zmqagents keygen` makes a key",
     )
 
 
-def _has_other_people() -> bool:
-    """Whether other people's programs run on this machine, as far as Linux tells."""
+def _has_other_users() -> bool:
+    """Whether another person's programs run on this machine. Only Linux reveals that."""
     if sys.platform == "linux":
         import pwd  # noqa: PLC0415 - Unix only
 

@@ -28,12 +28,11 @@ from zmqagents.transport.base import Bound, Transport
 logger = logging.getLogger("zmqagents")
 
 
-# -- presence ------------------------------------------------------------------------------------------------------
-# Where a process can be reached: its listening addresses, and their advertisement in its record and by mDNS.
+# -- addresses -----------------------------------------------------------------------------------------------------
 
 
 class Presence:
-    """Runs mDNS, and follows the addresses of the host."""
+    """Where this process can be reached. It follows the host's addresses, and announces them by record and mDNS."""
 
     def __init__(self, config: RuntimeConfig, transport: Transport) -> None:
         """Raises ConfigError if the host lacks an interface of ``listen``."""
@@ -49,7 +48,8 @@ class Presence:
 
     def advertised(self, bound: Bound) -> Bound:
         """The endpoints that others dial to reach those sockets."""
-        advertise, host = self._config.advertise, self._network.host
+        advertise = self._config.advertise
+        host = self._network.host
         if advertise and bound.endpoints and bound.gossip_endpoints:
             return Bound(
                 advertised_as(advertise, bound.endpoints, gossip=False),
@@ -75,7 +75,7 @@ class Presence:
             await asyncio.sleep(POLL_S)
             try:
                 network = await in_daemon_thread(partial(read_network, self._interfaces), "zmqagents-addresses")
-                if driver.closed:
+                if driver.closed:  # during the read
                     return
                 self._rebind(driver, network)
                 await self._announce(advertisement_of(driver), tuple(network.multicast), found)
@@ -85,7 +85,8 @@ class Presence:
     def _rebind(self, driver: Driver, network: NetworkState) -> None:
         self._network = network
         addresses = to_rebind(self._config.listen, network.host, self.initial_addresses)
-        new, record = self.advertised(self._transport.rebind(addresses)), driver.node.record
+        new = self.advertised(self._transport.rebind(addresses))
+        record = driver.node.record
         if new == Bound(record.endpoints, record.gossip_endpoints):
             return
         where = ", ".join(new.endpoints) or "no address"
@@ -101,7 +102,7 @@ class Presence:
         announced = (own, self._network.multicast)
         if announced == self._announced:
             return
-        self._announced = None
+        self._announced = None  # so that a start that fails is repeated
         await self.mdns.stop()
         if interfaces:
             from zmqagents.discovery.mdns import SETTLE_S, MdnsDiscovery  # noqa: PLC0415 - zeroconf only where it is used
@@ -118,12 +119,11 @@ def advertisement_of(driver: Driver) -> Advertisement:
     return Advertisement(record.cluster, record.node_id, record.instance_id, record.endpoints)
 
 
-# -- member record -------------------------------------------------------------------------------------------------
-# Keeps this process's member record up to date with what it hosts, subscribes to and can read.
+# -- the member record ---------------------------------------------------------------------------------------------
 
 
 class StoreAccess(NamedTuple):
-    """What ``durable/execution/withdrawal.py`` has decided."""
+    """This process's access to the store, as ``durable/execution/withdrawal.py`` has judged it."""
 
     is_reachable: bool = True
     is_withdrawn: bool = False
@@ -132,7 +132,7 @@ class StoreAccess(NamedTuple):
     """Types for which a weight of 0 is raised to 1, so that this host outranks the withdrawn ones."""
 
     def adjust(self, agent_type: str, hosted: HostedType) -> HostedType:
-        """With the weight to announce."""
+        """The hosted type with the weight that this process is to announce."""
         if agent_type in self.withdrawn_types:
             return replace(hosted, weight=0)
         return replace(hosted, weight=hosted.weight or 1) if agent_type in self.standby_types else hosted
@@ -144,7 +144,10 @@ def has_withdrawn(record: Record, agent: AgentKey) -> bool:
 
 
 class MemberRecord:
-    """Registrations come in bursts, so the record is rebuilt only before the next message or flush."""
+    """Keeps this process's member record up to date with what it hosts, subscribes to and can read.
+
+    Registrations come in bursts, so the record is rebuilt only before the next message or flush.
+    """
 
     def __init__(
         self,
@@ -163,16 +166,18 @@ class MemberRecord:
         self.store_access = StoreAccess()
 
     def set_store_access(self, access: StoreAccess) -> None:
-        """Publish it, if it has changed."""
+        """Publish the access to the store, if it has changed."""
         if access != self.store_access:
             self.store_access = access
             self.invalidate()
 
     def _features(self) -> frozenset[str]:
-        states, access = self._catalog.states, self.store_access
+        """The features of this release, and those that depend on the present access to the store."""
+        states = self._catalog.states
+        access = self.store_access
         own = self._driver.node.record.features
         features = {name for name in own if not name.startswith((REACHES_STORE, STORES_EVENTS, WITHDRAWN))}
-        if states.has_store and not self._config.guest:
+        if states.has_store and not self._config.guest:  # a guest may go at any moment, so no work is left to it
             features.update(WITHDRAWN + agent_type for agent_type in access.withdrawn_types)
             if access.is_reachable:
                 features.add(REACHES_STORE + states.store_identity)
@@ -182,7 +187,8 @@ class MemberRecord:
 
     def invalidate(self) -> None:
         """A registration has changed: publish that with the next flush."""
-        self._is_stale = self._driver.record_stale = True
+        self._is_stale = True
+        self._driver.record_stale = True
         self._driver.schedule_flush()
 
     def refresh(self) -> None:
@@ -190,8 +196,8 @@ class MemberRecord:
         if not self._is_stale:
             return
         self._is_stale = False
-        node, states = self._driver.node, self._catalog.states
-        store = states.store_identity
+        node = self._driver.node
+        store = self._catalog.states.store_identity
         node.publish_record(
             replace(
                 node.record,

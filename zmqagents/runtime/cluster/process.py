@@ -18,8 +18,7 @@ from zmqagents.errors import ConfigError
 logger = logging.getLogger("zmqagents")
 
 
-# -- host ----------------------------------------------------------------------------------------------------------
-# Which process this is, and whether a runtime can work in it.
+# -- forks and green threads ---------------------------------------------------------------------------------------
 
 
 class _Process:
@@ -38,7 +37,8 @@ this_process = _Process()
 
 def require_native_threads() -> None:
     """Raises ConfigError if threads are greenlets. Ours block in C, which would freeze the whole process."""
-    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    gevent = sys.modules.get("gevent.monkey")
+    eventlet = sys.modules.get("eventlet.patcher")
     if gevent is not None and gevent.is_module_patched("threading"):
         library = "gevent"
     elif eventlet is not None and eventlet.is_monkey_patched("thread"):
@@ -51,12 +51,10 @@ def require_native_threads() -> None:
     )
 
 
-# -- loop end ------------------------------------------------------------------------------------------------------
-# Detects that an event loop was closed.
-#
-# asyncio has no hook for that. But a loop drops its timers when it is closed or garbage-collected. So a timer in the
-# distant future holds the only reference to an object, whose finalizer then runs. Rejected: replacing ``loop.close``,
-# which uvloop doesn't allow; a thread that polls.
+# -- the end of the event loop -------------------------------------------------------------------------------------
+# asyncio has no hook for a loop that is closed or garbage-collected. But such a loop drops its timers. So a timer in
+# the distant future holds the only reference to an object, whose finalizer then runs. Rejected: replacing
+# ``loop.close``, which uvloop doesn't allow; a thread that polls.
 
 FAR_S = 100 * 365 * 24 * 3_600.0
 
@@ -89,16 +87,15 @@ class LoopEnd:
 
     def dismiss(self) -> None:
         """Don't call ``closed`` any more."""
-        held, timer = self._held(), self._timer()
+        held = self._held()
+        timer = self._timer()
         if held is not None:
             held.closed = None
         if timer is not None:
             timer.cancel()
 
 
-# -- neighbours ----------------------------------------------------------------------------------------------------
-# The other runtimes of this process.
-#
+# -- other runtimes of this process --------------------------------------------------------------------------------
 # In a program, several runtimes run side by side, as separate processes would. In a notebook or at Python's prompt, an
 # older runtime that conflicts with a new one was most likely made by an earlier run of the same cell, from older code.
 # It would keep its port, and share agents with the new one. So it is stopped, and the log says so.
@@ -128,7 +125,7 @@ class Neighbour(Protocol):
 
 
 _all: WeakValueDictionary[int, Neighbour] = WeakValueDictionary()
-"""Keyed by ``id``, in the order in which they were started. Event loops in several threads may use this at once."""
+"""The runtimes by ``id``, in the order of their start. Event loops in several threads may use this at once."""
 
 
 def is_interactive() -> bool:
@@ -147,7 +144,7 @@ async def stop_conflicting(own: Neighbour) -> None:
     if not is_interactive():
         return
     for other in _older(own):
-        why = _in_the_way(own, other)
+        why = _conflict_between(own, other)
         if why and other.loop is asyncio.get_running_loop():
             logger.warning(
                 "The runtime %s was not stopped, and %s: it is stopped now, in favour of the new one. Call"
@@ -159,7 +156,7 @@ async def stop_conflicting(own: Neighbour) -> None:
 
 
 def _older(own: Neighbour) -> Iterator[Neighbour]:
-    """Running ones that were started before. Newer ones are left out, so that two starts can't wait for each other."""
+    """The running runtimes that were started before. Without the newer ones, two starts can't wait for each other."""
     for reference in _all.valuerefs():
         other = reference()
         if other is own:
@@ -168,9 +165,10 @@ def _older(own: Neighbour) -> Iterator[Neighbour]:
             yield other
 
 
-def _in_the_way(own: Neighbour, other: Neighbour) -> str:
-    """Why both can't run; empty if they can."""
-    mine, its = own.config, other.config
+def _conflict_between(own: Neighbour, other: Neighbour) -> str:
+    """Why the two runtimes can't both run; empty if they can."""
+    mine = own.config
+    its = other.config
     ports = {mine.port, mine.gossip_port} & {its.port, its.gossip_port} - {0}
     if ports:
         return f"has port {ports.pop()}"
@@ -179,6 +177,7 @@ def _in_the_way(own: Neighbour, other: Neighbour) -> str:
     if mine.instance_id == its.instance_id:
         return "has the same instance_id"
     shared = own.hosted_types & other.hosted_types
-    if shared and not (own.is_named and other.is_named):
+    is_deliberate = own.is_named and other.is_named  # two hosts of one type, each with an instance_id
+    if shared and not is_deliberate:
         return f"hosts agent type {min(shared)!r}, too"
     return ""

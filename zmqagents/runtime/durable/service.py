@@ -170,7 +170,7 @@ class DurableService:
     withdrawal: Withdrawal | None
     """None without a store, and in a guest."""
     served: list[Handler]
-    """The handlers of its parts."""
+    """The operation handlers of its parts."""
 
     @property
     def records(self) -> RecordWork | None:

@@ -76,7 +76,7 @@ class ReminderRow(msgspec.Struct, array_like=True):
         return self.type_name, self.content_type, self.payload
 
     def reminder(self) -> DurableMessage:
-        """As a durable message."""
+        """The row's reminder as a durable message."""
         created_us = min(max(self.planned_ms, 0), LATEST_MS) * 1_000
         reminder = new_reminder(
             self.agent, self.name, Body(self.message), created_us=created_us, due_ms=self.due_ms, every_ms=self.every_ms
@@ -187,7 +187,7 @@ def _row_key(key: str) -> str:
 
 
 def _read(row: Row) -> DurableMessage | None:
-    """Its version is a digest of the value, because that of the row changes with every claim."""
+    """The reminder in a row. Its version is a digest of the value, since that of the row changes with every claim."""
     if not row.value:
         return None
     version = int.from_bytes(hashlib.blake2b(row.value, digest_size=6).digest(), "big")

@@ -78,7 +78,7 @@ class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
     endpoints: tuple[str, ...]
     written_ms: int
     agents: frozenset[AgentKey] = frozenset()
-    """Those with durable work in progress; listed only during a split."""
+    """The agents with durable work in progress; listed only during a split."""
     stopping: bool = False
 
 
@@ -97,12 +97,13 @@ class _NonMember:
 
     @property
     def is_alive(self) -> bool:
-        """A heartbeat after a refusal shows that a firewall refused."""
+        """Whether its port has refused no connection. A heartbeat after a refusal shows that a firewall refused."""
         return self.refused_ms is None or self.heartbeat.written_ms > self.refused_ms
 
     def update(self, heartbeat: StoreHeartbeat) -> None:
         if heartbeat != self.heartbeat:
-            self.heartbeat, self.has_renewed = heartbeat, True
+            self.heartbeat = heartbeat
+            self.has_renewed = True
             self.running.clear()
 
 
@@ -121,19 +122,26 @@ class Liveness:
         self._now_s = asyncio.get_running_loop().time
         self._machine = socket.gethostname()
         self._lease_s = LEASE_S
-        self._writing, self._scanning = asyncio.Lock(), asyncio.Lock()
-        self._written_s = self._scanned_s = -math.inf
-        """When the latest successful request started."""
+        self._writing = asyncio.Lock()
+        self._scanning = asyncio.Lock()
+        self._written_s = -math.inf
+        """When the latest successful write started."""
+        self._scanned_s = -math.inf
+        """When the latest successful scan started."""
         self._written_ms = 0
-        self._outage_ms = 0, 0
-        """When this process last wrote before an outage, and until when the others may need to notice its end."""
+        self._outage_started_ms = 0
+        """When this process last wrote before its latest outage."""
+        self._outage_noticed_ms = 0
+        """Until when the others may need to notice the end of that outage."""
         self._known: set[NodeId] = set()
         """The processes that have a heartbeat, expired or not."""
         self._stopping: set[NodeId] = set()
-        """Those among them that have announced their stop."""
+        """The processes whose heartbeat announces their stop."""
         self._non_members: dict[NodeId, _NonMember] = {}
         self._busy: Counter[AgentKey] = Counter()
+        """How much durable work of each agent is in progress here."""
         self._reserved: set[AgentKey] = set()
+        """The agents that our heartbeat lists, and that no other side of a split had when it was written."""
         self._legacy_waits_s: dict[int, float] = {}
         """By the version of a message: until when its runner counts as alive."""
         self.split_from: list[str] = []
@@ -142,22 +150,25 @@ class Liveness:
     # -- queries -----------------------------------------------------------------------------------------------
 
     def is_reachable(self, message: DurableMessage) -> bool:
-        """Whether its runner is a member that can be asked about the attempt."""
+        """Whether the message's runner is a member that can be asked about the attempt."""
         record = self._view.member(message.runner)
         return record is not None and not has_withdrawn(record, message.agent)
 
     async def status_of(self, message: DurableMessage) -> RunnerStatus:
-        """Reads the store only if the runner is not a member. Raises StoreError."""
+        """What has become of the message's runner. Reads the store only if it is no member. Raises StoreError."""
         runner = message.runner
         if self._view.member(runner) is not None:
             return RunnerStatus.ALIVE if self.is_reachable(message) else RunnerStatus.WITHDRAWN
+        # An older scan may have missed a runner that has started since, which would then be taken for lost.
         await self._scan(max_age_s=POLL_S if runner in self._non_members else 0)
-        if self._view.member(runner) is not None:
+        if self._view.member(runner) is not None:  # it has joined during the scan
             return RunnerStatus.ALIVE
         other = self._non_members.get(runner)
         if other is not None:
             other.running.add(message.agent)
-        is_alive = other.is_alive if other is not None else runner not in self._known and self._may_be_legacy(message)
+            is_alive = other.is_alive
+        else:  # its heartbeat has expired, or it has none
+            is_alive = runner not in self._known and self._may_be_legacy(message)
         if is_alive:
             return RunnerStatus.ALIVE
         return RunnerStatus.WITHDRAWN if runner in self._stopping else RunnerStatus.LOST
@@ -171,7 +182,7 @@ class Liveness:
 
     @asynccontextmanager
     async def reserve(self, agent: AgentKey) -> AsyncIterator[bool]:
-        """Surrounds durable work, which must not start if this gives False. Only a split makes it use the store."""
+        """Reserve the agent for durable work, which must not start if this gives False. Only a split uses the store."""
         is_contested = self._is_split and agent not in self._reserved and not self._view.is_keyless(agent)
         if is_contested and await self._rival(agent) is not None:
             yield False
@@ -192,9 +203,10 @@ class Liveness:
         """Wait until activating the agent voids no durable work on another side. Raises StateError or StoreError."""
         until_s = self._now_s() + CALL_WAIT_S
         while self._is_split and (rival := await self._rival(agent)) is not None:
-            if agent in self._busy and self._view.own < rival.node_id:  # both started before they saw the split
+            # Both sides have started work before they saw the split. The lower id goes on, or both would wait forever.
+            if agent in self._busy and self._view.own < rival.node_id:
                 return
-            if agent not in self._busy and self._now_s() >= until_s:
+            if agent not in self._busy and self._now_s() >= until_s:  # a call gives up; durable work keeps waiting
                 text = f"{agent} is busy in {_label(rival)}, which uses the same store but can't be reached from here"
                 raise mark_unavailable(StateError(text, executed=False), A_PEER)
             await asyncio.sleep(POLL_S)
@@ -205,6 +217,7 @@ class Liveness:
         return any(other.is_alive and node_id not in membership for node_id, other in self._non_members.items())
 
     async def _rival(self, agent: AgentKey) -> StoreHeartbeat | None:
+        """The heartbeat of a live process beyond the split that has durable work of the agent in progress."""
         await self._scan(max_age_s=0)
         others = (other for _, other in sorted(self._non_members.items()) if other.is_alive)
         return next((one.heartbeat for one in others if agent in one.heartbeat.agents or agent in one.running), None)
@@ -244,11 +257,14 @@ class Liveness:
             self._store.submit([deletion]).add_done_callback(lambda done: done.cancelled() or done.exception())
 
     async def _write(self, *, max_age_s: float) -> None:
+        """Renew the heartbeat, unless a write that started within ``max_age_s`` has succeeded."""
         asked_s = self._now_s()
         async with self._writing:
             if (store := self._store) is None or self._written_s > asked_s - max_age_s:
                 return
-            started_s, now_ms, own = self._now_s(), store.now_ms(), self._node.record
+            started_s = self._now_s()
+            now_ms = store.now_ms()
+            own = self._node.record
             agents = frozenset(self._busy if self._is_split else ())
             self._reserved &= agents
             heartbeat = StoreHeartbeat(
@@ -267,45 +283,54 @@ class Liveness:
             )
             await store.transact([Transaction([Write(record.key, None, record)])])
             self._detect_outage(store.now_ms())
-            self._written_s, self._written_ms = started_s, now_ms
+            self._written_s = started_s
+            self._written_ms = now_ms
 
     def _detect_outage(self, now_ms: int) -> None:
         """If this process could not write for a while, perhaps nobody could, and expiry proves nothing."""
         if self._written_ms and now_ms - self._written_ms > 2_000 * BEAT_S:
-            self._outage_ms = self._written_ms, now_ms + int(LEASE_S * 1_000)
+            self._outage_started_ms = self._written_ms
+            self._outage_noticed_ms = now_ms + int(LEASE_S * 1_000)
 
     # -- the others' heartbeats --------------------------------------------------------------------------------
 
     async def _scan(self, *, max_age_s: float) -> None:
-        """Concurrent callers share one scan."""
+        """Read all heartbeats, unless a scan has started within ``max_age_s``. Concurrent callers share one."""
         asked_s = self._now_s()
         async with self._scanning:
             if (store := self._store) is None or self._scanned_s > asked_s - max_age_s:
                 return
-            started_s, now_ms = self._now_s(), store.now_ms()
+            started_s = self._now_s()
+            now_ms = store.now_ms()
             pages = by_prefix(store.list_records, HEARTBEAT.prefix, _PAGE, ends_at_short_page=True)
             records = [record async for page in pages for record in page]
             self._detect_outage(store.now_ms())
-            expired_ms = self._outage_ms[0] if now_ms < self._outage_ms[1] else now_ms
+            expired_ms = self._outage_started_ms if now_ms < self._outage_noticed_ms else now_ms
             await self._update(store, records, expired_ms)
             self._scanned_s = started_s
             self._report()
             self._legacy_waits_s = {key: s for key, s in self._legacy_waits_s.items() if s > started_s - MAX_LEASE_S}
-            stopping = {HEARTBEAT.prefix + node_id.hex() for node_id in self._stopping}
-            obsolete = [
-                record
-                for record in records
-                if record.due_ms < now_ms - (STOPPING_RETENTION_MS if record.key in stopping else RETENTION_MS)
-            ]
-            await store.transact([Transaction([Write(one.key, one.version, None)]) for one in obsolete])
+            await self._delete_obsolete(store, records, now_ms)
+
+    async def _delete_obsolete(self, store: GroupCommit, records: list[StoredRecord], now_ms: int) -> None:
+        stopping = {HEARTBEAT.prefix + node_id.hex() for node_id in self._stopping}
+        obsolete = [
+            record
+            for record in records
+            if record.due_ms < now_ms - (STOPPING_RETENTION_MS if record.key in stopping else RETENTION_MS)
+        ]
+        await store.transact([Transaction([Write(one.key, one.version, None)]) for one in obsolete])
 
     async def _update(self, store: GroupCommit, records: list[StoredRecord], expired_ms: int) -> None:
+        """Replace what is known of the others. A new non-member is probed first, so a killed one never counts."""
+        known = set()
         stopping = set()
-        known, non_members, first_probes = set(), {}, []
+        non_members = {}
+        first_probes = []
         for record in records:
             try:
                 heartbeat = msgspec.msgpack.decode(record.header, type=StoreHeartbeat)
-            except msgspec.DecodeError:
+            except msgspec.DecodeError:  # of a later release
                 continue
             node_id = heartbeat.node_id
             known.add(node_id)
@@ -316,16 +341,18 @@ class Liveness:
             other = non_members[node_id] = self._non_members.get(node_id) or _NonMember(heartbeat, self._now_s())
             other.update(heartbeat)
             if other.refused_ms is None and other.probe_at_s <= self._now_s():
-                other.probe_at_s = math.inf
+                other.probe_at_s = math.inf  # one probe at a time
                 probe = self._tasks.spawn(self._probe(other, store), self._tasks.context)
                 if node_id not in self._non_members:  # later probes must not delay the scan: they may time out
                     first_probes.append(probe)
         if first_probes:
             await asyncio.wait(first_probes)
-        self._known, self._stopping, self._non_members = known, stopping, non_members
+        self._known = known
+        self._stopping = stopping
+        self._non_members = non_members
 
     async def _probe(self, other: _NonMember, store: GroupCommit) -> None:
-        """Try the first of its endpoints that means the same here."""
+        """Try the first of a process's endpoints that leads to its machine from here, too."""
         is_local = other.heartbeat.machine == self._machine
         endpoint = next((one for one in other.heartbeat.endpoints if is_local or _is_routable(one)), None)
         is_reused = any(endpoint in record.endpoints for record in self._view.members())  # by its successor
@@ -334,7 +361,9 @@ class Liveness:
         other.probe_at_s = self._now_s() + POLL_S
 
     def _report(self) -> None:
-        own, before = self._node.record, self.split_from
+        """Log the start and the end of a split. Only a renewal proves that a non-member is alive."""
+        own = self._node.record
+        before = self.split_from
         self.split_from = sorted(
             _label(other.heartbeat)
             for other in self._non_members.values()

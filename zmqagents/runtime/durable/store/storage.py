@@ -35,7 +35,7 @@ PAGE = 256  # records read at a time: about a millisecond of decoding
 
 
 Position: TypeAlias = tuple[int, str]
-"""Due time and key."""
+"""A place in a queue: due time and key."""
 START: Position = (0, "")
 
 KeyedT = TypeVar("KeyedT", Row, StoredRecord)
@@ -82,10 +82,10 @@ class Clock(Protocol):
     """The time for everything that is stored, since 1970."""
 
     def now_us(self) -> int:
-        """In microseconds."""
+        """The time in microseconds."""
 
     def now_ms(self) -> int:
-        """In milliseconds."""
+        """The time in milliseconds."""
 
 
 class _HostClock:
@@ -203,12 +203,12 @@ class MessageStore:
 
 
 def new_version() -> int:
-    """Versions are random, so that a message that was deleted and submitted again has another one."""
+    """A random version, so that a message that was deleted and submitted again has another one."""
     return secrets.randbits(52) + 1
 
 
 def versioned(message: DurableMessage) -> DurableMessage:
-    """With a new version."""
+    """The message with a new version."""
     return replace(message, version=new_version())
 
 
@@ -228,7 +228,7 @@ def replacement(old: DurableMessage, new: DurableMessage | None) -> tuple[Write,
 
 
 def message_of(record: StoredRecord) -> DurableMessage | None:
-    """None, with a warning, if the record can't be read."""
+    """The message in a record; None, with a warning, if it can't be read."""
     try:
         return replace(decode_header(record.header), version=record.version, due_ms=record.due_ms, body=record.body)
     except msgspec.DecodeError as error:
@@ -242,14 +242,16 @@ def messages_in(records: list[StoredRecord]) -> list[DurableMessage]:
 
 
 # -- codec ---------------------------------------------------------------------------------------------------------
-# Converts messages, results and exceptions to their stored form, and back.
 
 STATE_VALUE = "@value"
 """The type name of a step's result that is no message. It is encoded as the member ``value`` of an agent's state."""
 
 
 class Codec:
-    """Payloads are limited to half of ``max_message_bytes``, since they travel inside JSON operations."""
+    """Converts messages, results and exceptions to their stored form, and back.
+
+    Payloads are limited to half of ``max_message_bytes``, since they travel inside JSON operations.
+    """
 
     def __init__(self, payloads: PayloadRegistry, exceptions: ExceptionRegistry, max_message_bytes: int) -> None:
         self._payloads = payloads
@@ -258,7 +260,7 @@ class Codec:
         self.max_bytes = max_message_bytes // 2
 
     def encode(self, message: Any, reader: Record | None = None) -> Payload:
-        """Raises SerializationError or MessageTooLargeError."""
+        """The stored form of a message for ``reader``. Raises SerializationError or MessageTooLargeError."""
         type_name, content_type, payload = self._payloads.encode(message, {} if reader is None else reader.readable)
         _check_size(len(payload), limit_bytes(self._max_message_bytes, reader) // 2)
         return type_name, content_type, bytes(payload)
@@ -277,7 +279,7 @@ class Codec:
         return payload
 
     def decode(self, payload: Payload, *, response: bool = False) -> Any:
-        """Raises SerializationError, also if the class is unknown."""
+        """The message in a payload. Raises SerializationError, also if its class is unknown."""
         message = self._payloads.decode_response(*payload) if response else self._payloads.decode(*payload)
         if type(message) is UnknownPayload:
             raise SerializationError(
@@ -309,7 +311,7 @@ class Codec:
             return False
 
     def encode_error(self, error: BaseException) -> tuple[str, str, bytes]:
-        """Class name, text and detail."""
+        """The stored form of an exception: class name, text and detail."""
         frame = self._exceptions.encode(0, ErrorCode.RAISED, error, self.max_bytes // 2)
         return frame.exception, frame.text[: self.max_bytes // 16], frame.payload
 
