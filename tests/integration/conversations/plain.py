@@ -42,3 +42,17 @@ class PlainAdapter(Adapter):
 
     def resources(self):
         return [Resource(connection, connection.close) for connection in self.agent.connections]
+
+
+class KeepingAdapter(PlainAdapter):
+    """Its state also has what the agent has appended to ``turn.remembered``, and it can keep that after a stop."""
+
+    can_keep = can_edit_arguments = True
+
+    async def run(self, turn):
+        turn.remembered = []
+        response = await self.agent.respond(turn)
+        return TurnResult(await self.stopped(turn), TurnResponse(response) if isinstance(response, str) else response)
+
+    async def stopped(self, turn):
+        return [*(turn.state or []), *filter(None, [turn.input.text]), *getattr(turn, "remembered", ())]

@@ -28,18 +28,6 @@ from zmqagents.runtime.inspection.inspector import await_stack
 pytestmark = pytest.mark.integration
 
 
-@pytest.fixture
-def hosted(here, there):
-    """Hosts a function of the turn, and returns Ann's conversation with it."""
-
-    async def host_function(respond=echo, agent=None, **options):
-        await host(there, agent or PlainAgent(respond), adapter=PlainAdapter, **options)
-        await here.wait_for_agents("plain")
-        return Conversation(here, "plain", "ann")
-
-    return host_function
-
-
 async def approving(turn):
     if turn.input.answers is not None:
         return f"got {dict(turn.input.answers)}"
