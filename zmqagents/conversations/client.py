@@ -240,7 +240,7 @@ class Conversation:
                 raise conflict(request.id)
             return
         try:
-            _check_against(view, request)
+            _check_against(view, request, self.name)
         except (InputRequiredError, InvalidAnswerError, ReplaceRefusedError):
             # An unfinished turn may change the conversation, and may have done so since the query.
             is_idle = not [job async for job in self._runtime.jobs(await self.agent_id(), state=UNFINISHED)]
@@ -436,12 +436,15 @@ class SubmittedTurn(TurnHandle[TurnResponse]):
                 yield replace(part, message=TextDelta(part.message)) if isinstance(part.message, str) else part
 
 
-def _check_against(view: ConversationView, request: TurnRequest) -> None:
+def _check_against(view: ConversationView, request: TurnRequest, name: str) -> None:
     if view.refusal:
         raise ReplaceRefusedError(view.refusal)
-    if not request.replaces:  # which drops the open requests
-        requests = [load(InputRequest, one) for one in view.requests]
-        checked_input(load(TurnInput, request.input), requests, view.editable)
+    if request.replaces:  # which drops the open requests
+        return
+    given = load(TurnInput, request.input)
+    checked = checked_input(given, [load(InputRequest, one) for one in view.requests], view.editable)
+    if view.can_keep is None and checked.answers != given.answers:
+        raise needs_upgrade("an approval with a reason", name)
 
 
 def _input(text: str, files: Any, data: Any, answers: Mapping[str, Any] | None) -> TurnInput:
@@ -476,8 +479,10 @@ def _turn(given: TurnInput, turn_id: str | None, context: Any, replaces: Any, *,
         raise ValueError("force=True needs replaces=")
     if not context and replaces is None:  # workers of release 0.3.0 can take this one
         return ConversationTurn(written, turn_id)
-    if replaces is not None and check_turn_id(replaces) == turn_id:
-        raise ValueError("a turn can't replace itself: give the new one another turn_id")
+    if replaces is not None:
+        validation.check("replaces", replaces, str, "the id of the last turn")
+        if replaces in ("", turn_id):
+            raise ValueError(f"replaces={replaces!r}: write the id of the last turn, and give the new one another id")
     try:
         context = to_jsonable_python(dict(context or {}))
     except ValueError as error:

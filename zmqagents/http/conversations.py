@@ -66,7 +66,7 @@ class TurnBody(Struct, forbid_unknown_fields=True):
         """The further arguments for ``Conversation.submit``. Raises ProblemError."""
         if self.replaces is not UNSET and check_id("replaces", self.replaces) == turn_id:
             raise invalid_field("replaces", "a turn can't replace itself")
-        if self.force is True and self.replaces is UNSET:
+        if self.force is not UNSET and self.replaces is UNSET:
             raise invalid_field("force", "it needs `replaces`")
         given = {"context": self.context, "replaces": self.replaces, "force": self.force}
         return {name: value for name, value in given.items() if value is not UNSET}

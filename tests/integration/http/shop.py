@@ -1,6 +1,5 @@
 """The agents that are served: a shop with calls and jobs, and a scripted conversation."""
 
-# ruff: noqa: ASYNC240
 
 import asyncio
 from dataclasses import dataclass, field
@@ -9,9 +8,9 @@ from pathlib import Path
 from autogen_core import MessageContext, RoutedAgent, rpc
 from pydantic import BaseModel, Field, field_validator
 
-from tests.integration.conversations.plain import PlainAdapter, PlainAgent
+from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from zmqagents import concurrency, send_part, streams, wait_for_signal
-from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnResponse, ask, host
+from zmqagents.conversations import CustomEvent, TextDelta, ToolCall, ToolResult, TurnResponse, Usage, ask, host
 
 SECRET = "/srv/secret/config.yaml"
 
@@ -97,6 +96,13 @@ class Faulty(RoutedAgent):
         await asyncio.Event().wait()
 
 
+async def think_until(turn, gate):
+    if not gate.exists():
+        await turn.emit(TextDelta("Thinking"))
+    while not gate.exists():  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+
+
 async def respond(turn):
     """The first word of the message is the script."""
     command, _, argument = turn.input.text.partition(" ")
@@ -109,6 +115,10 @@ async def respond(turn):
         return f"Hello, {await ask('Your name?')}."
     if command == "attachments":
         return TurnResponse("Here.", output=turn.input.data, files=turn.input.files)
+    if command == "report":
+        turn.add_usage(Usage(7, 2))
+        await turn.emit(CustomEvent(turn.identity.context, "clerk"))
+        return TurnResponse(output=Progress(1))
     if command == "tool":
         await turn.emit(TextDelta("Let me check."))
         await turn.emit(ToolCall("c1", "read"))
@@ -124,10 +134,8 @@ async def respond(turn):
         for _ in range(int(argument)):
             await turn.emit(TextDelta("x" * 100_000))
         return "Flooded."
-    if command == "wait" and not Path(argument).exists():  # the argument is a file that the test creates
-        await turn.emit(TextDelta("Thinking"))
-        while not Path(argument).exists():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    if command == "wait":  # the argument is a file that the test creates
+        await think_until(turn, Path(argument))
     turns = len(turn.state or ()) + 1
     for text in ("Turn ", str(turns)):
         await turn.emit(TextDelta(text))
@@ -139,4 +147,4 @@ async def setup(runtime):
     await Shop.register(runtime, "unlisted", Shop)
     await Faulty.register(runtime, "faulty", Faulty)
     for name in ("support", "private"):
-        await host(runtime, PlainAgent(respond, name), adapter=PlainAdapter)
+        await host(runtime, PlainAgent(respond, name), adapter=KeepingAdapter)

@@ -69,6 +69,12 @@ async def test_invalid_turn_and_unknown_ids_store_nothing(client, stored):
         ({"text": 1}, "text"),
         ({"txet": "Hello"}, "txet"),
         ({"text": "Hello", "answers": {}}, "answers"),
+        ({"context": {}, "answers": {}}, "answers"),
+        ({"context": {"locale": "de"}}, None),
+        ({"text": "Hello", "context": []}, "context"),
+        ({"text": "Hello", "replaces": ""}, "replaces"),
+        ({"text": "Hello", "replaces": "m1"}, "replaces"),
+        ({"text": "Hello", "force": True}, "force"),
         ({"files": [{"media_type": "text/plain"}]}, "files[0]"),
         ({"files": [{"media_type": "text/plain", "content": "?"}]}, "files[0].content"),
         ({"files": [{"media_type": "text/plain", "url": "file:///notes.txt"}]}, "files"),
@@ -125,3 +131,39 @@ async def test_stream_survives_a_tools_own_part_and_half_a_character(client):
     assert (await take_turn(client, "m1", text="odd"))["response"]["text"] == "?"
     assert [event.name for event in await all_events(client, f"{CHAT}/turns/m1/events")] == ["text", "done"]
     assert len((await client.get(CHAT)).json()["history"]) == 2
+
+
+async def test_context_usage_sources_and_custom_events_cross(client):
+    response = (await take_turn(client, "m1", text="report", context={"locale": "de"}))["response"]
+    events = await all_events(client, f"{CHAT}/turns/m1/events")
+
+    assert [(one.name, one.data) for one in events[:-1]] == [("custom", {"data": {"locale": "de"}, "source": "clerk"})]
+    for reported in (response, (await client.get(CHAT)).json()["history"][1]):
+        assert (reported["usage"], reported["output_type"]) == ({"input_tokens": 7, "output_tokens": 2}, "Progress")
+
+
+async def test_last_turn_is_replaced_and_an_approval_takes_a_reason(client):
+    await take_turn(client, "m1", text="Hello")
+    [request] = (await take_turn(client, "m2", text="refund", replaces="m1"))["response"]["requests"]
+    answers = {request["id"]: {"approved": False, "reason": "Over the limit"}}
+    assert (await take_turn(client, "m3", answers=answers))["response"]["text"] == "Declined."
+
+    refused = await client.put(f"{CHAT}/turns/m4", json={"text": "Hello", "replaces": "m2"})
+    assert problem(refused) == (409, "not-replaceable")
+    assert (await take_turn(client, "m4", text="Hello", replaces="m2", force=True))["response"]["text"] == "Turn 1"
+
+
+async def test_stopped_turn_is_kept_on_request(client, gate):
+    await client.put(f"{CHAT}/turns/m1", json={"text": f"wait {gate}"})
+    assert problem(await client.delete(f"{CHAT}/turns/m1?keep=yes")) == (422, "invalid-request")
+    assert (await client.delete(f"{CHAT}/turns/m1?keep=true")).json()["state"] == "cancelled"
+    await take_turn(client, "m2", text="refund")
+    assert (await client.delete(f"{CHAT}/turns/m2?keep=true")).json()["state"] == "cancelled"
+
+    chat = (await client.get(CHAT)).json()
+    assert ([one["stopped"] for one in chat["history"]], chat["requests"], chat["active_turn"]) == (
+        [True] * 4,
+        [],
+        None,
+    )
+    assert (await take_turn(client, "m3", text="Hello"))["response"]["text"] == "Turn 3"

@@ -1,0 +1,78 @@
+"""Clients and workers of release 0.3.0 converse with those of this tree."""
+
+import pytest
+from autogen_core import AgentId
+
+from tests.integration.clusters import within
+from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
+from zmqagents import InvalidAnswerError, ReplaceRefusedError, Retry, UnsupportedError
+from zmqagents.conversations import Conversation, CustomEvent, File, TextDelta, ToolCall, TurnResponse, Usage, host
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+OUTPUT = {"document": "x" * 5_000}
+
+
+async def respond(turn):
+    """Uses all that release 0.3.0 doesn't know."""
+    turn.remembered += [file.content for file in turn.input.files]
+    turn.add_usage(Usage(1, 1))
+    for part in (TextDelta("a", "judge"), CustomEvent(1), ToolCall("1", "look", source="clerk")):
+        await turn.emit(part)
+    return TurnResponse(repr(turn.state)[:50], OUTPUT, output_type="Report")
+
+
+@pytest.fixture
+async def releases(cluster, launch, package_0_3_0, tmp_path):
+    store = f"sqlite:///{tmp_path}/state.db"
+    new = await cluster.host(state=store)
+    place = {"cluster": cluster.name, "discovery": "none", "listen": "loopback", "seeds": cluster.endpoints()}
+    old = await launch("conversation_peer", source=package_0_3_0, state=store, **place)
+    await old.report("started")
+    await within(new.wait_for_agents("old"))
+    return old, new
+
+
+async def test_old_client_reads_what_a_new_worker_sends_and_stores(releases):
+    old, new = releases
+    await host(new, PlainAgent(respond, "new"), adapter=KeepingAdapter)
+    parts = [{"text": "a"}, {"text": ""}, {"id": "1", "name": "look", "arguments": None}]
+
+    assert await old.ask("talk") == {"streamed": parts, "stored": parts, "outputs": [OUTPUT] * 4, "has_file": True}
+    assert "in_state" in repr(await new.agent_save_state(AgentId("new", "ann")))
+
+
+async def test_old_worker_refuses_new_features_and_its_conversation_continues_after_the_upgrade(releases):
+    old, new = releases
+    ann = Conversation(new, "old", "ann")
+    await ann.send("a", turn_id="m1")
+    for take_turn in (ann.send, ann.submit, lambda text, **options: anext(ann.stream(text, **options))):
+        for options in ({"context": {"locale": "de"}}, {"replaces": "m1"}):
+            with pytest.raises(UnsupportedError, match=r"needs zmqagents 0\.4\.0"):
+                await take_turn("b", **options)
+    failing = await ann.submit("fail", retry=Retry(backoff_s=3_600))
+    with pytest.raises(UnsupportedError, match=r"needs zmqagents 0\.4\.0"):
+        await failing.cancel(keep=True)
+    assert (await failing.status()).state != "cancelled"
+    await failing.cancel()
+    [request] = (await ann.send("ask")).requests
+    with pytest.raises(UnsupportedError, match=r"needs zmqagents 0\.4\.0"):
+        await ann.dismiss(keep=True)
+    for take_turn in (ann.send, ann.submit):
+        with pytest.raises((InvalidAnswerError, UnsupportedError)):
+            await take_turn(answers={request.id: {"approved": False, "reason": "No"}})
+    assert (await ann.send(answers={request.id: True}, turn_id="m2")).text == "True"
+
+    # While the old worker hosts the type, a new one stores nothing that the old one can't read.
+    await host(new, PlainAgent(respond, "old"), adapter=KeepingAdapter)
+    for number in range(16):
+        await Conversation(new, "old", str(number)).send(files=[File("image/png", bytes(5_000))])
+    states = [repr(await new.agent_save_state(AgentId("old", str(number)))) for number in range(16)]
+    assert any("undo" in state for state in states)
+    assert not any("in_state" in state for state in states)
+
+    await old.stop()
+    with pytest.raises(ReplaceRefusedError, match=r"0\.3\.0"):
+        await ann.send("b", replaces="m2", force=True)
+    await ann.send("b", turn_id="m3")
+    assert (await ann.send("c", replaces="m3")).text == "['a', 'ask']"
