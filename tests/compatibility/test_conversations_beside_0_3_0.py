@@ -3,7 +3,7 @@
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import within
+from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from zmqagents import InvalidAnswerError, ReplaceRefusedError, Retry, UnsupportedError
 from zmqagents.conversations import Conversation, CustomEvent, File, TextDelta, ToolCall, TurnResponse, Usage, host
@@ -71,7 +71,8 @@ async def test_old_worker_refuses_new_features_and_its_conversation_continues_af
     assert any("undo" in state for state in states)
     assert not any("in_state" in state for state in states)
 
-    await old.stop()
+    await old.end()
+    await eventually(lambda: not new.peers())
     with pytest.raises(ReplaceRefusedError, match=r"0\.3\.0"):
         await ann.send("b", replaces="m2", force=True)
     await ann.send("b", turn_id="m3")
