@@ -77,6 +77,8 @@ class TurnStart:
     transcript: Transcript
     state: Any
     """The adapter's. If the turn replaces another, this and ``transcript`` are rolled back."""
+    context: Mapping[str, Any]
+    """That of the exchange's message."""
 
     @property
     def waiting(self) -> Mapping[str, Any]:

@@ -9,16 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, is_dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
-from enum import Enum
 from typing import Any, ClassVar, NamedTuple, TypeAlias, cast
 
 from autogen_core import AgentInstantiationContext, MessageContext, RoutedAgent, rpc
 from autogen_core.exceptions import CantHandleException
-from pydantic import BaseModel
 
 from zmqagents.conversations import admission, history, stopping
 from zmqagents.conversations.adapter import Adapter, TurnResult
@@ -26,7 +25,7 @@ from zmqagents.conversations.admission import TurnRequest, TurnStart
 from zmqagents.conversations.context import PausedError, TurnContext
 from zmqagents.conversations.differences import difference
 from zmqagents.conversations.history import StateFiles
-from zmqagents.conversations.journal import StepStore, TurnJournal
+from zmqagents.conversations.journal import StepStore
 from zmqagents.conversations.messages import (
     ConversationDismissal,
     ConversationPart,
@@ -43,6 +42,7 @@ from zmqagents.conversations.messages import (
     Usage,
     dump,
 )
+from zmqagents.conversations.objects import copied
 from zmqagents.conversations.order import TurnOrder
 from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.stopping import StoppedTurn, StoppedTurns
@@ -56,6 +56,7 @@ from zmqagents.errors import (
     JobFinishedError,
     JobNotFoundError,
     ReplaceRefusedError,
+    RuntimeNotStartedError,
     SerializationError,
     StateError,
 )
@@ -145,6 +146,11 @@ class ConversationAgent(HostedAgent):
     @property
     def _cluster(self) -> ZmqAgentRuntime:
         return cast("ZmqAgentRuntime", self.runtime)
+
+    @property
+    def _max_state_bytes(self) -> int:
+        """AutoGen's own runtime, which can host an agent for ``RemoteAgent``, has no limit."""
+        return self.runtime.config.max_message_bytes if isinstance(self.runtime, ZmqAgentRuntime) else sys.maxsize
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
@@ -262,7 +268,7 @@ class ConversationAgent(HostedAgent):
             state = self._state_before()
             transcript = transcript.rolled_back()
         given = admission.admitted_input(request, transcript, can_edit_arguments=self._source.first.can_edit_arguments)
-        return TurnStart(given, transcript, state)
+        return TurnStart(given, transcript, state, (transcript.waiting or {}).get("context", request.context))
 
     async def _check_replaceable(self, turn_id: str, *, force: bool) -> bool:
         """Whether replacing this turn rolls the conversation back. Raises ReplaceRefusedError."""
@@ -275,7 +281,7 @@ class ConversationAgent(HostedAgent):
             status = await job.status() if self._cluster.config.state is not None else None
         except JobNotFoundError:
             status = None
-        if status is None or status.state == "succeeded":
+        if status is None or status.state not in ("failed", "cancelled"):
             raise admission.not_the_last(turn_id)
         if turns and status.updated is not None and datetime.fromisoformat(turns[-1]["finished"]) > status.updated:
             raise admission.not_the_last(turn_id)
@@ -297,9 +303,10 @@ class ConversationAgent(HostedAgent):
     async def _run_turn(self, request: TurnRequest, start: TurnStart, ctx: MessageContext) -> Outcome:
         """Run the adapter, and replace the snapshot if it succeeds or asks."""
         adapter = await self._ready_adapter(start.state)
-        journal = TurnJournal(self._transcript.revision) if is_recording() else None
+        revision = self._transcript.revision
+        journal = stopping.WatchedJournal(revision) if is_recording() else None
         turn = self._context(request, request.id or ctx.message_id, start, journal)
-        self.hosting.stopped.take(turn.identity)  # that of an earlier attempt is outdated now
+        self.hosting.stopped.take(turn.identity, revision)  # that of an earlier attempt is outdated now
         is_paused = False
         self._is_in_turn = True
         try:
@@ -310,14 +317,15 @@ class ConversationAgent(HostedAgent):
         except BaseException as error:
             self._was_aborted = True
             if isinstance(error, asyncio.CancelledError) and turn.identity.id == self._stopping_id:
-                await self.hosting.stopped.add(adapter, turn)
+                await self.hosting.stopped.add(adapter, turn, revision, journal)
             cause = turn.token.cause_of(error) if isinstance(error, Exception) and is_job(ctx) else error
             if cause is error:
                 raise
             raise cause from None  # so that Retry(on=...) matches
         finally:
             self._is_in_turn = False
-        output_type = result.response.output_type or _type_name(result.response.output)
+        output = result.response.output
+        output_type = result.response.output_type or ("" if output is None else type(output).__name__)
         response = replace(result.response, usage=turn.usage, output_type=output_type)
         waiting = self._waiting_after(start, turn, response, is_paused=is_paused) if response.requests else None
         flags = {"tools": turn.has_finished_tools}
@@ -328,10 +336,9 @@ class ConversationAgent(HostedAgent):
 
     def _context(self, request: TurnRequest, turn_id: str, start: TurnStart, journal: StepStore | None) -> TurnContext:
         origin = "" if start.given.answers is None else start.waiting["key"]
-        context = start.waiting.get("context", request.context)
         resumed, notes = start.resumed()
         return TurnContext(
-            Turn(self._name, self.id.key, turn_id, origin, context),
+            Turn(self._name, self.id.key, turn_id, origin, copied(start.context)),
             resumed,
             start.state,
             self.token_class(),
@@ -344,7 +351,8 @@ class ConversationAgent(HostedAgent):
         )
 
     def _count_tokens(self, usage: Usage) -> None:
-        self._cluster._count_tokens(self.id.type, usage.input_tokens, usage.output_tokens)  # noqa: SLF001
+        if isinstance(self.runtime, ZmqAgentRuntime):
+            self.runtime._count_tokens(self.id.type, usage.input_tokens, usage.output_tokens)  # noqa: SLF001
 
     async def _work(self, adapter: Adapter[Any], turn: TurnContext, request: TurnRequest) -> tuple[TurnResult, Any]:
         await self._set_options(turn)
@@ -369,8 +377,8 @@ class ConversationAgent(HostedAgent):
         # Requests get ids of their own: a framework's may repeat, and would then fit a stale answer.
         ids = {digest_of([key, revision, request.id])[:16]: request.id for request in response.requests}
         waiting: dict[str, Any] = {"turns": start.waiting.get("turns", 0) + 1, "ids": ids}
-        if turn.identity.context:
-            waiting["context"] = turn.identity.context
+        if start.context:
+            waiting["context"] = start.context
         if "before" in start.waiting:
             waiting["before"] = start.waiting["before"]
         elif not is_paused:  # a paused turn leaves the state as it was
@@ -419,12 +427,15 @@ class ConversationAgent(HostedAgent):
         """Whether every host can expand a history that shares contents. Release 0.3.0 can't."""
         if not isinstance(self.runtime, ZmqAgentRuntime):
             return True
-        hosts = [peer for peer in self.runtime.peers() if self.id.type in peer.agent_types]
+        try:
+            hosts = [peer for peer in self.runtime.peers() if self.id.type in peer.agent_types]
+        except RuntimeNotStartedError:  # this worker is stopping
+            return False
         return all(ConversationStop.__name__ in peer.reads for peer in hosts)
 
     def _replace_snapshot(self, state: Any, transcript: Transcript, *, may_share: bool = False) -> None:
         old, new = StateFiles(self._pack(self._state)), StateFiles(self._pack(state))
-        max_bytes = min(MAX_HISTORY_BYTES, self._cluster.config.max_message_bytes // 4)
+        max_bytes = min(MAX_HISTORY_BYTES, self._max_state_bytes // 4)
         self._transcript = transcript.following(old, new, may_share=may_share).bounded(max_bytes, new)
         self._state = state
 
@@ -432,7 +443,7 @@ class ConversationAgent(HostedAgent):
 
     async def _keep_waiting_turn(self, ctx: MessageContext) -> None:
         transcript = self._transcript
-        start = TurnStart(TurnInput(answers={}), transcript, self._state)
+        start = TurnStart(TurnInput(answers={}), transcript, self._state, (transcript.waiting or {}).get("context", {}))
         turn_id = transcript.turns[-1]["id"]
         stopped = await self._replay(TurnRequest({}), turn_id, start, stopping.StoredSteps([]), ctx)
         undo = self._undo(start, stopped.state, start.waiting["turns"])
@@ -451,9 +462,11 @@ class ConversationAgent(HostedAgent):
         except (JobNotFoundError, InputRequiredError, InvalidAnswerError, ReplaceRefusedError):
             return False  # that turn could not have run
         identity = Turn(self._name, self.id.key, turn_id)
-        stopped = self.hosting.stopped.take(identity)
-        if stopped is None:  # it was not running in this process
-            stopped = await self._replay(request, turn_id, start, await stopping.StoredSteps.of(job), ctx)
+        stopped = self.hosting.stopped.take(identity, self._transcript.revision)
+        if stopped is None or stopped.may_lag:
+            steps = await stopping.StoredSteps.of(job)
+            if stopped is None or not steps.is_empty or "paused" in start.waiting:
+                stopped = await self._replay(request, turn_id, start, steps, ctx)
         result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
         self._finish(request, start, identity, result, {"stopped": True, "tools": stopped.has_finished_tools})
         return True
@@ -518,7 +531,7 @@ class ConversationAgent(HostedAgent):
                 size_bytes = len(encode_state(stored, state_version_of(type(self))))
             except SerializationError:  # the runtime reports it if the state is persisted
                 return transcript, stored
-            excess_bytes = size_bytes - self._cluster.config.max_message_bytes
+            excess_bytes = size_bytes - self._max_state_bytes
             if excess_bytes <= 0:
                 return transcript, stored
             smaller = transcript.reduced(excess_bytes * factor, StateFiles(members))
@@ -552,11 +565,6 @@ def has_reader() -> bool:
     """Whether the running handler's parts go anywhere. Those of a job do, since a reader may come later."""
     handler = running_handler()
     return handler is not None and handler.parts is not None
-
-
-def _type_name(output: Any) -> str:
-    has_own_class = isinstance(output, BaseModel | Enum) or is_dataclass(output)
-    return type(output).__name__ if has_own_class else ""
 
 
 async def _send_part(part: TurnPart) -> None:

@@ -35,6 +35,7 @@ from zmqagents.conversations.messages import (
     load,
 )
 from zmqagents.conversations.order import UNFINISHED, is_turn
+from zmqagents.conversations.stopping import answering_job
 from zmqagents.conversations.transcript import conflict
 from zmqagents.conversations.turn import agent_type, check_turn_id, conversation_type
 from zmqagents.errors import (
@@ -284,22 +285,10 @@ class Conversation:
         check_can_keep(view, self.name)
         if not view.requests:
             return False
-        # A turn that has begun to answer may have run the approved tools already.
-        answering = await self._turn_answering({request["id"] for request in view.requests})
-        if answering is not None and await answering.cancel(keep=True):
+        answering = await answering_job(self._runtime, agent, view)
+        if answering is not None and await self.turn(answering.id).cancel(keep=True):
             return True
         return bool(await self._runtime.send_message(ConversationStop(), agent))
-
-    async def _turn_answering(self, ids: set[str]) -> SubmittedTurn | None:
-        """The latest submitted turn that has started with answers to these requests, and has not succeeded."""
-        with suppress(StateError):  # without a store there is none
-            async for turn in self.turns(state=(*UNFINISHED, "failed", "cancelled")):
-                if turn.listed_status is None or turn.listed_status.started is None:
-                    continue
-                with suppress(TypeError, JobNotFoundError):  # it is a RemoteAgent's, or has just expired
-                    if ((await turn.input()).answers or {}).keys() == ids:
-                        return turn
-        return None
 
     async def history(self, last: int | None = None) -> list[HistoryEntry]:
         """Return the input and the response of each finished turn, oldest first.

@@ -16,7 +16,7 @@ from zmqagents.conversations.messages import (
     ConversationStop,
     ConversationView,
 )
-from zmqagents.conversations.stopping import cannot_keep
+from zmqagents.conversations.stopping import answering_job, cannot_keep
 from zmqagents.errors import CallTimeoutError, SerializationError, StateError, UnsupportedError, ZmqAgentsError
 from zmqagents.runtime.durable.jobs.client import Retry
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
@@ -143,12 +143,18 @@ class TurnHandle(Generic[ResponseT]):
 
 async def _stop(runtime: ZmqAgentRuntime, job: Job) -> bool:
     """``cancel(keep=True)``; see ``stopping.py``."""
-    status, agent = await job.status(), job.agent
-    has_host = False
+    status = await job.status()
+    agent = job.agent
+    view = None
     if await is_hosted(runtime, agent.type):
         with suppress(*UNREACHABLE):  # its worker has just been lost, and the next one gets the job
-            check_can_keep(await query(runtime, agent, ConversationQuery(stopping=job.id)), agent.type)
-            has_host = True
+            last = 1 if status.state == "succeeded" else 0
+            view = await query(runtime, agent, ConversationQuery(last, stopping=job.id))
+    if view is not None:
+        check_can_keep(view, agent.type)
+        has_asked = bool(view.requests and view.turns) and view.turns[0]["id"] == job.id
+        if has_asked and (answering := await answering_job(runtime, agent, view)) is not None:
+            return await _stop(runtime, answering)
     stop_id = order.stop_id(status)
     stop = await runtime.submit(
         ConversationStop(job.id), agent, job_id=stop_id, retry=KEEP_RETRY, retention_s=KEEP_RETENTION_S
@@ -156,7 +162,7 @@ async def _stop(runtime: ZmqAgentRuntime, job: Job) -> bool:
     is_cancelled = await job.cancel()
     jobs = await order.jobs_in_line(runtime, agent)
     is_behind = any(one.id == stop_id for one in jobs[1:])
-    if has_host and not is_behind:
+    if view is not None and not is_behind:
         with suppress(CallTimeoutError):
             return bool(await stop.result(KEEP_WAIT_S))
     return is_cancelled or status.state == "failed"

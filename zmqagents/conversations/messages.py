@@ -101,7 +101,7 @@ class TurnResponse:
     usage: Usage = field(default=Usage(), compare=False)
     """The tokens of the turn's model calls, in all its attempts."""
     output_type: str = field(default="", compare=False)
-    """The name of the output's class, which tells the members of a union apart; empty for plain JSON data."""
+    """The name of the output's class, which tells the members of a union apart; empty without an output."""
     truncated: bool = False
     """Whether this repeats the response of a turn whose contents the history has dropped, in part or in full."""
 

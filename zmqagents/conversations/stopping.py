@@ -21,17 +21,19 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
-from autogen_core import CancellationToken
+from autogen_core import AgentId, CancellationToken
 
 from zmqagents._tasks import create_task
 from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.journal import TurnJournal
-from zmqagents.conversations.messages import Usage
+from zmqagents.conversations.messages import ConversationTurn, ConversationView, Usage
 from zmqagents.conversations.notes import TurnNotes
+from zmqagents.conversations.order import UNFINISHED
 from zmqagents.conversations.turn import Turn
-from zmqagents.errors import UnsupportedError
+from zmqagents.errors import JobNotFoundError, StateError, UnsupportedError
 from zmqagents.runtime.durable.jobs.handle import Job, JobStep
+from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 logger = logging.getLogger("zmqagents")
 
@@ -53,6 +55,35 @@ async def has_finished_tools(job: Job) -> bool:
     return bool(await job.steps())
 
 
+async def answering_job(runtime: ZmqAgentRuntime, agent: AgentId, view: ConversationView) -> Job | None:
+    """The latest job that has begun to answer the open requests, and has not succeeded. It may have run their tools."""
+    ids = {request["id"] for request in view.requests}
+    with suppress(StateError):  # without a store there is none
+        async for job in runtime.jobs(agent, state=(*UNFINISHED, "failed", "cancelled")):
+            if job.listed_status is None or job.listed_status.started is None:
+                continue
+            with suppress(JobNotFoundError):  # it has just expired
+                message = await job.message()
+                if isinstance(message, ConversationTurn) and message.input.get("answers", {}).keys() == ids:
+                    return job
+    return None
+
+
+class WatchedJournal(TurnJournal):
+    """The journal of a running turn, which notes whether the attempt has got beyond the recorded steps."""
+
+    has_run_step = False
+
+    async def step(self, name: str, function: Callable[[], Awaitable[Any]], **options: Any) -> Any:
+        """See StepStore."""
+
+        def run() -> Awaitable[Any]:
+            self.has_run_step = True
+            return function()
+
+        return await super().step(name, run, **options)
+
+
 @dataclass(frozen=True)
 class StoppedTurn:
     """What is kept of a turn."""
@@ -60,31 +91,40 @@ class StoppedTurn:
     state: Any
     usage: Usage
     has_finished_tools: bool
+    may_lag: bool = False
+    """Whether its attempt had run no step yet, so that earlier attempts may have got further."""
 
     @classmethod
-    async def of(cls, adapter: Adapter[Any], turn: TurnContext) -> StoppedTurn:
+    async def of(cls, adapter: Adapter[Any], turn: TurnContext, *, may_lag: bool = False) -> StoppedTurn:
         """Ask the adapter, whose run has ended."""
-        return cls(await adapter.stopped(turn), turn.usage, turn.has_finished_tools)
+        return cls(await adapter.stopped(turn), turn.usage, turn.has_finished_tools, may_lag)
 
 
 class StoppedTurns:
-    """Hands the states of cancelled turns to the jobs that commit them. A cancellation ends the agent's activation."""
+    """Hands the states of cancelled turns to the jobs that commit them. A cancellation ends the agent's activation.
+
+    A state holds only for the conversation's revision at that time, since a plain call can overtake the job.
+    """
 
     def __init__(self) -> None:
-        self._turns: OrderedDict[tuple[str, str], StoppedTurn] = OrderedDict()
+        self._turns: OrderedDict[tuple[str, str, int], StoppedTurn] = OrderedDict()
 
-    async def add(self, adapter: Adapter[Any], turn: TurnContext) -> None:
+    async def add(
+        self, adapter: Adapter[Any], turn: TurnContext, revision: int, journal: WatchedJournal | None
+    ) -> None:
         """A turn has just been cancelled."""
         try:
-            self._turns[turn.identity.conversation, turn.identity.id] = await StoppedTurn.of(adapter, turn)
+            stopped = await StoppedTurn.of(adapter, turn, may_lag=journal is None or not journal.has_run_step)
         except Exception:  # it must not replace the cancellation; the job that commits tries again
             logger.exception("the state of the stopped turn %r can't be taken", turn.identity.id)
+            return
+        self._turns[turn.identity.conversation, turn.identity.id, revision] = stopped
         if len(self._turns) > MAX_STOPPED:
             self._turns.popitem(last=False)
 
-    def take(self, turn: Turn) -> StoppedTurn | None:
+    def take(self, turn: Turn, revision: int) -> StoppedTurn | None:
         """Remove and return the turn's state, if this process has it."""
-        return self._turns.pop((turn.conversation, turn.id), None)
+        return self._turns.pop((turn.conversation, turn.id, revision), None)
 
 
 class StoredSteps(TurnJournal):
@@ -103,6 +143,11 @@ class StoredSteps(TurnJournal):
     async def of(cls, job: Job) -> StoredSteps:
         """Those of a turn's job."""
         return cls(await job.steps())
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the job has recorded nothing."""
+        return not self._results
 
     async def step(self, name: str, function: Callable[[], Awaitable[Any]], *, is_tool: bool) -> Any:
         """See StepStore."""
@@ -142,7 +187,7 @@ class StoredSteps(TurnJournal):
     async def replay(self, adapter: Adapter[Any], turn: TurnContext, caller: CancellationToken) -> StoppedTurn:
         """Run the turn as far as its records go."""
         self._paused = turn.notes
-        if self._results or turn.notes.steps:  # else an agent without steps would run for real
+        if not self.is_empty or turn.notes.steps:  # else an agent without steps would run for real
             watcher = create_task(self._abort_when_idle(turn))
             try:
                 with suppress(Exception):  # a stored failure is raised again

@@ -87,6 +87,23 @@ async def test_turn_that_waits_for_a_retry_is_kept_before_the_next_one_runs(ann,
     assert clerk.calls == ["think", "refund", "fail"]
 
 
+async def test_retry_that_is_stopped_before_it_has_caught_up_keeps_what_the_first_attempt_did(hosted, clerk):
+    starts = []
+
+    async def slow_second_start(turn):
+        starts.append(turn)
+        if len(starts) == 2:
+            await asyncio.Event().wait()
+        return {}
+
+    ann = await hosted(clerk.respond, adapter=KeepingAdapter, options=slow_second_start)
+    turn = await ann.submit("refund fail", retry=Retry(backoff_s=0.01))
+    await eventually(lambda: len(starts) == 2)
+
+    assert await turn.cancel(keep=True)
+    assert await remembered(ann) == "refund fail, <refund>"
+
+
 async def test_stopping_a_later_turn_leaves_the_earlier_one_its_steps(ann, clerk):
     first = await failed_once(await ann.submit("refund fail", retry=LATER))
     second = await ann.submit("refund hang")
@@ -118,11 +135,13 @@ async def test_dismissed_requests_keep_what_has_led_to_them(ann, clerk, text, by
     assert clerk.calls == text.replace("request", "").split()[:2]
 
 
-async def test_dismissal_keeps_what_an_unfinished_answer_has_done(ann, clerk):
-    [request] = (await ann.send("request")).requests
+@pytest.mark.parametrize("by_id", [True, False])
+async def test_dismissal_keeps_what_an_unfinished_answer_has_done(ann, clerk, by_id):
+    turn = await ann.submit("request")
+    [request] = (await turn.result()).requests
     answer = await failed_once(await ann.answer({request.id: "fail"}, retry=LATER))
 
-    assert await ann.dismiss(keep=True)
+    assert await (turn.cancel(keep=True) if by_id else ann.dismiss(keep=True))
     assert (await answer.status()).state == "cancelled"
     assert await remembered(ann) == "request, <refund>"
     assert clerk.calls == ["refund", "fail"]
