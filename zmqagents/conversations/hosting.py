@@ -117,7 +117,10 @@ async def host(
     source = source_of(agent, adapter)
     name = source.first.name if name is None else name
     if not name or not isinstance(name, str):
-        raise ValueError("host() needs a name, by which callers find the agent: pass name='support'")
+        raise ValueError(
+            "host() needs a name, by which callers find the agent: give it an agent with a name, or pass name='support'"
+            " to zmqagents.conversations.host"
+        )
     if unsupported := list(source.first.unsupported()):
         raise TypeError(f"{name!r} can't be hosted: {'; '.join(unsupported)}")
     if options is not None and not source.first.takes_options:
