@@ -1,0 +1,22 @@
+"""The operations that a process serves, given its store."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.twins.records import MemoryRecordStore
+from tests.twins.store import MemoryStore
+from zmqagents.protocol.wire.frames import Operation
+
+NEED_RECORDS = {Operation.STORE_EVENT, Operation.ABSENT_SUBSCRIBERS, Operation.STORE_TIME, Operation.IS_ANNOUNCED}
+
+
+@pytest.mark.parametrize(
+    ("create_store", "unserved"),
+    [(MemoryRecordStore, set()), (MemoryStore, NEED_RECORDS), (None, {*NEED_RECORDS, Operation.CHECK_STORE})],
+    ids=["records", "rows", "none"],
+)
+async def test_every_operation_gets_a_response_unless_peers_know_not_to_ask(wired, data, create_store, unserved):
+    host = await wired.host(state=create_store and create_store(data))
+    served = set(host._lifecycle.running.operations.services)
+    assert set(Operation) - served == {Operation.ADOPT, *unserved}  # an agent's arrival bypasses the operations
