@@ -117,7 +117,8 @@ async def host(
 
 async def register_agents(runtime: ZmqAgentRuntime, source: AgentSource, name: str, options: HostOptions) -> None:
     """Register the types of an agent's named conversations, and of its callers' sessions. They share one limit."""
-    slot, base = limited(FrameworkAgent, options.limits), limited(FrameworkConversation, Concurrency())
+    slot = limited(FrameworkAgent, options.limits)
+    base = limited(FrameworkConversation, Concurrency())
     share_slots(base, agent_type(name))
     runtime.register_exception(*EXCEPTIONS)
     description = source.first.description or f"The agent {name}"
@@ -261,7 +262,8 @@ class FrameworkAgent(HostedAgent):
         ctx: MessageContext,
     ) -> ConversationResponse | ConversationView | bool:
         """Relay what a ``Conversation`` has sent before it had discovered which type holds the conversations."""
-        runtime, agent = cast("ZmqAgentRuntime", self.runtime), AgentId(conversation_type(self._name), self.id.key)
+        runtime = cast("ZmqAgentRuntime", self.runtime)
+        agent = AgentId(conversation_type(self._name), self.id.key)
         response: ConversationResponse | ConversationView | bool
         if is_job(ctx):
             job = await runtime.submit(message, agent, job_id=ctx.message_id)

@@ -173,7 +173,8 @@ class RemoteAgent(StreamedAgent):
         return AgentId(conversation_type(self._remote_name), self.conversation)
 
     def _turn(self, asked: Asked) -> FrameworkTurn:
-        arguments, options = asked.arguments, asked.arguments.get("options", {})
+        arguments = asked.arguments
+        options = asked.arguments.get("options", {})
         if options.get("tools"):
             raise TypeError(f"tools run where {self.name!r} is: give them to the agent in the process that hosts it")
         expected = options.get("response_format")
@@ -189,10 +190,12 @@ class RemoteAgent(StreamedAgent):
         self, asked: Asked, turn: FrameworkTurn, responses: list[AgentResponse[Any]]
     ) -> AsyncIterator[AgentResponseUpdate]:
         message: FrameworkTurn | FrameworkTask = turn
-        session, agent = asked.session, self._slot_of(asked.session)
+        session = asked.session
+        agent = self._slot_of(asked.session)
         if self.conversation:
             message = FrameworkTask(self._turn_id, is_job=False, turn=turn)
-            session, agent = None, self._conversation_id()
+            session = None
+            agent = self._conversation_id()
         answer = sent = None
         for _ in range(2):  # the host may find that it needs the whole session
             sent = self._send_session(turn, session)

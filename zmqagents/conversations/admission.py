@@ -87,7 +87,8 @@ class TurnStart:
 
     def resumed(self) -> tuple[TurnInput, TurnNotes | None]:
         """The input for the adapter, and the notes of the paused turn that it continues."""
-        given, waiting = self.given, self.waiting
+        given = self.given
+        waiting = self.waiting
         if given.answers is None:
             return given, None
         answers = {waiting["ids"][public]: answer for public, answer in given.answers.items()}
@@ -153,7 +154,8 @@ def _decision_in(answer: Any, request_id: str, *, is_editable: bool) -> Decision
             f"request {request_id!r} is an approval: answer True or False, or an object with 'approved' and optionally"
             f" 'reason' and 'arguments', not {answer!r:.80}"
         )
-    reason, arguments = answer.get("reason"), answer.get("arguments")
+    reason = answer.get("reason")
+    arguments = answer.get("arguments")
     if not isinstance(reason, str | None):
         raise InvalidAnswerError(f"the reason for request {request_id!r} has to be a string, not {reason!r:.80}")
     if not isinstance(arguments, dict | None):

@@ -173,7 +173,9 @@ class ConversationAgent(HostedAgent):
     @rpc
     async def on_query(self, message: ConversationQuery, ctx: MessageContext) -> ConversationView:  # noqa: ARG002
         """Report the conversation as of its last successful turn."""
-        transcript, state, adapter = self._transcript, self._pack(self._state), self._source.first
+        transcript = self._transcript
+        state = self._pack(self._state)
+        adapter = self._source.first
         if message.turn_id:
             turns = list(filter(None, [transcript.find(message.turn_id, state)]))
         else:
@@ -263,7 +265,8 @@ class ConversationAgent(HostedAgent):
 
     async def _admit(self, request: TurnRequest) -> TurnStart:
         """Raises InputRequiredError, InvalidAnswerError or ReplaceRefusedError."""
-        state, transcript = self._state, self._transcript
+        state = self._state
+        transcript = self._transcript
         if request.replaces and await self._check_replaceable(request.replaces, force=request.force):
             state = self._state_before()
             transcript = transcript.rolled_back()
@@ -313,7 +316,8 @@ class ConversationAgent(HostedAgent):
             result, native = await turn.run(lambda: self._work(adapter, turn, request), ctx.cancellation_token)
         except PausedError:
             self._was_aborted = is_paused = True
-            result, native = TurnResult(start.state, TurnResponse(requests=tuple(turn.requests.values()))), None
+            result = TurnResult(start.state, TurnResponse(requests=tuple(turn.requests.values())))
+            native = None
         except BaseException as error:
             self._was_aborted = True
             if isinstance(error, asyncio.CancelledError) and turn.identity.id == self._stopping_id:
@@ -373,7 +377,8 @@ class ConversationAgent(HostedAgent):
         self, start: TurnStart, turn: TurnContext, response: TurnResponse, *, is_paused: bool
     ) -> dict[str, Any]:
         """``Transcript.waiting`` after a turn that has ended with requests."""
-        key, revision = turn.identity.idempotency_key, start.transcript.revision
+        key = turn.identity.idempotency_key
+        revision = start.transcript.revision
         # Requests get ids of their own: a framework's may repeat, and would then fit a stale answer.
         ids = {digest_of([key, revision, request.id])[:16]: request.id for request in response.requests}
         waiting: dict[str, Any] = {"turns": start.waiting.get("turns", 0) + 1, "ids": ids}
@@ -434,7 +439,8 @@ class ConversationAgent(HostedAgent):
         return all(ConversationStop.__name__ in peer.reads for peer in hosts)
 
     def _replace_snapshot(self, state: Any, transcript: Transcript, *, may_share: bool = False) -> None:
-        old, new = StateFiles(self._pack(self._state)), StateFiles(self._pack(state))
+        old = StateFiles(self._pack(self._state))
+        new = StateFiles(self._pack(state))
         max_bytes = min(MAX_HISTORY_BYTES, self._max_state_bytes // 4)
         self._transcript = transcript.following(old, new, may_share=may_share).bounded(max_bytes, new)
         self._state = state
@@ -510,7 +516,8 @@ class ConversationAgent(HostedAgent):
 
     async def save_state(self) -> Mapping[str, Any]:
         """The conversation as of its last successful turn. Queries leave it unchanged, and cost no encoding."""
-        state, transcript = self._state, self._transcript
+        state = self._state
+        transcript = self._transcript
         if self._saved is not None and self._saved[0] is state and self._saved[1] is transcript:
             return self._saved[2]
         members = await self._stored_members()
@@ -522,7 +529,8 @@ class ConversationAgent(HostedAgent):
 
     def _fitting(self, members: Mapping[str, Any], transcript: Transcript) -> tuple[Transcript, FrozenState]:
         """The state to store. The history gives up contents rather than make it too large."""
-        caches, factor = self._recent.state(), 1
+        caches = self._recent.state()
+        factor = 1
         while True:
             stored = FrozenState({**members, **caches})
             if transcript.revision:
@@ -550,7 +558,8 @@ class ConversationAgent(HostedAgent):
 
     async def close(self) -> None:
         """The conversation leaves memory, and what was created for it is closed."""
-        adapter, self._adapter = self._adapter, None
+        adapter = self._adapter
+        self._adapter = None
         if adapter is not None:
             await self._source.close(adapter)
 

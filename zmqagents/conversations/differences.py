@@ -26,7 +26,7 @@ def difference(base: Any, value: Any) -> Any:
         return None
     if type(base) is dict and type(value) is dict:
         return _dict_difference(base, value)
-    if type(base) is type(value) and base == value:
+    if type(base) is type(value) and base == value:  # True equals 1
         return None
     if isinstance(base, list) and isinstance(value, list) and base:
         return {"items": _list_pieces(base, value)}
@@ -52,7 +52,7 @@ def restore(base: Any, change: Any) -> Any:
                 items += base[piece[0] : piece[1]]
         return items
     result = {key: base[key] for key in base if key not in change["absent"]}
-    for key, inner in change["keys"].items():
+    for key, inner in change["keys"].items():  # the base may lack a key whose value is given
         result[key] = inner["value"] if "value" in inner else restore(base[key], inner)
     return result
 

@@ -124,7 +124,8 @@ class TurnHandle(Generic[ResponseT]):
         Raises:
             UnsupportedError: The agent or its worker can't keep a turn. Nothing has changed.
         """
-        job, runtime = await self.job(), self._runtime
+        job = await self.job()
+        runtime = self._runtime
         if runtime is None:
             return await job.cancel()
         if keep:

@@ -127,7 +127,7 @@ def with_files_in(turn: StoredTurn, old: StateFiles, new: StateFiles, *, may_sha
     """The turn after the agent's state has changed: it holds the large files that the ``new`` state lacks."""
     for side in _SIDES:
         files = turn[side].get("files")
-        if not files or "bytes" not in turn:
+        if not files or "bytes" not in turn:  # a turn of release 0.3.0 stays as that release stored it
             continue
         moved = []
         for file in files:

@@ -125,6 +125,7 @@ async def host(
         raise TypeError(f"{name!r} can't be hosted: {'; '.join(unsupported)}")
     if options is not None and not source.first.takes_options:
         raise ConfigError(f"options=: a run of {name!r} takes no further arguments; read current_turn() in its tools")
+    # An application's subclass of a built-in adapter serves that framework's RemoteAgent too.
     special = [_REGISTRATIONS[cls.__module__] for cls in type(source.first).__mro__ if cls.__module__ in _REGISTRATIONS]
     await (_imported(special[0]) if special else register)(runtime, source, name, checked)
 
@@ -144,10 +145,12 @@ def source_of(agent: Any, adapter: Any) -> AgentSource:
     """Raises TypeError unless it is an agent or a factory of them."""
     if adapter is not None and not (isinstance(adapter, type) and issubclass(adapter, Adapter)):
         raise TypeError(f"adapter={adapter!r:.80}: write a subclass of zmqagents.conversations.Adapter")
-    first, factory = agent, None
+    first = agent
+    factory = None
     found = _adapter_for(first, adapter)
     if found is None and callable(agent):
-        first, factory = call_factory(agent), agent
+        first = call_factory(agent)
+        factory = agent
         found = _adapter_for(first, adapter)
     if found is None:
         frameworks = "AgentChat, Agent Framework, LangGraph or Pydantic AI (for others, pass adapter=)"

@@ -195,8 +195,10 @@ def dump(message: TurnInput | TurnResponse | InputRequest) -> dict[str, Any]:
             continue
         if member.name == "requests":
             data[member.name] = list(map(dump, value))
+        elif member.name == "files":  # msgspec reads only standard Base64, and `to_json` writes the URL-safe kind
+            data[member.name] = msgspec.to_builtins(list(value))
         else:
-            data[member.name] = msgspec.to_builtins(list(value)) if member.name == "files" else to_json(value)
+            data[member.name] = to_json(value)
     return data
 
 

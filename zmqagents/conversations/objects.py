@@ -55,7 +55,8 @@ def referenced_by(function: Any) -> Iterator[Any]:
         yield function.__self__
         yield from getattr(function.__self__, "__dict__", {}).values()
     elif inspect.isfunction(function := inspect.unwrap(function)):
-        code, names = function.__code__, function.__globals__
+        code = function.__code__
+        names = function.__globals__
         for cell in function.__closure__ or ():
             with suppress(ValueError):  # not assigned yet
                 yield cell.cell_contents

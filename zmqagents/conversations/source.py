@@ -61,7 +61,7 @@ class AgentSource:
         resources = {id(resource.owner): resource for resource in adapter.resources()}
         if self._factory is None or not resources:
             return
-        if self._created == 1:
+        if self._created == 1:  # only a second result shows what the factory reuses; the next conversation gets it
             try:
                 self._unused.append(self._adapt(call_factory(self._factory)))
             except Exception:

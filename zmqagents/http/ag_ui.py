@@ -117,13 +117,16 @@ class AgUiRoutes:
         """The run's turn; None if it has finished already, or if the client only wants the thread."""
         if run.resume:
             if all(entry.status == "cancelled" for entry in run.resume):
+                # A repeated cancellation must not dismiss the requests of a later turn.
                 if {one.id for one in open_requests(history)} == {entry.interrupt_id for entry in run.resume}:
                     await chat.dismiss()
                 return None
             given = TurnInput(answers={one.interrupt_id: _answer(one, open_requests(history)) for one in run.resume})
+            # A resumption has no id of its own, and sending it twice must not make two turns.
             turn_id = digest_of(sorted([one.interrupt_id, one.status, json.dumps(one.payload)] for one in run.resume))
         elif run.messages and run.messages[-1].role == "user":
-            given, turn_id = _input(run.messages[-1]), check_id("messages[-1].id", run.messages[-1].id)
+            given = _input(run.messages[-1])
+            turn_id = check_id("messages[-1].id", run.messages[-1].id)
         else:
             return None
         known = next((entry for entry in history if entry.turn_id == turn_id), None)
@@ -159,7 +162,7 @@ class RunStream:
                 yield await self._reconcile(job.id, document.outcome()[0])
                 if job.id == last_id:
                     break
-            if document is None:
+            if document is None:  # no turn was running, so the client gets the thread and its open requests
                 yield self._snapshot(_messages(await self._chat.history()))
             elif document.state == "cancelled":
                 yield _event("RUN_FINISHED", **self._ids, outcome={"type": "cancelled"})
@@ -192,7 +195,8 @@ class RunStream:
         history = await self._chat.history()
         ids = [entry.turn_id for entry in history]
         earlier = history[: ids.index(turn_id)] if turn_id in ids else history
-        ended, self._has_text = self._end_text(), False
+        ended = self._end_text()
+        self._has_text = False
         return ended + self._snapshot([*_messages(earlier), *_user_message(turn_id, given)])
 
     def _part_events(self, turn_id: str, number: int, part: TurnPart) -> Iterator[bytes]:
@@ -201,6 +205,7 @@ class RunStream:
             return
         if isinstance(part, TextDelta):
             if part.text and self._open_message is None:
+                # Text after a tool call is another message. Only the first has the id that the history gives it.
                 self._open_message = f"{turn_id}:{number}" if self._has_text else _response_id(turn_id)
                 self._has_text = True
                 yield _event("TEXT_MESSAGE_START", messageId=self._open_message, role="assistant")
@@ -226,14 +231,17 @@ class RunStream:
         return self._end_text() + self._snapshot(_messages(await self._chat.history()))
 
     def _end_text(self) -> bytes:
-        message_id, self._open_message, self._text = self._open_message, None, TextDigest()
+        message_id = self._open_message
+        self._open_message = None
+        self._text = TextDigest()
         return b"" if message_id is None else _event("TEXT_MESSAGE_END", messageId=message_id)
 
     def _snapshot(self, messages: list[Message]) -> bytes:
         """Clients append the messages that are new to them. If that gave another order, they start from nothing."""
         order = [message["id"] for message in messages]
         ids = set(order)
-        retained, self._client_order = [one for one in self._client_order if one in ids], order
+        retained = [one for one in self._client_order if one in ids]
+        self._client_order = order
         cleared = b"" if retained == order[: len(retained)] else _event("MESSAGES_SNAPSHOT", messages=[])
         return cleared + _event("MESSAGES_SNAPSHOT", messages=messages)
 

@@ -32,7 +32,8 @@ from zmqagents.runtime.serialization import content_types
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 TYPE_HEADER = "Message-Type"
-DEFAULT_PAGE, MAX_PAGE = 50, 1_000
+DEFAULT_PAGE = 50
+MAX_PAGE = 1_000
 CURSOR_PATTERN = r"^[0-9]{1,18}-[\s\S]{1,1024}$"
 
 _UNREADABLE = re.compile(r"a payload of type '(.*?)' \(.*?\) can't be read: (.*?)(?: \(on .*\))?", re.DOTALL)
@@ -68,7 +69,9 @@ class AgentRoutes:
         return self._runtime.job(self._agent(request), check_id("job", request.path_params["job"]))
 
     async def _call(self, request: Request) -> Response:
-        agent, name, key = self._agent(request), request.path_params["message"], _idempotency_key(request)
+        agent = self._agent(request)
+        name = request.path_params["message"]
+        key = _idempotency_key(request)
         messages = await self._catalog.messages_of(agent.type)
         if name not in messages:
             known = closest_first(name, frozenset(messages)) or "none"
@@ -83,7 +86,8 @@ class AgentRoutes:
             except Exception as error:  # noqa: BLE001 - whatever the handler has raised
                 raise call_problem(error) from None
             return self._response(response, {})
-        retry, retention_s = self._settings.retry, self._settings.retention_s
+        retry = self._settings.retry
+        retention_s = self._settings.retention_s
         with _validated_by_host(name):
             job = await self._runtime.submit(message, agent, job_id=key, retry=retry, retention_s=retention_s)
         location = app_path(request, "agents", agent.type, request.path_params["key"], "jobs", job.id)
@@ -122,8 +126,10 @@ class AgentRoutes:
         return "part", {"type": name, "value": _single_line(body)}
 
     async def _list(self, request: Request) -> Response:
-        agent, query = self._agent(request), request.query_params
-        states, limit = query.getlist("state"), query.get("limit", str(DEFAULT_PAGE))
+        agent = self._agent(request)
+        query = request.query_params
+        states = query.getlist("state")
+        limit = query.get("limit", str(DEFAULT_PAGE))
         if "status" in query:  # as the command line spells it
             raise invalid_field("status", "the parameter is called state")
         if not set(states) <= set(get_args(State)):
@@ -134,7 +140,8 @@ class AgentRoutes:
         if after is not None and not re.fullmatch(CURSOR_PATTERN, after):
             raise invalid_field("after", "write the value of `next` in the previous page")
         page: list[JobDocument] = []
-        cursor, has_more = None, False
+        cursor = None
+        has_more = False
         async with aclosing(self._runtime.jobs(agent, state=states or None, after=after)) as jobs:  # type: ignore[type-var]
             async for job in jobs:
                 if has_more := len(page) == int(limit):
@@ -157,7 +164,8 @@ class AgentRoutes:
         return await job_events(request, job, self._part, lambda: document_of(job, self._json_of))
 
     async def _signal(self, request: Request) -> Response:
-        job, name = self._job(request), request.path_params["signal"]
+        job = self._job(request)
+        name = request.path_params["signal"]
         try:
             check_name(name)
         except ValueError:

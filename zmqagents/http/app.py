@@ -77,7 +77,8 @@ def create_app(
         retry=retry,
         retention_s=retention_s,
     )
-    catalog, service = MessageCatalog(runtime), ConversationService(runtime, settings)
+    catalog = MessageCatalog(runtime)
+    service = ConversationService(runtime, settings)
 
     async def health(_: Request) -> Response:
         try:

@@ -55,7 +55,8 @@ class RequestGuard:
         async def send_with_headers(message: Message) -> None:
             nonlocal has_started
             if message["type"] == "http.response.start":
-                has_started, own = True, dict(message["headers"])
+                has_started = True
+                own = dict(message["headers"])
                 message["headers"] = [*message["headers"], *(pair for pair in _HEADERS if pair[0] not in own)]
             await send(message)
 
@@ -101,7 +102,8 @@ class RequestGuard:
 
     def _check_origin(self, request: Request) -> None:
         """Browsers send a POST without a body, and with cookies, to any origin without asking it first."""
-        origin, allowed = request.headers.get("origin"), self._settings.allowed_origins
+        origin = request.headers.get("origin")
+        allowed = self._settings.allowed_origins
         if origin is None or request.method in _READING or origin in allowed or "*" in allowed:
             return
         is_own = origin.partition("://")[2] == request.headers["host"]
@@ -133,7 +135,8 @@ class RequestGuard:
         return user
 
     async def _read_body(self, request: Request) -> bytes:
-        limit, declared = self._settings.max_body_bytes, request.headers.get("content-length", "")
+        limit = self._settings.max_body_bytes
+        declared = request.headers.get("content-length", "")
         too_large = ProblemError("too-large", f"the body is over the limit of {limit:,} bytes")
         if declared.isdecimal() and int(declared) > limit:
             raise too_large

@@ -96,9 +96,12 @@ class OpenApiDocument:
 
     def add_agent(self, agent_type: str, messages: Mapping[str, ServedMessage]) -> None:
         """The calls and jobs of one type."""
-        base, all_responses, all_parts = f"/agents/{quote(agent_type)}/{{key}}", [], []
+        base = f"/agents/{quote(agent_type)}/{{key}}"
+        all_responses = []
+        all_parts = []
         for name, served in sorted(messages.items()):
-            one, prefix = served.schemas, f"{agent_type}.{name}"
+            one = served.schemas
+            prefix = f"{agent_type}.{name}"
             responses = [self._add(f"{prefix}.response.{k}", v) for k, v in (one.responses or {}).items()] or [{}]
             parts = [
                 _object(type={"const": kind}, value=self._add(f"{prefix}.part.{kind}", schema))
@@ -118,7 +121,8 @@ class OpenApiDocument:
                 ],
                 body=self._add(prefix, one.message),
             )
-        job, name = _job(_any_of(all_responses)), f"{agent_type}.jobs"
+        job = _job(_any_of(all_responses))
+        name = f"{agent_type}.jobs"
         page = _object(jobs={"type": "array", "items": _ref("JobDocument")}, next={"type": ["string", "null"]})
         filters = [
             _parameter("query", "state", {"type": "array", "items": {"enum": get_args(State)}}, "Only these states."),
@@ -141,12 +145,14 @@ class OpenApiDocument:
 
     def add_conversation(self, name: str) -> None:
         """The conversations with one hosted agent."""
-        base, turn = f"/conversations/{quote(name)}/{{id}}", _job(_ref("TurnResponse"))
+        base = f"/conversations/{quote(name)}/{{id}}"
+        turn = _job(_ref("TurnResponse"))
         read = {"200": _json("The conversation; empty if it is new.", _ref("ConversationDocument"))}
         self._operation(f"GET {base}", f"{name}.conversation.get", "Read a conversation.", read)
         deleted = {"204": {"description": "It no longer exists."}}
         self._operation(f"DELETE {base}", f"{name}.conversation.delete", "Delete a conversation.", deleted)
-        path, accepted = f"{base}/turns/{{turn}}", {"202": _accepted(turn, f"{name}.turns", "id", "turn")}
+        path = f"{base}/turns/{{turn}}"
+        accepted = {"202": _accepted(turn, f"{name}.turns", "id", "turn")}
         self._operation(f"PUT {path}", f"{name}.turns.submit", "Submit a turn, once.", accepted, body=_ref("TurnBody"))
         self._add_job(path, f"{name}.turns", "turn", turn, {kind: _ref(c.__name__) for c, kind in PART_EVENTS.items()})
         keep = _parameter("query", "keep", {"type": "boolean"}, "The model remembers the message and finished calls.")

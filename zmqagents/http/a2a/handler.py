@@ -186,7 +186,8 @@ class ConversationHandler(RequestHandler):
     async def _recent_contexts(self, request: Request) -> list[str]:
         """A user's keys share a prefix, so the store's order of job keys is an index by user."""
         agent_type = (await self._service.open(request, "any", "contextId").agent_id()).type
-        prefix, contexts = user_key(request.scope[USER], ""), {}
+        prefix = user_key(request.scope[USER], "")
+        contexts = {}
         async with aclosing(self._service.runtime.jobs(AgentId(agent_type, prefix), prefix=True)) as jobs:  # type: ignore[type-var]
             async for job in jobs:
                 with suppress(ProblemError):  # a Python caller's conversation, whose id no request can have
@@ -205,7 +206,8 @@ class ConversationHandler(RequestHandler):
         validate_history_length(params.configuration)
         if params.configuration.HasField("task_push_notification_config"):
             raise a2a_errors.PushNotificationNotSupportedError
-        given, message_id = input_of_message(message), check_id("messageId", message.message_id)
+        given = input_of_message(message)
+        message_id = check_id("messageId", message.message_id)
         if message.task_id:
             chat, view = await self._read(request, message.task_id)
             if message.context_id not in ("", view.id.context):
@@ -236,6 +238,7 @@ class ConversationHandler(RequestHandler):
         if turn.state in UNFINISHED or not (view.entries or (turn.response and turn.response.requests)):
             return TaskView(view.id, view.entries, turn)
         latest = await read_task(self._service, chat, view.id)
+        # A failed answer has left no trace in the history, but the client has to learn why the task still waits.
         if turn.state == "failed" and latest.requests and latest.current is None:
             latest.current = turn
         return latest
@@ -243,11 +246,13 @@ class ConversationHandler(RequestHandler):
     async def _updates(self, chat: Conversation, view: TaskView, *, through_input: bool) -> AsyncGenerator[Event, None]:
         pause_s = FIRST_POLL_S
         while not view.is_terminal and (through_input or view.active is not None):
-            earlier, job = view, view.active
+            earlier = view
+            job = view.active
             streamed: dict[str, ArtifactStream] = {}
-            if job is None:
+            if job is None:  # the task waits for input, which any server may receive, so this polls
                 await asyncio.sleep(pause_s)
-                pause_s, view = min(2 * pause_s, MAX_POLL_S), await read_task(self._service, chat, view.id)
+                pause_s = min(2 * pause_s, MAX_POLL_S)
+                view = await read_task(self._service, chat, view.id)
                 if view == earlier:
                     continue
             else:
@@ -255,8 +260,10 @@ class ConversationHandler(RequestHandler):
                 async with aclosing(artifact.events(job)) as events:
                     async for event in events:
                         yield event
-                pause_s, view = FIRST_POLL_S, await self._after_turn(chat, view)
+                pause_s = FIRST_POLL_S
+                view = await self._after_turn(chat, view)
             responses = view.responses()
+            # A turn may also have begun and ended between two polls, without being streamed.
             for turn_id in streamed | {one: None for one in responses if one not in earlier.responses()}:
                 for event in (streamed.get(turn_id) or ArtifactStream(view.id, turn_id)).finish(responses.get(turn_id)):
                     yield event
@@ -290,13 +297,14 @@ class ArtifactStream:
                 if not isinstance(item, JobPart):
                     continue
                 if not is_working:
-                    is_working, status = True, pb.TaskStatus(state=pb.TaskState.TASK_STATE_WORKING)
+                    is_working = True
+                    status = pb.TaskStatus(state=pb.TaskState.TASK_STATE_WORKING)
                     status.timestamp.GetCurrentTime()
                     yield pb.TaskStatusUpdateEvent(status=status, **self._ids)
                 part = part_of(item.message)
                 text = part.text if isinstance(part, TextDelta) else ""
                 is_retracted = item.restarted and self._exists
-                if is_retracted:
+                if is_retracted:  # a new attempt starts over, and its first chunk replaces the artifact
                     self._text = TextDigest()
                 if text or is_retracted:
                     yield self._update([pb.Part(text=text)], append=self._exists and not is_retracted)
@@ -312,5 +320,6 @@ class ArtifactStream:
             yield self._update(remaining or [pb.Part(text="")], append=is_continued, last_chunk=True)
 
     def _update(self, parts: list[pb.Part], *, append: bool, last_chunk: bool = False) -> Event:
-        self._exists, artifact = True, pb.Artifact(artifact_id=self._turn_id, parts=parts)
+        self._exists = True
+        artifact = pb.Artifact(artifact_id=self._turn_id, parts=parts)
         return pb.TaskArtifactUpdateEvent(artifact=artifact, append=append, last_chunk=last_chunk, **self._ids)

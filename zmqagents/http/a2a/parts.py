@@ -20,7 +20,9 @@ _APPROVALS = dict.fromkeys(("yes", "y", "true", "approve", "approved"), True) | 
 
 def input_of_message(message: Message) -> TurnInput:
     """Several texts are joined, and several data parts become a list."""
-    texts, files, data = [], [], []
+    texts = []
+    files = []
+    data = []
     for part in message.parts:
         kind = part.WhichOneof("content")
         if kind == "text":

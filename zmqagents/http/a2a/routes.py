@@ -53,7 +53,8 @@ class A2ARoutes:
 
     def routes(self) -> list[BaseRoute]:
         """With a single name, its card is at the root too, where clients look for it."""
-        handler, contexts = ConversationHandler(self._service), _ContextBuilder()
+        handler = ConversationHandler(self._service)
+        contexts = _ContextBuilder()
         transports = [
             *create_jsonrpc_routes(handler, BASE, contexts),
             *create_jsonrpc_routes(handler, BASE + "/", contexts),
@@ -74,7 +75,8 @@ class A2ARoutes:
             self._service.name_of(request)
             response = await endpoint(request)
             if isinstance(response, EventSourceResponse):
-                response.ping_interval, response.send_timeout = PING_S, SEND_TIMEOUT_S
+                response.ping_interval = PING_S
+                response.send_timeout = SEND_TIMEOUT_S
                 return response
             if (problem := request.scope.get(PROBLEM)) is not None:
                 return refusal(request, problem, (await request.json()).get("id") if _is_json_rpc(request) else None)
@@ -112,7 +114,8 @@ class A2ARoutes:
 
     async def _description_of(self, name: str) -> str:
         """Cached, since anybody may ask for a card. It is served without a host, too."""
-        runtime, now_s = self._service.runtime, asyncio.get_running_loop().time()
+        runtime = self._service.runtime
+        now_s = asyncio.get_running_loop().time()
         description, current_until_s = self._descriptions.get(name, (f"The agent {name}", now_s))
         if current_until_s <= now_s:
             self._descriptions[name] = description, now_s + DESCRIBE_TIMEOUT_S

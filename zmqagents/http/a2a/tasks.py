@@ -108,9 +108,11 @@ class TaskView:
 
     def status(self) -> TaskStatus:
         """A failed answer is rolled back, so the task needs input again."""
-        current, message = self.current, None
+        current = self.current
+        message = None
         if self.requests and self.active is None:
-            state, last = TaskState.TASK_STATE_INPUT_REQUIRED, self.entries[-1]
+            state = TaskState.TASK_STATE_INPUT_REQUIRED
+            last = self.entries[-1]
             failure = [Part(text=f"The answer had no effect: {current.error}")] if current and current.error else []
             message = self.message(f"{last.turn_id}:requests", Role.ROLE_AGENT, failure + request_parts(last.requests))
         elif current is not None:
@@ -173,12 +175,13 @@ async def read_tasks(service: ConversationService, chat: Conversation, context: 
     """All tasks of a context."""
     jobs = await service.jobs_of(chat, (*UNFINISHED, "failed", "cancelled"))
     history = await chat.history()
-    views, finished = _finished_tasks(context, history), {entry.turn_id for entry in history}
+    views = _finished_tasks(context, history)
+    finished = {entry.turn_id for entry in history}
     if views:
         await _add_answer(
             views[-1], [job for job in jobs if job.listed_status and job.listed_status.state in UNFINISHED]
         )
-    for job in jobs:
+    for job in jobs:  # a message that is not in the history is a task of its own; an answer never is
         if job.id not in finished and (current := await read_turn(job)).given.answers is None:
             views.append(TaskView(TaskId(context, job.id), current=current))
     return views
