@@ -56,6 +56,12 @@ async def test_approval_with_edited_arguments_is_refused(client):
     assert (await client.get("/conversations/support/c")).json()["requests"] == [request]
 
 
+async def test_custom_event_is_named_after_its_source(client):
+    body = {"threadId": "c", "runId": "r", "messages": [{"id": "m1", "role": "user", "content": "report"}]}
+    events = await all_events(client, "/ag-ui/support", "POST", json=body)
+    assert {"type": "CUSTOM", "name": "clerk", "value": {}} in [one.data for one in events]
+
+
 async def test_files_reach_the_agent_and_invalid_runs_are_refused(client):
     def body(content, message_id="m1"):
         return {"threadId": "c", "runId": "r", "messages": [{"id": message_id, "role": "user", "content": content}]}
