@@ -30,7 +30,7 @@ from typing import Any
 from tests.differential.probe import Probe
 from tests.integration.clusters import new_cluster, within
 from tests.twins.records import MemoryRecordStore, RecordData
-from zmqagents.conversations import Conversation, TextDelta, TurnResponse, host
+from zmqagents.conversations import Conversation, TextDelta, TurnResponse, Usage, host
 from zmqagents.conversations.messages import to_json
 from zmqagents.runtime.durable.execution.attempt import current_attempt
 
@@ -74,6 +74,8 @@ class Pattern:
     """Whether a reader of ``parts`` is left with the same text and tool calls after a failure as without one."""
     check_parts: Callable[[list[list]], None] | None = None
     """Asserts on the parts of each turn, in the runs with ``stream`` and ``submit``."""
+    usage_per_call: Usage | None = None
+    """What each logged model call reports. The responses of a hosted run must add up to that, with any failure."""
     is_killed: bool = False
     """Whether it belongs to the sample that also runs through SIGKILL."""
 
@@ -106,6 +108,7 @@ class Run:
     parts: list = field(default_factory=list)
     calls: list = field(default_factory=list)
     errors: list = field(default_factory=list)
+    usage: Usage = field(default_factory=Usage)
 
     async def add(self, taking):
         """Await a turn, and return its requests."""
@@ -115,6 +118,7 @@ class Run:
             self.outcomes.append({"raised": type(error).__name__})
             self.errors.append(error)
             return ()
+        self.usage += response.usage
         requests = [to_json([one.kind, one.tool, one.arguments]) for one in response.requests]
         outcome = {"text": response.text, "output": to_json(response.output), "files": list(response.files)}
         self.outcomes.append(outcome | {"requests": sorted(requests, key=repr)})
@@ -164,6 +168,9 @@ def assert_same(pattern, expected, run, log=None):
     if repeated:
         assert pattern.warning, "a pattern with repeats needs a warning"
         assert any(re.search(pattern.warning, line) for line in log), f"{run.label}: repeated silently; log: {log}"
+    if pattern.usage_per_call is not None and not pattern.raises:
+        paid = [pattern.usage_per_call for call in run.calls if call.kind == "model"]
+        assert run.usage == sum(paid, Usage()), f"{run.label}: other usage"
     if pattern.check_parts is not None and run.parts:
         pattern.check_parts(run.parts)
     return repeated

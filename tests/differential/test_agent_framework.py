@@ -46,7 +46,7 @@ from agent_framework.orchestrations import ConcurrentBuilder, GroupChatBuilder, 
 from tests.differential.harness import Answer, Patterns, compare
 from tests.differential.killing import compare_killed
 from zmqagents.agent_framework.adapter import FrameworkAdapter
-from zmqagents.conversations import InputRequest, TextDelta, ToolCall, TurnResponse
+from zmqagents.conversations import InputRequest, TextDelta, ToolCall, TurnResponse, Usage
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings(r"ignore:\[PROGRESSIVE_TOOLS\]")]
 
@@ -143,7 +143,7 @@ def streams_only(text):
     return check
 
 
-patterns = Patterns(FrameworkAdapter, unhosted)
+patterns = Patterns(FrameworkAdapter, unhosted, usage_per_call=Usage(10, 1))
 
 
 # -- tools -------------------------------------------------------------------------------------------------------------
@@ -352,7 +352,7 @@ def guardrail_that_cannot_stream(probe):
     return agent("vault", probe, "It is hunter2", middleware=[redact])
 
 
-@patterns.add("Pay", options={"stream": False})
+@patterns.add("Pay", options={"stream": False}, usage_per_call=None)
 def chat_middleware_that_retries(probe):
     @chat_middleware
     async def retry(context, call_next):

@@ -49,7 +49,7 @@ from pydantic import BaseModel
 from tests.differential.harness import Patterns, Say, compare
 from tests.differential.killing import compare_killed
 from zmqagents.agentchat.adapter import AgentChatAdapter
-from zmqagents.conversations import File, TextDelta, ToolCall, TurnResponse
+from zmqagents.conversations import File, TextDelta, ToolCall, TurnResponse, Usage
 
 pytestmark = pytest.mark.integration
 
@@ -135,7 +135,7 @@ def streams_from(*sources):
     return check
 
 
-patterns = Patterns(AgentChatAdapter, unhosted)
+patterns = Patterns(AgentChatAdapter, unhosted, usage_per_call=Usage(10, 1))
 
 
 # -- agents ------------------------------------------------------------------------------------------------------------
@@ -389,7 +389,7 @@ def parallel_model_calls_that_start_in_another_order(probe):
     return Custom(Model(probe), respond)
 
 
-@patterns.add("Hello")
+@patterns.add("Hello", usage_per_call=None)
 def fallback_after_a_broken_stream(probe):
     class Breaking(Model):
         async def create_stream(self, messages, **options):
@@ -421,7 +421,7 @@ def fallback_after_a_timeout(probe):
     return Custom(Model(probe), respond)
 
 
-@patterns.add("Hello", repeats=("dropped",), warning="repeats model Model: its reader")
+@patterns.add("Hello", repeats=("dropped",), warning="repeats model Model: its reader", usage_per_call=None)
 def stream_that_its_reader_drops(probe):
     async def respond(client):
         async with aclosing(Model(probe, name="dropped").create_stream(said("Hi"))) as chunks:

@@ -30,7 +30,7 @@ from zmqagents.agent_framework.guardrails import TurnText, current_text
 from zmqagents.agent_framework.streams import as_stream
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
-from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.messages import File, InputRequest, TurnInput, TurnResponse
 from zmqagents.conversations.objects import copied, setting
 
@@ -145,7 +145,7 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         cached, self._cached = self._cached, None
         is_cached = cached is not None and cached[0] is state["session"]
         session = cached[1] if cached is not None and is_cached else AgentSession.from_dict(copied(state["session"]))
-        response = await self.respond(messages, session, arguments, send)
+        response = await self.respond(messages, session, _with_options(arguments), send)
         requests = dict(self._requests_of(response))
         after = {"session": session.to_dict(), "revision": uuid.uuid4().hex, "workflows": await self.save()}
         after["requests"] = {request.id: _without_event(content) for content, request in requests.values()}
@@ -159,8 +159,6 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
 
     async def run(self, turn: TurnContext) -> TurnResult:
         """See Adapter."""
-        if own := sorted(turn.options.keys() & {"messages", "session", "stream"}):
-            raise TypeError(f"options= has returned {own[0]!r}, which the host passes to the agent's run() itself")
         state, reasons = turn.state or new_state(), {}
         if turn.input.answers is None:
             contents = list(_contents_of(turn.input))
@@ -176,7 +174,7 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         text = TurnText(turn, self.agent)
         send = text.send if turn.is_streaming else None
         with setting(current_text, text), setting(steps.rejections, reasons):
-            response, result = await self.converse(state, [Message(role, contents)], turn.options, send)
+            response, result = await self.converse(state, [Message(role, contents)], {}, send)
         await text.finish(response)
         return result
 
@@ -210,6 +208,16 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
 def new_state() -> dict[str, Any]:
     """Of a conversation before its first turn."""
     return {"session": AgentSession().to_dict(), "revision": "", "workflows": {}, "requests": {}}
+
+
+def _with_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Add the host's options to the arguments from a ``RemoteAgent``. The host's prevail, also within dictionaries."""
+    turn, merged = current_context(), dict(arguments)
+    for name, value in () if turn is None else turn.options.items():
+        if name in ("messages", "session", "stream"):
+            raise TypeError(f"options= has returned {name!r}, which the host passes to the agent's run() itself")
+        merged[name] = {**merged[name], **value} if name in merged else value
+    return merged
 
 
 def _without_event(request: Content) -> dict[str, Any]:

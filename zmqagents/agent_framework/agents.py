@@ -331,7 +331,7 @@ class FrameworkConversation(ConversationAgent):
 
         async def run(adapter: FrameworkAdapter, turn: TurnContext) -> tuple[TurnResult, Any]:
             send = _send_update if asked.streamed and self.hosting.stream else None
-            response, result = await adapter.converse(turn.state, messages, {**turn.options, **asked.arguments}, send)
+            response, result = await adapter.converse(turn.state, messages, asked.arguments, send)
             answer = answer_of(response)
             return result, [answer.response, answer.response_format]
 

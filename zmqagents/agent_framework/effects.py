@@ -58,10 +58,11 @@ class Holder:
 
     def assign(self, name: Any, new: Any) -> None:
         """A container is changed in place, since others refer to it: a context provider to its part of the session."""
-        old = self.members().get(name)
-        if type(old) is type(new) and isinstance(old, list):
+        old: Any = self.members().get(name)
+        is_same_class = type(old) is type(new)
+        if is_same_class and isinstance(old, list):
             old[:] = new
-        elif type(old) is type(new) and isinstance(old, dict | set):
+        elif is_same_class and isinstance(old, dict | set):
             old.clear()
             old.update(new)
         elif isinstance(self.value, dict):

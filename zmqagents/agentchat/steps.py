@@ -19,9 +19,10 @@ from autogen_core.tools import FunctionTool, StaticWorkbench
 
 from zmqagents.agentchat import gaps, models
 from zmqagents.agentchat.compat import Participant, inner_agents, is_shipped, lease
+from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.wire import read, write
 from zmqagents.conversations.context import TurnContext, current_context
-from zmqagents.conversations.objects import copied, referenced_by
+from zmqagents.conversations.objects import copied, may_wait, referenced_by
 from zmqagents.conversations.private_names import require_names
 from zmqagents.runtime.autogen_compat import patch
 
@@ -46,6 +47,9 @@ def unrecorded(agent: Participant) -> Iterator[str]:
         yield f"the model calls of {agent.name!r}, whose client's create or create_stream is not a method of its class"
     if isinstance(agent, BaseGroupChat) and not agent._embedded_runtime:
         yield f"the calls within the team {agent.name!r}, which was given a runtime"
+    for member in agent._participants if isinstance(agent, BaseGroupChat) else ():
+        if isinstance(member, RemoteAgent):
+            yield f"the turns of the remote team member {member.name!r}"
 
 
 def install_patches() -> None:
@@ -175,7 +179,8 @@ def _recorded_input(original: Callable[..., Any]) -> Callable[..., Any]:
 
     async def get_input(self: UserProxyAgent, *arguments: Any, **options: Any) -> Any:
         turn = current_context()
-        if turn is None or turn.notes.is_legacy:  # then an ask() in it has its answer outside the step
+        # Release 0.3.0 has noted the answer to an ask() in the input function without a step around it.
+        if turn is None or turn.notes.is_legacy or may_wait(self.input_func):
             return await original(self, *arguments, **options)
         return await turn.step(f"input {self.name}", lambda: original(self, *arguments, **options))
 
