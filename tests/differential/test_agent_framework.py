@@ -253,6 +253,34 @@ def tool_that_changes_its_runtime_arguments(probe):
     return shopper(probe, lambda context: context.kwargs["basket"])
 
 
+@patterns.add("Pay", "Again")
+def client_that_wraps_another(probe):
+    class Plain(Client):
+        get_response = BaseChatClient.get_response
+
+    class Router(Client):
+        def _inner_get_response(self, *, messages, stream, options, **_):
+            return Plain(probe, {"pay": {}}, {"pay": {"item": "b"}}).get_response(
+                messages, stream=stream, options=options
+            )
+
+    return Agent(Router(probe), tools=[action(probe, "pay")])
+
+
+@patterns.add("Research")
+def tool_whose_agent_times_out(probe):
+    class Silent(Client):
+        async def _updates(self, messages, options):
+            yield await asyncio.Event().wait()
+
+    async def research() -> str:
+        with pytest.raises(asyncio.TimeoutError):
+            await asyncio.wait_for(Agent(Silent(probe)).run("Quick"), 0.01)
+        return (await agent("scout", probe, {"buy": {}}, tools=[action(probe, "buy")]).run("Slow")).text
+
+    return agent("boss", probe, {"research": {}}, tools=[research])
+
+
 # -- memory ------------------------------------------------------------------------------------------------------------
 
 

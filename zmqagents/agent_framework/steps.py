@@ -24,6 +24,7 @@ from agent_framework import (
     WorkflowAgent,
     _middleware,
     _tools,
+    _types,
 )
 from agent_framework.exceptions import UserInputRequiredException
 
@@ -33,7 +34,7 @@ from zmqagents.agent_framework.effects import Effects, Holder, is_data
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.messages import ToolCall, ToolResult, Usage
-from zmqagents.conversations.objects import setting
+from zmqagents.conversations.objects import iterate_with, setting
 from zmqagents.conversations.private_names import require_names
 from zmqagents.conversations.turn import digest_of
 from zmqagents.runtime.autogen_compat import patch
@@ -43,6 +44,7 @@ require_names(
     {
         _middleware.FunctionMiddlewarePipeline: "_middleware",
         _tools: "_auto_invoke_function _process_model_function_calls _replace_approval_contents_with_results",
+        _types: "_APPROVAL_REJECTION_RESULT_KEY",
         BaseChatClient: "_inner_get_response",
     },
 )
@@ -55,6 +57,8 @@ require_names(
     },
 )
 
+_is_in_call = ContextVar("zmqagents_in_chat_call", default=False)
+"""A fallback calls another client, and a subclass its base. Only the outermost call is a step."""
 rejections: ContextVar[Mapping[str, str] | None] = ContextVar("zmqagents_rejections", default=None)
 """The reasons for which the turn's answers reject tool calls, by the ids of those calls."""
 
@@ -92,8 +96,8 @@ def _with_recorded_class(original: Callable[..., Any]) -> Callable[..., Any]:
 def _recorded_model_call(original: Callable[..., Any]) -> Callable[..., Any]:
     def inner_get_response(self: object, *arguments: Any, **options: Any) -> Any:
         turn = current_context()
-        if turn is None or type(self)._inner_get_response is not inner_get_response:  # type: ignore[attr-defined]
-            return original(self, *arguments, **options)  # also through super(), within a subclass's step
+        if turn is None or _is_in_call.get():
+            return original(self, *arguments, **options)
         call = _ModelCall(turn, lambda: original(self, *arguments, **options), options)
         return ResponseStream(call.stream(), finalizer=call.finalize) if options.get("stream") else call.run()
 
@@ -115,8 +119,14 @@ class _ModelCall:
         return ChatResponse.from_dict({**record, **({"response_format": self._format} if self._format else {})})
 
     async def run(self) -> ChatResponse[Any]:
-        response: ChatResponse[Any] = await self._turn.step(self._name, self._call, **self._how)
+        response: ChatResponse[Any] = await self._turn.step(self._name, self._outcome, **self._how)
         return response
+
+    async def _outcome(self) -> Any:
+        """The provider's response, or its stream."""
+        with setting(_is_in_call, value=True):
+            given = self._call()
+            return given if isinstance(given, ResponseStream) or not inspect.isawaitable(given) else await given
 
     async def stream(self) -> AsyncIterator[ChatResponseUpdate]:
         async with self._turn.open_step(self._name, **self._how) as step:
@@ -124,11 +134,8 @@ class _ModelCall:
                 for update in _updates_of(step.result):
                     yield update
             else:
-                given = self._call()
-                if not isinstance(given, ResponseStream) and inspect.isawaitable(given):
-                    given = await given
-                async with given as stream:
-                    async for update in stream:
+                async with await self._outcome() as stream:
+                    async for update in iterate_with(_is_in_call, value=True, items=stream):
                         yield update
                     step.result = await stream.get_final_response()
         self._response = step.result
@@ -194,7 +201,7 @@ def _with_reasons(original: Callable[..., Any]) -> Callable[..., Any]:
     def replace_approval_contents_with_results(*arguments: Any, **options: Any) -> Any:
         results, reasons = original(*arguments, **options), rejections.get() or {}
         for result in results:
-            if result.type == "function_result" and result.call_id in reasons:
+            if result.call_id in reasons and _types._APPROVAL_REJECTION_RESULT_KEY in result.additional_properties:
                 result.result = f"{result.result} Reason: {reasons[result.call_id]}"
                 result.items = [Content.from_text(result.result)]
         return results

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing
 from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any
@@ -20,7 +20,7 @@ from autogen_core.models import ChatCompletionClient, CreateResult
 from zmqagents.agentchat.compat import is_shipped, lease, speaker, team_of
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.messages import Usage
-from zmqagents.conversations.objects import setting
+from zmqagents.conversations.objects import iterate_with, setting
 from zmqagents.conversations.turn import digest_of
 from zmqagents.runtime.autogen_compat import patch
 
@@ -71,22 +71,9 @@ def _as_speaker(original: Callable[..., Any]) -> Callable[..., Any]:
         if current_context() is None:
             return events
         record_calls_of(self._model_client)  # a tool may have created this agent
-        return _with_variable(speaker, self, events)
+        return iterate_with(speaker, self, events)
 
     return on_messages_stream
-
-
-async def _with_variable(variable: ContextVar[Any], value: Any, items: AsyncIterator[Any]) -> AsyncGenerator[Any, None]:
-    """The variable is set only while the generator runs, since its reader has the same context."""
-    iterator = aiter(items)
-    async with aclosing(items) if hasattr(items, "aclose") else nullcontext():  # type: ignore[type-var]
-        while True:
-            with setting(variable, value):
-                try:
-                    item = await anext(iterator)
-                except StopAsyncIteration:
-                    return
-            yield item
 
 
 def _recorded_create(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -137,7 +124,7 @@ async def _streamed_step(
             texts, result = [], None
             with setting(_is_in_call, value=True):
                 given = call()
-            async with aclosing(_with_variable(_is_in_call, value=True, items=given)) as chunks:
+            async with aclosing(iterate_with(_is_in_call, value=True, items=given)) as chunks:
                 async for chunk in chunks:
                     if isinstance(chunk, CreateResult):
                         result = chunk

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import aclosing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from types import CodeType, NoneType
@@ -30,6 +30,19 @@ def setting(variable: ContextVar[Any], value: Any) -> Iterator[None]:
     finally:
         with suppress(ValueError):  # the garbage collector is closing the coroutine, in another context
             variable.reset(previous)
+
+
+async def iterate_with(variable: ContextVar[Any], value: Any, items: Any) -> AsyncGenerator[Any, None]:
+    """The variable has this value only while ``items`` produces one, since its reader has the same context."""
+    iterator = aiter(items)
+    async with aclosing(items) if hasattr(items, "aclose") else nullcontext():
+        while True:
+            with setting(variable, value):
+                try:
+                    item = await anext(iterator)
+                except StopAsyncIteration:
+                    return
+            yield item
 
 
 def call_factory(factory: Callable[[], Any]) -> Any:

@@ -28,7 +28,7 @@ from zmqagents.agentchat import RemoteAgent
 from zmqagents.agentchat.images import EncodedImage
 from zmqagents.conversations import Conversation, File, Usage, ask, host
 from zmqagents.conversations.private_names import require_names
-from zmqagents.errors import UnsupportedError
+from zmqagents.errors import InvalidAnswerError, UnsupportedError
 
 pytestmark = pytest.mark.integration
 
@@ -189,7 +189,7 @@ async def test_keep_and_edited_arguments_are_refused(there):
 
     with pytest.raises(UnsupportedError, match="keep"):
         await ann.dismiss(keep=True)
-    with pytest.raises(UnsupportedError, match="arguments"):
+    with pytest.raises(InvalidAnswerError, match="arguments"):
         await ann.send(answers={request.id: {"approved": True, "arguments": {"task": "8"}}})
     assert await ann.pending() == [request]
 

@@ -26,7 +26,7 @@ from tests.integration.clusters import within
 from zmqagents import Retry, wait_for_signal
 from zmqagents.agent_framework import RemoteAgent
 from zmqagents.conversations import Conversation, File, ToolCall, ask, host
-from zmqagents.errors import UnsupportedError
+from zmqagents.errors import InvalidAnswerError, UnsupportedError
 
 pytestmark = pytest.mark.integration
 
@@ -104,7 +104,7 @@ async def test_model_sees_the_reason_of_a_rejection(there, ann, probe, is_workfl
     [request] = (await within(ann.send("Refund"))).requests
     with pytest.raises(UnsupportedError, match="keep"):
         await ann.dismiss(keep=True)
-    with pytest.raises(UnsupportedError, match="arguments"):
+    with pytest.raises(InvalidAnswerError, match="arguments"):
         await ann.send(answers={request.id: {"approved": True, "arguments": {"item": "all"}}})
 
     response = await within(ann.send(answers={request.id: {"approved": False, "reason": "Over the limit"}}))
