@@ -19,6 +19,7 @@ import selectors
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from itertools import islice
 from types import SimpleNamespace
 from unittest import mock
 
@@ -218,15 +219,19 @@ class Run:
     def lost_response(self, _):
         self.data.lost_answers += 3
 
+    async def submit(self, caller, message, agent, **options):
+        while True:
+            with suppress(ZmqAgentsError, UndeliverableException):
+                return await caller.submit(message, agent, **options)
+            await asyncio.sleep(0.5)
+
     async def use(self, caller, number):
         draw, job_id = self.random, f"job-{number}"
         entry = Entry(draw.uniform(0, 2), draw.choice(["plain", "flaky", "parent"]) if number else "poison")
-        agent, job = AgentId("ledger", str(draw.randrange(12))), None
+        agent = AgentId("ledger", str(draw.randrange(12)))
         await asyncio.sleep(draw.uniform(0, 10))
-        while job is None:
-            with suppress(ZmqAgentsError, UndeliverableException):
-                job = await caller.submit(entry, agent, job_id=job_id, retry=RETRY)
-            await asyncio.sleep(0.5)
+        job = await self.submit(caller, entry, agent, job_id=job_id, retry=RETRY)
+        await asyncio.sleep(0.5)
         if number % 10 == 9:
             with suppress(ZmqAgentsError, UndeliverableException):
                 await job.cancel()
@@ -255,22 +260,34 @@ class Run:
 
 
 class BacklogRun(Run):
-    """One agent's jobs must take effect in the order of their submission."""
+    """One agent's jobs must take effect in the order of their submission.
+
+    They come in bursts, many in one millisecond. The store orders those by their ids, which are shuffled.
+    """
 
     jobs_in_backlog = 150
+
+    def __init__(self, seed, faults):
+        super().__init__(seed, faults)
+        self.submitted = [str(number) for number in range(self.jobs_in_backlog)]
+        self.random.shuffle(self.submitted)
 
     def audit(self):
         row = self.data.rows.get("ledger/backlog")
         self.ids = json.loads(row.value)["ids"] if row and row.value else []
-        self.check(self.ids == [str(number) for number in range(len(self.ids))], "jobs ran out of order")
+        self.check(self.ids == self.submitted[: len(self.ids)], "jobs ran out of order")
 
     async def use(self, caller, number):
-        for index in range(0 if number else self.jobs_in_backlog):
-            job = None
-            while job is None:
-                with suppress(ZmqAgentsError, UndeliverableException):
-                    job = await caller.submit(Entry(0.15), AgentId("ledger", "backlog"), job_id=str(index))
-                await asyncio.sleep(0.02 if job else 0.5)
+        if number:
+            return
+        delay_s = self.data.delay_s
+        remaining = iter(self.submitted)
+        while burst := list(islice(remaining, self.random.choice([1, 5, 40]))):
+            self.data.delay_s = 0
+            for job_id in burst:
+                await self.submit(caller, Entry(0.15), AgentId("ledger", "backlog"), job_id=job_id)
+            self.data.delay_s = delay_s
+            await asyncio.sleep(0.02 * len(burst))
 
     async def settle(self):
         for _ in range(120):
