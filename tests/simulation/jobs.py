@@ -20,13 +20,15 @@ from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from itertools import islice
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 from unittest import mock
 
+import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from autogen_core.exceptions import UndeliverableException
 
 from tests.integration.clusters import Cluster, node_of
+from tests.internals import limit_scheduler
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.twins.transport import MemoryHub
 from zmqagents import JobError, Retry, ZmqAgentsError, concurrency
@@ -40,6 +42,7 @@ PARTIAL_FAULTS = ("cut", "store_down", "store_full", "lose_store", "lose_store_f
 JOBS = 30
 RETRY = Retry(attempts=50, on=(OSError, UndeliverableException, ZmqAgentsError), backoff_s=0.1, max_backoff_s=1)
 STORE_TIMEOUT_S = 10
+PAGE_SIZES = (8, 2, 256, 16, 3)
 
 
 def now_s():
@@ -134,6 +137,7 @@ class AuditedStore(MemoryRecordStore):
 class Run:
     has_store, has_lasting_fault = True, False
     max_fault_s = 8
+    scheduler_limits = MappingProxyType({})
 
     def __init__(self, seed, faults):
         self.random, self.faults = random.Random(seed), faults
@@ -266,6 +270,7 @@ class BacklogRun(Run):
     """
 
     jobs_in_backlog = 150
+    scheduler_limits = MappingProxyType({"max_waiting_per_agent": 16, "max_in_flight_per_agent": 8})
 
     def __init__(self, seed, faults):
         super().__init__(seed, faults)
@@ -308,7 +313,9 @@ def simulate(seed, faults=FAULTS, make_run=Run):
         mock.patch("zmqagents.state.clock.time", wall_clock),
         mock.patch("random._urandom", entropy),
         mock.patch("os.urandom", entropy),
+        pytest.MonkeyPatch.context() as monkeypatch,
     ):
+        limit_scheduler(monkeypatch, page_size=PAGE_SIZES[seed % len(PAGE_SIZES)], **run.scheduler_limits)
         loop.set_exception_handler(lambda _, context: run.violations.append(str(context)))
         try:
             loop.run_until_complete(run.play())

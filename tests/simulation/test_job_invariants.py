@@ -5,8 +5,6 @@ import pytest
 from tests.effort import soak
 from tests.simulation.jobs import BacklogRun, simulate
 from zmqagents.runtime.durable.execution.attempt import Attempt
-from zmqagents.runtime.durable.scheduler import due_queue
-from zmqagents.runtime.durable.store import storage
 
 
 @pytest.mark.parametrize("seed", [0, 1, *soak(*range(2, 40))])
@@ -21,11 +19,8 @@ def test_poison_job_is_the_only_dead_letter(seed):
     assert [job.id for job in run.jobs.values() if job.dead] == ["job-0"]
 
 
-@pytest.mark.parametrize("seed", [0, *soak(*range(1, 30))])
-def test_backlog_runs_in_order_through_kills_and_restarts(seed, monkeypatch):
-    monkeypatch.setattr(due_queue, "MAX_WAITING_PER_AGENT", 16)
-    monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT_PER_AGENT", 8)
-    monkeypatch.setattr(storage, "PAGE", 16)
+@pytest.mark.parametrize("seed", [0, 1, 2, *soak(*range(3, 40))])
+def test_backlog_runs_in_order_through_kills_and_restarts(seed):
     assert simulate(seed, ("kill", "stop", "stop"), BacklogRun).violations == []
 
 

@@ -10,6 +10,7 @@ from autogen_core import AgentId
 
 from tests.integration.clusters import eventually, joined_peers, node_of, within
 from tests.integration.jobs.ledgers import numbers_of, start_worker
+from tests.internals import limit_scheduler
 from tests.timeouts import NEVER_S
 from tests.unit.runtime.durable.workers import SERIAL, Serial, Work, done_by, gates, started
 from zmqagents.errors import StoreError
@@ -72,7 +73,7 @@ async def test_new_jobs_do_not_overtake_those_that_a_stopping_host_returns(clust
 
 
 async def test_job_stored_by_a_former_home_runs_without_a_sweep(cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr("zmqagents.runtime.durable.housekeeping.SWEEP_S", NEVER_S)
+    limit_scheduler(monkeypatch, sweep_s=NEVER_S)
     hosts = [await cluster.host(Serial, state=f"sqlite://{tmp_path}/jobs.db") for _ in range(2)]
     caller = await cluster.host()
     await eventually(lambda: all(joined_peers(one) == 2 for one in (*hosts, caller)))

@@ -14,14 +14,13 @@ from tests.integration.analysts import Analyst, Ask
 from tests.integration.clusters import endpoint_of, within
 from tests.integration.commands import run
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
+from tests.internals import limit_scheduler
 from tests.timeouts import NEVER_S
 from zmqagents import Retry, conversations, step, wait_for_signal
 from zmqagents.admin.inspection import ClusterInspector, InspectingRuntime
 from zmqagents.cli.main import app
 from zmqagents.cli.store import StoreTarget
 from zmqagents.protocol.wire.frames import Operation
-from zmqagents.runtime.durable import housekeeping
-from zmqagents.runtime.durable.scheduler import reader
 from zmqagents.runtime.inspection import stored
 
 pytestmark = pytest.mark.integration
@@ -36,8 +35,7 @@ def url(tmp_path):
 
 @pytest.fixture
 async def host(cluster, url, monkeypatch):
-    monkeypatch.setattr(housekeeping, "SWEEP_S", 0.1)
-    monkeypatch.setattr(reader, "LEADER_GRACE_MS", NEVER_S * 1_000)
+    limit_scheduler(monkeypatch, sweep_s=0.1, leader_grace_ms=NEVER_S * 1_000)
     Analyst.gate = asyncio.Event()
     yield await cluster.host(Analyst, state=url, instance_id="worker-1")
     Analyst.gate.set()

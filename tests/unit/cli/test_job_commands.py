@@ -14,7 +14,7 @@ from tests.integration.clusters import eventually, new_cluster
 from tests.unit.runtime.durable.workers import WORKER, Work, Worker
 from zmqagents import JobFailedError
 from zmqagents.cli.main import app
-from zmqagents.runtime.durable.scheduler.reader import Backlogs
+from zmqagents.runtime.durable.scheduler.reader import Backlogs, SchedulerLimits
 from zmqagents.runtime.durable.store import storage
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import key_of
@@ -137,7 +137,9 @@ def test_backlog_is_listed_and_exported_as_ordinary_queued_jobs(tmp_path):
     async def move_to_backlog():
         store = open_store(f"sqlite://{tmp_path}/shop.db")
         records = storage.MessageStore(store)
-        await Backlogs(records).add("worker/1", [await records.get(key_of("worker/1", Kind.JOB, "later"))])
+        await Backlogs(records, SchedulerLimits()).add(
+            "worker/1", [await records.get(key_of("worker/1", Kind.JOB, "later"))]
+        )
         await store.close()
 
     before = run("state export")

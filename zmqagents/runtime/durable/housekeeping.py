@@ -3,7 +3,7 @@
 =====================  ===========================  ===============================================================
 Chore                  Interval                     Who is responsible
 =====================  ===========================  ===============================================================
-sweep                  ``SWEEP_S``                  Every host. A type's leader purges; others after ``OVERDUE_MS``.
+sweep                  ``sweep_s``                  Every host. A type's leader purges; others after ``OVERDUE_MS``.
 upkeep                 ``UPKEEP_S``, or a change    Every process with records, for its own types.
 overdue blocked work   ``EVENT_EXPIRY_S``           The type's leader, or anyone if that lacks the store.
 event expiry           ``EVENT_EXPIRY_S``           The member with the lowest id among those that have the store.
@@ -36,7 +36,7 @@ from zmqagents.runtime.durable.execution.executor import Executor
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers, hosted_types
 from zmqagents.runtime.durable.retention import delete_unused_agent, purge
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
-from zmqagents.runtime.durable.scheduler.reader import LOOKAHEAD_MS, Backlogs
+from zmqagents.runtime.durable.scheduler.reader import Backlogs
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.store.message import Kind
 from zmqagents.runtime.durable.store.schema import (
@@ -136,7 +136,6 @@ class Housekeeper:
 
 # -- the sweep -----------------------------------------------------------------------------------------------------
 
-SWEEP_S = 5.0
 OVERDUE_MS = 30_000  # expired records are left to the leaders for so long; then any host purges them
 BLOCKED_EVERY_SWEEPS = 6  # between two counts of blocked messages while there are none
 COUNTED_PER_MS = 5  # records; paces the counting of long queues, which takes the store up to 3 s per million
@@ -159,6 +158,7 @@ class Sweeper:
     def __init__(self, housekeeper: Housekeeper, scheduler: Scheduler, executor: Executor) -> None:
         self._housekeeper = housekeeper
         self._scheduler = scheduler
+        self._limits = scheduler.limits
         self._executor = executor
         self._records = scheduler.storage
         self._purged = purged_queues(by_sweep=True)
@@ -171,13 +171,13 @@ class Sweeper:
         """Sweep these types from now on."""
         self._types = agent_types
         self._depths = {name: depth for name, depth in self._depths.items() if name in agent_types}
-        self._housekeeper.add(Chore("sweep", SWEEP_S, self._sweep))
+        self._housekeeper.add(Chore("sweep", self._limits.sweep_s, self._sweep))
 
     async def _sweep(self) -> None:
         """One query finds the head of every queue. What may take long runs apart, so the readers keep their pace."""
         queues = self._scheduler.queues()
         now_ms = self._records.clock.now_ms()
-        horizon_ms = now_ms + LOOKAHEAD_MS
+        horizon_ms = now_ms + self._limits.lookahead_ms
         names = [queue.name for queue in self._purged]
         names += [name_of(queue.agent_type) for queue in queues for name_of in (queue_of, markers_of)]
         oldest_ms = dict(zip(names, await self._records.oldest(names, horizon_ms), strict=True))
@@ -197,7 +197,7 @@ class Sweeper:
         queue.reader.sweep(
             horizon_ms if first_due_ms is None else None,
             is_leader=self._scheduler.is_leader(agent_type),
-            interval_ms=int(SWEEP_S * 1_000),
+            interval_ms=int(self._limits.sweep_s * 1_000),
         )
         if has_backlogs or (first_due_ms is not None and first_due_ms <= now_ms):
             backlogs = self._scheduler.backlogs if has_backlogs else None
@@ -251,7 +251,7 @@ class Sweeper:
         sizes = await self._records.store.queue_sizes([*map(blocked_queue_of, agent_types)], MAX_NUMBER)
         self._blocked = {name: size.length for name, size in zip(agent_types, sizes, strict=True)}
         total = sum(self._blocked.values())
-        pause_ms = total / COUNTED_PER_MS if total else BLOCKED_EVERY_SWEEPS * SWEEP_S * 1_000
+        pause_ms = total / COUNTED_PER_MS if total else BLOCKED_EVERY_SWEEPS * self._limits.sweep_s * 1_000
         self._count_blocked_at_ms = self._records.clock.now_ms() + pause_ms
 
     def backlogs(self) -> list[Backlog]:

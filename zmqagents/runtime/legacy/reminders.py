@@ -20,7 +20,6 @@ from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.calls.client import Call, RpcClient
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
-from zmqagents.runtime.durable import housekeeping
 from zmqagents.runtime.durable.housekeeping import Chore, Housekeeper
 from zmqagents.runtime.durable.reminders import LATEST_MS, REMIND, RemindRequest, new_reminder
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
@@ -28,7 +27,6 @@ from zmqagents.runtime.durable.scheduler.scheduler import Scheduler, SchedulerSe
 from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, Payload, decode_body
 from zmqagents.runtime.durable.store.schema import REMINDER_ROWS, key_of, queue_of, reminder_row_of, split_key
 from zmqagents.runtime.durable.store.storage import (
-    PAGE,
     Codec,
     MessageStore,
     Page,
@@ -145,12 +143,12 @@ class ReminderRows(MessageStore):
             if all(await self._store.commit([Change(row.key, row.version, value)])):
                 return Swap(True, self.observe(key, _read(row._replace(value=value))))
 
-    async def pending(self, agent_type: str, after: Position) -> Page:
+    async def pending(self, agent_type: str, after: Position, size: int) -> Page:
         """See ``MessageStore``. It returns what has been indexed."""
         positions = self._positions.get(agent_type, [])
         first = bisect_right(positions, after)
-        page = positions[first : first + PAGE]
-        return Page([self._headers[key] for _, key in page], page[-1] if len(page) == PAGE else None)
+        page = positions[first : first + size]
+        return Page([self._headers[key] for _, key in page], page[-1] if len(page) == size else None)
 
     def observe(self, key: str, message: DurableMessage | None) -> DurableMessage | None:
         """Index what the store holds under a key, and return it."""
@@ -230,12 +228,12 @@ class RowScheduler(Scheduler):
 
     def queue(self, agent_type: str) -> DueQueue:
         """See ``Scheduler``."""
-        self._housekeeper.add(Chore("sweep of rows", housekeeping.SWEEP_S, self._sweep))
+        self._housekeeper.add(Chore("sweep of rows", self.limits.sweep_s, self._sweep))
         return super().queue(agent_type)
 
     async def _sweep(self) -> None:
         for queue in self.queues():
-            queue.reader.sweep(None, is_leader=False, interval_ms=int(housekeeping.SWEEP_S * 1_000))
+            queue.reader.sweep(None, is_leader=False, interval_ms=int(self.limits.sweep_s * 1_000))
 
     async def release_blocked(self, agent_type: str) -> None:
         """No row is blocked."""

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections import Counter
 
 import pytest
-from autogen_core import AgentId
+from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
+from msgspec.structs import replace
 
 from tests.integration.clusters import eventually, node_of
+from tests.internals import limit_scheduler
 from tests.timeouts import NEVER_S
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
-from zmqagents import JobCancelledError, JobNotFoundError, concurrency
-from zmqagents.runtime.durable import housekeeping
-from zmqagents.runtime.durable.scheduler import due_queue, reader, scheduler
+from zmqagents import JobCancelledError, JobNotFoundError, concurrency, durable_sleep
+from zmqagents.runtime.durable.scheduler import reader, scheduler
 from zmqagents.runtime.durable.store import storage
-from zmqagents.runtime.durable.store.message import Kind
+from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, encode
 from zmqagents.runtime.durable.store.schema import key_of
 
 NAMES = [f"{number:03}" for number in range(120)]
@@ -24,13 +26,16 @@ NAMES = [f"{number:03}" for number in range(120)]
 
 @pytest.fixture(autouse=True)
 def _small_limits(monkeypatch):
-    monkeypatch.setattr(housekeeping, "SWEEP_S", 0.05)
-    monkeypatch.setattr(reader, "LEADER_GRACE_MS", 500)
-    monkeypatch.setattr(storage, "PAGE", 8)
-    monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT", 16)
-    monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT_PER_AGENT", 4)
-    monkeypatch.setattr(due_queue, "MAX_WAITING_PER_AGENT", 8)
-    monkeypatch.setattr(due_queue, "MAX_WAITING", 30)
+    limit_scheduler(
+        monkeypatch,
+        sweep_s=0.05,
+        leader_grace_ms=500,
+        page_size=8,
+        max_in_flight=16,
+        max_in_flight_per_agent=4,
+        max_waiting_per_agent=8,
+        max_waiting=30,
+    )
 
 
 @pytest.fixture
@@ -108,13 +113,68 @@ async def test_next_host_finds_a_job_that_leaves_the_backlog_while_it_reads(
         return records
 
     monkeypatch.setattr(MemoryRecordStore, "queued_records", read_and_move)
-    monkeypatch.setattr(housekeeping, "SWEEP_S", NEVER_S)
+    limit_scheduler(monkeypatch, sweep_s=NEVER_S)
     started.clear()
     gates["g"].set()
     data.delay_s = 0.001
     await start_host()
     await results(jobs[-1:])
     assert started == NAMES[:40]
+
+
+async def store_jobs(data, names, *, in_backlog, per_ms):
+    """As a former home has left them. Their ids sort in reverse order."""
+    records = storage.MessageStore(MemoryRecordStore(data))
+    jobs = []
+    for number, name in enumerate(names):
+        payload = "Work", "application/json", json.dumps({"name": name}).encode()
+        due_ms = 1 + number // per_ms
+        job = DurableMessage(Kind.JOB, str(SERIAL), str(999 - number), "Work", number, due_ms)
+        jobs.append(await records.put(replace(job, body=encode(Body(payload)))))
+    moved = [job for number, job in enumerate(jobs) if in_backlog(number)]
+    await reader.Backlogs(records, reader.SchedulerLimits()).add(str(SERIAL), moved)
+
+
+@pytest.mark.parametrize("per_ms", [3, 20, 60])
+@pytest.mark.parametrize(
+    "in_backlog",
+    [lambda _: False, lambda _: True, lambda number: number >= 10, lambda number: number % 3],
+    ids=["none", "all", "the last", "interleaved"],
+)
+async def test_jobs_of_one_millisecond_run_in_order_wherever_they_are_stored(data, start_host, in_backlog, per_ms):
+    await store_jobs(data, NAMES[:60], in_backlog=in_backlog, per_ms=per_ms)
+    await start_host()
+    await eventually(lambda: len(started) == 60)
+    assert started == NAMES[:60]
+
+
+async def test_page_is_bounded_however_many_jobs_are_due_in_one_millisecond(data, monkeypatch):
+    monkeypatch.setattr(storage, "MAX_TIED", 16)
+    await store_jobs(data, NAMES[:20], in_backlog=lambda _: False, per_ms=20)
+    records = storage.MessageStore(MemoryRecordStore(data))
+    first = await records.pending("serial", storage.START, 8)
+    second = await records.pending("serial", first.end, 8)
+    assert (len(first.messages), len(second.messages), second.end) == (16, 4, None)
+
+
+async def test_jobs_that_keep_waking_do_not_starve_their_agents_backlog(start_host):
+    @concurrency(per_agent=1)
+    class Poller(RoutedAgent):
+        def __init__(self):
+            super().__init__("Polls until the gate opens")
+
+        @rpc
+        async def on_work(self, message: Work, ctx: MessageContext) -> None:
+            started.append(message.name)
+            while not gates["g"].is_set():
+                await durable_sleep("pause", 0.01)
+                await asyncio.sleep(0.001)
+
+    host = await start_host(Poller)
+    jobs = await submit_all(host, NAMES[:60], AgentId("poller", "1"))
+    await eventually(lambda: len(set(started)) == 60)
+    gates["g"].set()
+    await results(jobs)
 
 
 async def test_jobs_stored_without_a_host_are_moved_to_a_backlog(wired, data, start_host):
@@ -137,12 +197,13 @@ async def test_backlog_returns_to_the_type_queue_for_an_earlier_release(host, da
     assert started == NAMES
 
 
-async def test_marker_of_an_empty_backlog_is_deleted(host, data, monkeypatch):
+async def test_marker_of_an_empty_backlog_is_deleted(host, start_host, data, monkeypatch):
     jobs = await submit_all(host)
     gates["g"].set()
     await results(jobs)
     assert queues_of(data)["backlogs/serial"] == 1
-    monkeypatch.setattr(reader, "MARKER_LIFETIME_MS", 0)
+    limit_scheduler(monkeypatch, marker_lifetime_ms=0)
+    await start_host()
     await eventually(lambda: not queues_of(data)["backlogs/serial"])
 
 
@@ -159,17 +220,16 @@ async def test_tenant_with_more_agents_than_fit_in_memory_does_not_delay_others(
     assert await results(jobs) == NAMES
 
 
-async def test_delayed_jobs_beyond_memory_run_in_order(host, monkeypatch):
-    monkeypatch.setattr(due_queue, "MAX_UPCOMING", 10)
+async def test_delayed_jobs_beyond_memory_run_in_order(start_host, monkeypatch):
+    limit_scheduler(monkeypatch, max_upcoming=10)
+    host = await start_host()
     gates["g"].set()
     await results(await submit_all(host, in_s=0.2))
     assert started == NAMES
 
 
 async def test_hosts_share_one_read_of_each_delayed_job(start_host, monkeypatch, reads):
-    for module in (reader, housekeeping):
-        monkeypatch.setattr(module, "LOOKAHEAD_MS", 1_000)
-    monkeypatch.setattr(due_queue, "RETAIN_MS", 1_100)
+    limit_scheduler(monkeypatch, lookahead_ms=1_000)
     readers, read_page = Counter(), reader.QueueReader._advance
 
     def advance(self, page, *arguments):
@@ -186,17 +246,17 @@ async def test_hosts_share_one_read_of_each_delayed_job(start_host, monkeypatch,
 
 async def test_delayed_jobs_run_although_the_leader_is_silent(start_host, monkeypatch):
     monkeypatch.setattr(scheduler.Scheduler, "share", lambda *_: None)
-    for module in (reader, housekeeping):
-        monkeypatch.setattr(module, "LOOKAHEAD_MS", 100)
-    monkeypatch.setattr(due_queue, "RETAIN_MS", 150)
+    limit_scheduler(monkeypatch, lookahead_ms=100)
     hosts = [await start_host(Worker) for _ in range(3)]
     await hosts[0].wait_for_agents("worker", 3)
     jobs = [await hosts[0].submit(Work(name), AgentId("worker", name), in_s=0.3) for name in NAMES[:20]]
     assert await results(jobs) == NAMES[:20]
 
 
-async def test_added_host_takes_the_queued_jobs_of_agents_that_do_not_exist_yet(caller, start_host, monkeypatch):
-    monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT", 64)
+async def test_added_host_takes_the_queued_jobs_of_agents_that_do_not_exist_yet(wired, start_host, monkeypatch):
+    limit_scheduler(monkeypatch, max_in_flight=64)
+    await start_host(drain_timeout_s=0.1)
+    caller = await wired.host()
     jobs = [await caller.submit(Work(name, gate="g"), AgentId("serial", name)) for name in NAMES[:30]]
     await eventually(lambda: len(started) == 2)
     await start_host(Serial)

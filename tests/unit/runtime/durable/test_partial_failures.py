@@ -11,6 +11,7 @@ import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, event, rpc
 
 from tests.integration.clusters import eventually, joined_peers, node_of
+from tests.internals import limit_scheduler
 from tests.timeouts import NEVER_S
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, done_by, gates, started
@@ -30,7 +31,7 @@ def _short_times(monkeypatch):
         monkeypatch.setattr(heartbeats, name, value)
     monkeypatch.setattr(heartbeats, "SCAN_PER_MEMBER_S", 0)
     monkeypatch.setattr(withdrawal, "TICK_S", 0.02)
-    monkeypatch.setattr("zmqagents.runtime.durable.housekeeping.SWEEP_S", 0.05)
+    limit_scheduler(monkeypatch, sweep_s=0.05)
 
 
 def stats_of(runtime):

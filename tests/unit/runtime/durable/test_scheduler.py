@@ -8,13 +8,12 @@ import pytest
 from autogen_core import AgentId
 
 from tests.integration.clusters import eventually
+from tests.internals import limit_scheduler
 from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Work, Worker, done_by, gates, started
 from zmqagents import JobCancelledError, JobFailedError, Placement
 from zmqagents.runtime.dispatch import failures
-from zmqagents.runtime.durable import housekeeping
-from zmqagents.runtime.durable.scheduler import due_queue
 from zmqagents.runtime.durable.store import message, storage
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.telemetry.metrics import metrics_of
@@ -24,10 +23,8 @@ AGENTS = [AgentId("worker", str(number)) for number in range(16)]
 
 @pytest.fixture(autouse=True)
 def _small_limits(monkeypatch):
-    monkeypatch.setattr(housekeeping, "SWEEP_S", 0.05)
     monkeypatch.setattr(storage, "PAGE", 16)
-    monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT", 16)
-    monkeypatch.setattr(due_queue, "MAX_IN_FLIGHT_PER_AGENT", 4)
+    limit_scheduler(monkeypatch, sweep_s=0.05, page_size=16, max_in_flight=16, max_in_flight_per_agent=4)
 
 
 async def results(jobs):

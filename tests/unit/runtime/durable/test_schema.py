@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.integration.clusters import eventually, within
+from tests.internals import limit_scheduler
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import Book, Note
 from tests.unit.runtime.durable.workers import WORKER, Work, started
@@ -123,7 +124,7 @@ async def test_forgotten_subscriber_handles_its_events_again(books, start_host, 
 
 
 async def test_command_cancels_the_running_job_of_a_forgotten_agent(start_host, data, monkeypatch):
-    monkeypatch.setattr("zmqagents.runtime.durable.housekeeping.SWEEP_S", 0.02)
+    limit_scheduler(monkeypatch, sweep_s=0.02)
     host = await start_host()
     job = await within(host.submit(Work("slow", gate="never"), WORKER))
     await eventually(lambda: started)

@@ -8,6 +8,10 @@
 
 Capacity goes to groups in turn, and within a group to its agents in turn. A group is a tenant (``fair_by``), or else
 one agent. Half of the capacity is reserved for groups that have nothing in flight.
+
+An agent's jobs start in the order of their *rank*: due time, then time of submission. They reach its queue from the
+type's queue and from its backlog, and move between the two while those are read. So a job enters the agent's queue
+only once every job of a lower rank is known to have entered it; see ``_first_unknown``.
 """
 
 from __future__ import annotations
@@ -19,33 +23,32 @@ from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeAlias
 
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
-from zmqagents.runtime.durable.scheduler.reader import LOOKAHEAD_MS, Backlogs, DueBatch, QueueReader
+from zmqagents.runtime.durable.scheduler.reader import Backlogs, DueBatch, QueueReader, SchedulerLimits
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import MESSAGE
-from zmqagents.runtime.durable.store.storage import START, MessageStore, Position
+from zmqagents.runtime.durable.store.storage import START, MessageStore, Page, Position
 from zmqagents.runtime.tasks import Tasks
 
-MAX_IN_FLIGHT = 8_192
-MAX_IN_FLIGHT_PER_AGENT = 256
 WEIGHT_BYTES = 8 << 10  # a message counts once more for each of these, which bounds payloads in flight to about 64 MiB
-MAX_WAITING = 100_000  # keys, about 25 MiB; beyond that the reader pauses
-MAX_WAITING_PER_AGENT = 512  # further jobs go to its backlog in the store
-MAX_UPCOMING = 50_000  # headers, about 25 MiB; further ones are read when they are due
-MAX_UNSPILLED = 1_024  # jobs on their way to backlogs; beyond that the reader pauses
-RETAIN_MS = LOOKAHEAD_MS + 3_000  # a message that is due later than this is ahead of every reader's cursor
-MAX_LOOKUPS, MAX_LOOKUP_RECORDS = 64, 1_024  # see ``_look_up``
+MAX_LOOKUPS = 64  # at a time; see ``_look_up``
+MAX_LOOKUP_RECORDS = 1_024  # an agent with more has to wait for the reader
 BURST = 64  # messages started together, so that calls are served between them
 BURST_S = 0.02  # the next burst starts when this one has ended, or after this time if its handlers are slow
 MAX_PAUSES = 50  # after one burst: it may be other types that keep the store busy
 RETRY_S = 0.5
 
+_Rank: TypeAlias = tuple[int, int]
+"""Due time in milliseconds, and time of submission in microseconds."""
+
 
 class Owner(Protocol):
     """What a queue needs of the scheduler."""
+
+    limits: SchedulerLimits
 
     def is_ours(self, message: DurableMessage) -> bool:
         """Whether this process schedules the message."""
@@ -107,8 +110,8 @@ class _Agent:
     """How many of those in flight are being read. A message that has its body must not overtake them."""
     backlog: Position | None = None
     """From where its backlog has yet to be read."""
-    added_ms: int | None = None
-    """The earliest due time that was added to the backlog since the last read started."""
+    added: _Rank | None = None
+    """The lowest rank that was added to the backlog since the last read started."""
     adopted: Sequence[DurableMessage] = ()
     """The head of its backlog from before the type's queue was read. The former home's attempts move jobs from one to
     the other, so later reads could miss one in both."""
@@ -128,7 +131,8 @@ class DueQueue:
         self._backlogs = backlogs
         self._tasks = tasks
         self._owner = owner
-        self.reader = QueueReader(agent_type, storage, tasks, self, owner.share)
+        self._limits = owner.limits
+        self.reader = QueueReader(agent_type, storage, tasks, self, owner.share, owner.limits)
         self.rescan: Callable[[], None] = self.reader.rescan
         self._upcoming: list[tuple[int, int, str]] = []
         """A heap of due time, time of creation and key. An entry is stale unless ``_headers`` agrees."""
@@ -138,29 +142,30 @@ class DueQueue:
         self._waiting: set[str] = set()
         self._in_flight: dict[str, bool] = {}
         """By key: whether the message was written by someone else since it was started."""
-        self._weight = self._unspilled = 0
+        self._weight = 0
+        self._unspilled = 0
         self._agents: dict[AgentKey, _Agent] = {}
         self._groups: dict[Hashable, _Group] = {}
         self._idle_groups: OrderedDict[_Group, None] = OrderedDict()
         self._busy_groups: OrderedDict[_Group, None] = OrderedDict()
         """The groups that have a message to start, by whether they have any in flight."""
         self._is_ramping_up = False
-        self._lookups: dict[AgentKey, bool] = {}
-        """By agent: whether it has to be repeated."""
+        self._lookups: dict[AgentKey, _Rank | None] = {}
+        """By agent: the rank up to which its next lookup reads; None if the one under way is the last."""
 
     # -- for the scheduler -------------------------------------------------------------------------------------
 
     def changed(self, key: str, message: DurableMessage | None, *, in_backlog: bool = False) -> None:
         """A message has been written, or deleted."""
-        if key in self._in_flight:
+        if key in self._in_flight:  # its task reads it again when the attempt has ended
             self._in_flight[key] = True
             return
-        self._headers.pop(key, None)
+        self._headers.pop(key, None)  # its entries in the heaps become stale, and are skipped
         self._waiting.discard(key)
         if message is None or not message.is_pending or not self._owner.is_ours(message):
             return
         if self.can_start(message):
-            self._start(self._agent(message.agent), key, _weight_of(message), message)
+            self._start(self._agent(message.agent), key, self._weight_of(message), message)
         elif in_backlog:
             self._added_to_backlog(self._agent(message.agent), message)
         else:
@@ -169,22 +174,25 @@ class DueQueue:
 
     def can_start(self, message: DurableMessage) -> bool:
         """Whether a message of ours would start at once: it is due, nothing precedes it, and there is capacity."""
-        due_ms, agent = message.due_ms, self._agents.get(message.agent)
-        if due_ms > min(self._now_ms(), self.reader.complete_ms) or (self._upcoming and self._upcoming[0][0] <= due_ms):
+        due_ms = message.due_ms
+        if due_ms > self._now_ms() or message.key in self._in_flight or self.reader.closed:
             return False
+        # An earlier message may be unread, or due with its timer yet to fire.
+        if due_ms > self.reader.complete_ms or (self._upcoming and self._upcoming[0][0] <= due_ms):
+            return False
+        agent = self._agents.get(message.agent)
         if agent is not None and (agent.waiting or agent.reading or agent.backlog is not None):
             return False
-        if message.key in self._in_flight or self.reader.closed:
-            return False
+        limits = self._limits
         group = self._groups.get(self._owner.group_of(message.agent)) if agent is None else agent.group
-        if group is None or not (group.weight or group.ready):
-            return self._weight < MAX_IN_FLIGHT
-        is_below_share = agent is None or agent.weight < MAX_IN_FLIGHT_PER_AGENT
-        return is_below_share and not self._busy_groups and self._weight < MAX_IN_FLIGHT // 2
+        if group is None or not (group.weight or group.ready):  # an idle group may use the reserved half
+            return self._weight < limits.max_in_flight
+        is_below_share = agent is None or agent.weight < limits.max_in_flight_per_agent
+        return is_below_share and not self._busy_groups and self._weight < limits.max_in_flight // 2
 
     def start_new(self, job: DurableMessage, storage: MessageStore) -> None:
         """Start a job that ``can_start``, and that ``storage`` inserts with its first write."""
-        self._start(self._agent(job.agent), job.key, _weight_of(job), job, storage)
+        self._start(self._agent(job.agent), job.key, self._weight_of(job), job, storage)
 
     def backlog_for(self, job: DurableMessage) -> str | None:
         """The queue in which to insert a new job, if that is its agent's backlog."""
@@ -210,7 +218,7 @@ class DueQueue:
             agent = self._agent(key)
             if agent.backlog is None and not agent.waiting:
                 agent.adopted = head
-                self._mark_unread(agent, due_ms)
+                self._mark_unread(agent, (due_ms, 0))
 
     def close(self) -> None:
         """Start nothing more."""
@@ -228,7 +236,8 @@ class DueQueue:
         for agent in list(self._agents.values()):
             if not self._owner.is_home(agent.key):
                 self._waiting.difference_update(one.key for one in agent.waiting)
-                agent.waiting, agent.backlog = [], None
+                agent.waiting = []
+                agent.backlog = None
                 self._requeue(agent)
         if self._backlogs is not None:
             await self._owner.release_blocked(self.agent_type)
@@ -242,82 +251,102 @@ class DueQueue:
 
     def is_full(self) -> bool:
         """See ``Sink``."""
-        return len(self._waiting) >= MAX_WAITING or self._unspilled >= MAX_UNSPILLED
+        return len(self._waiting) >= self._limits.max_waiting or self._unspilled >= self._limits.max_unspilled
 
     def offer(self, message: DurableMessage, *, is_scanned: bool = False) -> None:
         """See ``Sink``. ``release`` must follow."""
-        key, due_ms, now_ms = message.key, message.due_ms, self._now_ms()
-        if key in self._in_flight or key in self._waiting or due_ms > now_ms + RETAIN_MS:
+        key = message.key
+        due_ms = message.due_ms
+        now_ms = self._now_ms()
+        if key in self._in_flight or key in self._waiting or due_ms > now_ms + self._limits.retain_ms:
             return
-        known = self._headers.get(key)
+        known = self._headers.get(key)  # of two versions, the earlier is safe: a message is read again when it starts
         if (known is not None and known.due_ms <= due_ms) or not self._owner.is_ours(message):
             return
-        is_full = len(self._headers) >= MAX_UPCOMING if due_ms > now_ms else not is_scanned and self.is_full()
+        is_due = due_ms <= now_ms
+        # The reader checks the capacity before each page, and would never advance if its due messages were refused.
+        is_full = not is_scanned and self.is_full() if is_due else len(self._headers) >= self._limits.max_upcoming
         if is_full:
             self.reader.rewind(due_ms)
-        if not is_full or due_ms <= now_ms:  # ``release`` looks up the agent of one that is due
+        if is_due or not is_full:  # ``release`` looks up the agent of one that is due
             self._headers[key] = message.header()
             heappush(self._upcoming, (due_ms, message.created_us, key))
 
     def release(self) -> None:
         """Move the messages that are due to their agents' queues, and set the timer for the next."""
-        reader, upcoming, now_ms = self.reader, self._upcoming, self._now_ms()
+        reader = self.reader
+        upcoming = self._upcoming
+        now_ms = self._now_ms()
         if reader.complete_ms < now_ms:
             reader.scan()
+        # A message beyond ``complete_ms`` waits for the reader, unless that may take long.
         while upcoming and upcoming[0][0] <= now_ms and (upcoming[0][0] <= reader.complete_ms or reader.is_lagging):
             due_ms, _, key = heappop(upcoming)
             message = self._headers.get(key)
-            if message is None or message.due_ms != due_ms:
+            if message is None or message.due_ms != due_ms:  # a stale entry
                 continue
             del self._headers[key]
             if due_ms <= reader.complete_ms:
                 self._enqueue(self._agent(message.agent), message)
             else:  # the reader will get to it
-                self._look_up(message.agent)
+                self._look_up(message)
         self._ramp_up()
-        next_ms = min(upcoming[0][0] if upcoming else reader.complete_ms + 1, reader.complete_ms + 1)
-        if next_ms > now_ms and not reader.closed and (self._timer is None or next_ms < self._timer_ms):
-            if self._timer is not None:
-                self._timer.cancel()
-            # The caller's context would hold its attempt in memory for as long as the timer is in the loop.
-            delay_s = (next_ms - now_ms) / 1_000
-            self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer, context=Context())
-            self._timer_ms = next_ms
+        unread_ms = reader.complete_ms + 1
+        next_ms = min(upcoming[0][0], unread_ms) if upcoming else unread_ms
+        if next_ms > now_ms and not reader.closed:  # else a scan is under way, which calls this again
+            self._set_timer(next_ms, now_ms)
+
+    def _set_timer(self, at_ms: int, now_ms: int) -> None:
+        if self._timer is not None:
+            if self._timer_ms <= at_ms:
+                return
+            self._timer.cancel()
+        # The caller's context would hold its attempt in memory for as long as the timer is in the loop.
+        self._timer = asyncio.get_running_loop().call_later((at_ms - now_ms) / 1_000, self._on_timer, context=Context())
+        self._timer_ms = at_ms
 
     def _on_timer(self) -> None:
         self._timer = None
         self.release()
 
-    def _look_up(self, key: AgentKey) -> None:
+    def _look_up(self, message: DurableMessage) -> None:
         """The reader is far behind. Reading one agent's own records lets its job start all the same, and in order."""
-        agent, group = self._agents.get(key), self._groups.get(self._owner.group_of(key))
-        if (agent is not None and agent.backlog is not None) or (group is not None and len(group.ready) >= MAX_LOOKUPS):
+        key = message.agent
+        agent = self._agents.get(key)
+        group = self._groups.get(self._owner.group_of(key))
+        has_backlog = agent is not None and agent.backlog is not None
+        is_group_busy = group is not None and len(group.ready) >= MAX_LOOKUPS
+        if has_backlog or is_group_busy:  # the job would only wait in memory
             return
+        rank = _rank_of(message)
         if key in self._lookups:
-            self._lookups[key] = True
+            self._lookups[key] = max(rank, self._lookups[key] or rank)
         elif not self.storage.is_legacy and len(self._lookups) < MAX_LOOKUPS:
-            self._lookups[key] = True
+            self._lookups[key] = rank
             self._tasks.spawn(self._read_agent(self.storage, key), self._tasks.context)
 
     async def _read_agent(self, records: MessageStore, key: AgentKey) -> None:
         try:
-            while self._lookups[key]:
-                self._lookups[key], found = False, list[DurableMessage]()
+            while (last := self._lookups[key]) is not None:
+                self._lookups[key] = None
+                found: list[DurableMessage] = []
                 async for page in records.with_prefix(MESSAGE.of(key)):
                     found += page
                     if len(found) > MAX_LOOKUP_RECORDS:
                         return
-                for message in sorted(found, key=lambda one: (one.due_ms, one.created_us)):
-                    if message.is_pending and message.due_ms <= self._now_ms() and self._owner.is_ours(message):
+                # The pages are in the order of the ids. Of the jobs that were submitted during the read, they may hold
+                # a later one without an earlier one.
+                for message in sorted(found, key=_rank_of):
+                    if message.is_pending and _rank_of(message) <= last and self._owner.is_ours(message):
                         self._enqueue(self._agent(key), message)
                 self._ramp_up()
-        except StoreError:
+        except StoreError:  # the reader will get to them
             return
         finally:
             del self._lookups[key]
 
     def _agent(self, key: AgentKey) -> _Agent:
-        """``_requeue`` must follow, which removes it again if it has nothing."""
+        """The agent's entry. ``_requeue`` must follow, which removes it again if it has nothing."""
         agent = self._agents.get(key)
         if agent is None:
             name = self._owner.group_of(key)
@@ -331,36 +360,41 @@ class DueQueue:
         if key in self._waiting or key in self._in_flight:
             pass
         elif may_spill and self._spills(agent, message):
-            self._mark_unread(agent, message.due_ms, message)
+            self._mark_unread(agent, _rank_of(message), message)
         else:
-            # Retries, reminders and events don't wait for a whole backlog.
-            rank_ms = (
-                message.due_ms if agent.backlog is None or not may_spill else min(message.due_ms, agent.backlog[0])
-            )
-            heappush(agent.waiting, _Waiting(rank_ms, message.created_us, key, _weight_of(message)))
+            rank_ms = message.due_ms
+            if may_spill and agent.backlog is not None:  # retries, reminders and events don't wait for a whole backlog
+                rank_ms = min(rank_ms, agent.backlog[0])
+            heappush(agent.waiting, _Waiting(rank_ms, message.created_us, key, self._weight_of(message)))
             self._waiting.add(key)
         self._requeue(agent)
 
     # -- backlogs ----------------------------------------------------------------------------------------------
 
     def _spills(self, agent: _Agent, message: DurableMessage) -> bool:
-        if agent.backlog is None and len(agent.waiting) < MAX_WAITING_PER_AGENT:
+        """Whether the message belongs in its agent's backlog."""
+        if agent.backlog is None and len(agent.waiting) < self._limits.max_waiting_per_agent:
             return False
-        is_new_job = message.kind is Kind.JOB and message.state == "queued" and not message.starts
-        is_behind = agent.backlog is None or message.due_ms >= agent.backlog[0]
-        return is_new_job and is_behind and self._backlogs is not None and self._owner.may_use_backlogs(self.agent_type)
+        # Woken jobs that stayed in memory could keep the agent's queue too long for any refill.
+        is_in_line = not message.starts or message.was_suspended
+        if message.kind is not Kind.JOB or message.state != "queued" or not is_in_line:
+            return False
+        # A job of the same millisecond as the backlog's head may rank before or after it. The refill sorts them.
+        is_ahead = agent.backlog is not None and message.due_ms < agent.backlog[0]
+        return not is_ahead and self._backlogs is not None and self._owner.may_use_backlogs(self.agent_type)
 
     def _added_to_backlog(self, agent: _Agent, job: DurableMessage) -> None:
         if self._spills(agent, job) or job.due_ms > self.reader.complete_ms:
-            self._mark_unread(agent, job.due_ms)
-        else:
+            self._mark_unread(agent, _rank_of(job))
+        else:  # the backlog has drained during the insertion
             self._enqueue(agent, job, may_spill=False)
             self._ramp_up()
 
-    def _mark_unread(self, agent: _Agent, due_ms: int, unspilled: DurableMessage | None = None) -> None:
-        """The backlog has a job with this due time, or gets it."""
-        agent.backlog = min(agent.backlog or (due_ms, ""), (due_ms, ""))
-        agent.added_ms = min(agent.added_ms or due_ms, due_ms)
+    def _mark_unread(self, agent: _Agent, rank: _Rank, unspilled: DurableMessage | None = None) -> None:
+        """The backlog has a job of this rank, or gets it."""
+        position = rank[0], ""
+        agent.backlog = min(agent.backlog or position, position)
+        agent.added = min(agent.added or rank, rank)
         if unspilled is not None:
             self._unspilled += 1
             self._synchronize(agent).append(unspilled)
@@ -368,7 +402,7 @@ class DueQueue:
             self._synchronize(agent)
 
     def _needs_refill(self, agent: _Agent) -> bool:
-        return agent.backlog is not None and len(agent.waiting) <= MAX_WAITING_PER_AGENT // 4
+        return agent.backlog is not None and len(agent.waiting) <= self._limits.max_waiting_per_agent // 4
 
     def _synchronize(self, agent: _Agent) -> list[DurableMessage]:
         """One task per agent both writes and reads, so that a read sees all earlier spills."""
@@ -381,7 +415,8 @@ class DueQueue:
     async def _spill_and_refill(self, backlogs: Backlogs, agent: _Agent, unspilled: list[DurableMessage]) -> None:
         while not self.reader.closed and (unspilled or self._needs_refill(agent)):
             try:
-                agent.added_ms, count = None, len(unspilled)
+                agent.added = None
+                count = len(unspilled)  # more may be appended during the write
                 if count:
                     await backlogs.add(agent.key, list({job.key: job for job in unspilled}.values()))
                     del unspilled[:count]
@@ -391,40 +426,57 @@ class DueQueue:
                     await asyncio.sleep(BURST_S if not self.reader.is_lagging else RETRY_S)
             except StoreError:
                 await asyncio.sleep(RETRY_S)
-            if unspilled:
-                self._mark_unread(agent, min(job.due_ms for job in unspilled))
+            if unspilled:  # their write has failed, or is yet to come
+                self._mark_unread(agent, min(map(_rank_of, unspilled)))
         agent.unspilled = None
         self._requeue(agent)
 
     async def _refill(self, backlogs: Backlogs, agent: _Agent) -> bool:
-        """Returns False if it has to wait for the reader, which may yet find earlier jobs of the agent."""
-        page = await backlogs.read(agent.key, agent.backlog or (0, ""))
-        if not self._owner.is_home(agent.key):
+        """Move the backlog's next jobs to the agent's queue. Returns False if some have to wait for the reader."""
+        page = await backlogs.read(agent.key, agent.backlog or START)
+        if not self._owner.is_home(agent.key):  # the agent has moved during the read
             agent.backlog = None
+            agent.adopted = ()
             return True
-        ready = [job for job in page.messages if job.due_ms <= self.reader.complete_ms]
-        unread_ms = [agent.added_ms, *(job.due_ms for job in page.messages[len(ready) :][:1])]
-        agent.backlog = min(filter(None, [page.end, *((ms, "") for ms in unread_ms if ms is not None)]), default=None)
-        adopted = [job for job in agent.adopted if job.due_ms <= self.reader.complete_ms]
-        agent.adopted = agent.adopted[len(adopted) :]
-        if agent.adopted:
-            self._mark_unread(agent, agent.adopted[0].due_ms)
-        for job in (*adopted, *ready):
+        self.release()  # a delayed job whose timer is late may rank before those of the page
+        first_unknown = self._first_unknown(agent, page)
+        ready = [job for job in (*agent.adopted, *page.messages) if _rank_of(job) < first_unknown]
+        withheld = [job for job in (*agent.adopted, *page.messages) if _rank_of(job) >= first_unknown]
+        agent.adopted = [job for job in agent.adopted if _rank_of(job) >= first_unknown]
+
+        # The next read starts at the first job that remains. There is none if the backlog has been read to its end.
+        remaining = [(job.due_ms, "") for job in withheld]
+        if agent.added is not None:
+            remaining.append((agent.added[0], ""))
+        if page.end is not None:
+            remaining.append(page.end)
+        agent.backlog = min(remaining, default=None)
+
+        for job in ready:
             self._enqueue(agent, job, may_spill=False)
         self._ramp_up()
-        return len(ready) == len(page.messages) and not agent.adopted
+        return all(job.due_ms <= self.reader.complete_ms for job in withheld)
+
+    def _first_unknown(self, agent: _Agent, page: Page) -> _Rank:
+        """The lowest rank that a job of the agent can have if it is neither in memory nor on this page."""
+        ranks = [(self.reader.complete_ms + 1, 0)]  # in the part of the type's queue that is yet to be read
+        if agent.added is not None:  # on its way to the backlog, or written there during the read
+            ranks.append(agent.added)
+        if page.end is not None:  # on the next page, which adopted jobs may reach into
+            ranks.append((page.end[0] + 1, 0))
+        return min(ranks)
 
     # -- starting ----------------------------------------------------------------------------------------------
 
     def _requeue(self, agent: _Agent) -> None:
         """Put an agent and its group where their state requires. Those that are in a rotation keep their place."""
         group = agent.group
-        if agent.waiting and agent.weight < MAX_IN_FLIGHT_PER_AGENT and not self.reader.closed:
+        if agent.waiting and agent.weight < self._limits.max_in_flight_per_agent and not self.reader.closed:
             group.ready[agent] = None
         else:
             group.ready.pop(agent, None)
-        busy, idle = self._busy_groups, self._idle_groups
-        rotation, other = (busy, idle) if group.weight else (idle, busy)
+        rotation = self._busy_groups if group.weight else self._idle_groups
+        other = self._idle_groups if group.weight else self._busy_groups
         other.pop(group, None)
         if group.ready:
             rotation[group] = None
@@ -433,25 +485,25 @@ class DueQueue:
         if self._needs_refill(agent):
             self._synchronize(agent)
         is_unused = not (agent.waiting or agent.in_flight) and agent.backlog is None and agent.unspilled is None
-        if is_unused and self._agents.get(agent.key) is agent:
+        if is_unused and self._agents.get(agent.key) is agent:  # a late call must not remove its successor
             del self._agents[agent.key]
             group.agents -= 1
             if not group.agents:
                 del self._groups[group.name]
 
     def _next_rotation(self) -> OrderedDict[_Group, None] | None:
-        if self._idle_groups and self._weight < MAX_IN_FLIGHT:
+        if self._idle_groups and self._weight < self._limits.max_in_flight:
             return self._idle_groups
-        return self._busy_groups if self._busy_groups and self._weight < MAX_IN_FLIGHT // 2 else None
+        return self._busy_groups if self._busy_groups and self._weight < self._limits.max_in_flight // 2 else None
 
     def _start_next(self) -> asyncio.Task[None] | None:
         """Start the first message of the agent whose turn it is, if there is capacity."""
         while (rotation := self._next_rotation()) is not None:
             agent = rotation.popitem(last=False)[0].ready.popitem(last=False)[0]
             _, _, key, weight = heappop(agent.waiting)
-            if key in self._waiting:
+            if key in self._waiting:  # else it was changed or deleted while it waited
                 self._waiting.remove(key)
-                if len(self._waiting) == MAX_WAITING * 9 // 10:
+                if len(self._waiting) == self._limits.max_waiting * 9 // 10:  # so that it doesn't resume for every key
                     self.reader.resume()
                 return self._start(agent, key, weight, None)
             self._requeue(agent)
@@ -498,7 +550,7 @@ class DueQueue:
                     message = await storage.get(key)
                 agent.reading -= 1
             message = await self._owner.deliver(storage, key, message)
-            while self._in_flight[key]:
+            while self._in_flight[key]:  # it was written meanwhile, so the outcome may be outdated
                 self._in_flight[key] = False
                 message = await self._owner.deliver(self.storage, key, None)
         finally:
@@ -509,6 +561,9 @@ class DueQueue:
         if message is not None and message.is_pending:
             self.changed(key, message)
 
+    def _weight_of(self, message: DurableMessage) -> int:
+        return min(1 + message.size_bytes // WEIGHT_BYTES, self._limits.max_in_flight_per_agent)
 
-def _weight_of(message: DurableMessage) -> int:
-    return min(1 + message.size_bytes // WEIGHT_BYTES, MAX_IN_FLIGHT_PER_AGENT)
+
+def _rank_of(message: DurableMessage) -> _Rank:
+    return message.due_ms, message.created_us

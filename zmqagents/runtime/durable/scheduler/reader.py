@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 from msgspec import Struct
@@ -24,6 +25,7 @@ from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.durable.store.message import DurableMessage
 from zmqagents.runtime.durable.store.schema import MARKER, backlog_of, markers_of
 from zmqagents.runtime.durable.store.storage import (
+    PAGE,
     START,
     MessageStore,
     Page,
@@ -38,12 +40,40 @@ from zmqagents.state.records import MAX_NUMBER, StoredRecord, Transaction, Write
 logger = logging.getLogger("zmqagents")
 
 
-# -- reader --------------------------------------------------------------------------------------------------------
-
-LOOKAHEAD_MS = 12_000  # two sweeps, and time for the leader's batch to arrive
-LEADER_GRACE_MS = 10_000  # after the leader's next full pass is due; then a host makes its own
 RESCAN_AHEAD_MS = 2_000  # what every host reads after a change of hosts; half of that later, the leader reads on
 RETRY_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class SchedulerLimits:
+    """The scheduler's bounds on memory, and its periods. No order or outcome depends on them."""
+
+    page_size: int = PAGE
+    """The records that are read at a time."""
+    max_in_flight: int = 8_192
+    """The started messages of one type. A large payload counts several times; see ``WEIGHT_BYTES``."""
+    max_in_flight_per_agent: int = 256
+    max_waiting: int = 100_000
+    """The keys of due messages, about 25 MiB. Beyond that, the reader pauses."""
+    max_waiting_per_agent: int = 512
+    """Further jobs go to the agent's backlog in the store."""
+    max_unspilled: int = 1_024
+    """The jobs on their way to backlogs. Beyond that, the reader pauses."""
+    max_upcoming: int = 50_000
+    """The headers of messages that are not due yet, about 25 MiB. Further ones are read when they are due."""
+    sweep_s: float = 5.0
+    """The time between two looks at the store for what was written without a notice."""
+    lookahead_ms: int = 12_000
+    """How far ahead a queue is read: two sweeps, and time for the leader's batch to arrive."""
+    leader_grace_ms: int = 10_000
+    """How long the leader's next full pass may be overdue before a host makes its own."""
+    marker_lifetime_ms: int = 300_000
+    """How long the marker of an empty backlog lasts without renewal: far beyond the time that a write can take."""
+
+    @property
+    def retain_ms(self) -> int:
+        """A message that is due later than this is ahead of every reader's cursor, and needn't be held in memory."""
+        return self.lookahead_ms * 5 // 4
 
 
 class DueBatch(Struct):
@@ -80,8 +110,15 @@ class QueueReader:
     """One host's cursor in one type's queue. ``share`` gets each range that it has read as the leader."""
 
     def __init__(
-        self, agent_type: str, storage: MessageStore, tasks: Tasks, sink: Sink, share: Callable[[DueBatch], None]
+        self,
+        agent_type: str,
+        storage: MessageStore,
+        tasks: Tasks,
+        sink: Sink,
+        share: Callable[[DueBatch], None],
+        limits: SchedulerLimits,
     ) -> None:
+        self._limits = limits
         self._agent_type = agent_type
         self._storage = storage
         self._now_ms = storage.clock.now_ms
@@ -93,7 +130,10 @@ class QueueReader:
         """Whether a scan needs more than one read, and so may take long."""
         self.closed = False
         self._cursor = START
-        self._is_scanning = self._is_leading = self._is_rescanning = self._was_rewound = False
+        self._is_scanning = False
+        self._is_leading = False
+        self._is_rescanning = False
+        self._was_rewound = False
         self._needs_preparation = True
         self._resumed = asyncio.Event()
         self._pass_length = 0
@@ -108,7 +148,8 @@ class QueueReader:
     def rewind(self, due_ms: int) -> None:
         """A message with this due time was not retained. The next scan finds it."""
         self.complete_ms = min(self.complete_ms, due_ms - 1)
-        self._cursor, self._was_rewound = min(self._cursor, (due_ms, "")), True
+        self._cursor = min(self._cursor, (due_ms, ""))
+        self._was_rewound = True
 
     def resume(self) -> None:
         """The sink may have capacity again."""
@@ -119,20 +160,21 @@ class QueueReader:
         if self._is_scanning:
             return
         now_ms = self._now_ms()
-        if empty_until_ms is not None and not self._needs_preparation:
-            self.complete_ms, self._cursor = max(self.complete_ms, empty_until_ms), START
-            self._next_pass_ms = now_ms + (0 if is_leader else LEADER_GRACE_MS)
-        elif now_ms >= self._next_pass_ms and not self._sink.is_full():
+        if empty_until_ms is not None and not self._needs_preparation:  # the sweep's query has replaced a pass
+            self.complete_ms = max(self.complete_ms, empty_until_ms)
+            self._cursor = START
+            self._next_pass_ms = now_ms + (0 if is_leader else self._limits.leader_grace_ms)
+        elif now_ms >= self._next_pass_ms and not self._sink.is_full():  # finds what was written without a notice
             self._cursor = START
             self.scan(is_leading=is_leader)
-        elif is_leader or self.complete_ms < now_ms + interval_ms:
+        elif is_leader or self.complete_ms < now_ms + interval_ms:  # its knowledge would run out before the next sweep
             self.scan(is_leading=is_leader)
 
     def receive(self, batch: DueBatch) -> None:
-        """The leader has read a range."""
+        """The leader has read a range. After a gap, or during a scan of its own, this host ignores it."""
         is_adjacent = batch.after_ms <= self.complete_ms and not self._is_scanning and not self._needs_preparation
         if is_adjacent:
-            self._next_pass_ms = batch.next_pass_ms + LEADER_GRACE_MS
+            self._next_pass_ms = batch.next_pass_ms + self._limits.leader_grace_ms
             self.complete_ms = max(self.complete_ms, batch.until_ms)
             self._cursor = self.complete_ms + 1, ""
             for message in batch.messages:
@@ -142,7 +184,8 @@ class QueueReader:
     def scan(self, *, is_leading: bool = False) -> None:
         """Read from the cursor, unless that is under way."""
         if not self._is_scanning and not self.closed:
-            self._is_scanning, self._is_leading = True, is_leading
+            self._is_scanning = True
+            self._is_leading = is_leading
             self._tasks.spawn(self._scan(), self._tasks.context)
 
     async def _scan(self) -> None:
@@ -179,10 +222,12 @@ class QueueReader:
             self._lag()
             self._resumed.clear()
             await self._resumed.wait()
-        horizon_ms = self._now_ms() + (RESCAN_AHEAD_MS if self._is_rescanning else LOOKAHEAD_MS)
-        start, self._was_rewound = self._cursor, False
-        page = await self._storage.pending(self._agent_type, start)
-        if self._needs_preparation or (self._was_rewound and self._cursor < start):
+        horizon_ms = self._now_ms() + (RESCAN_AHEAD_MS if self._is_rescanning else self._limits.lookahead_ms)
+        start = self._cursor
+        self._was_rewound = False
+        page = await self._storage.pending(self._agent_type, start, self._limits.page_size)
+        was_rewound_past_page = self._was_rewound and self._cursor < start
+        if self._needs_preparation or was_rewound_past_page:  # during the read; using the page would leave a gap
             return True
         has_more = self._advance(page, start[0] - 1, horizon_ms)
         if has_more:
@@ -190,16 +235,19 @@ class QueueReader:
         return has_more
 
     def _advance(self, page: Page, after_ms: int, horizon_ms: int) -> bool:
+        """Pass a page on, as far as the horizon, and move the cursor. Returns whether another has to be read now."""
         end = page.end if page.end is not None and page.end[0] <= horizon_ms else None
         messages = [message for message in page.messages if message.due_ms <= horizon_ms]
         # A millisecond for each record between two passes keeps their cost near 1 % of a core.
         self._pass_length = len(messages) + (0 if self._cursor == START else self._pass_length)
         if self._cursor == START or end is not None:
-            self._next_pass_ms = self._now_ms() + self._pass_length + (0 if self._is_leading else LEADER_GRACE_MS)
+            grace_ms = 0 if self._is_leading else self._limits.leader_grace_ms
+            self._next_pass_ms = self._now_ms() + self._pass_length + grace_ms
         if self._is_leading:
             until_ms = horizon_ms if end is None else end[0] - 1
             self._share(DueBatch(self._agent_type, after_ms, until_ms, messages, self._next_pass_ms))
-        self._cursor, self._was_rewound = end or (horizon_ms + 1, ""), False
+        self._cursor = end or (horizon_ms + 1, "")
+        self._was_rewound = False
         self.complete_ms = max(self.complete_ms, horizon_ms if end is None else end[0])
         for message in messages:
             self._sink.offer(message, is_scanned=True)
@@ -226,13 +274,13 @@ class QueueReader:
 # left without one, and a submission needs no second write.
 
 RENEW_MS = 30_000
-MARKER_LIFETIME_MS = 300_000  # without renewal; far beyond the time that a write can take
 
 
 class Backlogs:
     """Reads and writes the backlogs in one store. Every coroutine raises StoreError if the store fails."""
 
-    def __init__(self, records: MessageStore) -> None:
+    def __init__(self, records: MessageStore, limits: SchedulerLimits) -> None:
+        self._limits = limits
         self._records = records
         self._renewed_ms: dict[AgentKey, int] = {}
 
@@ -260,13 +308,13 @@ class Backlogs:
 
     async def read(self, agent: AgentKey, after: Position) -> Page:
         """The next jobs of a backlog."""
-        return await self._records.page(backlog_of(agent), after)
+        return await self._records.page(backlog_of(agent), after, self._limits.page_size)
 
     async def heads(self, agent_type: str) -> AsyncIterator[tuple[AgentKey, int]]:
         """The agents that have a backlog, each with the due time of its first job. Expired markers are deleted."""
         store = self._records.store
         async for markers in by_due_time(store, markers_of(agent_type)):
-            expired_ms = self._records.clock.now_ms() - MARKER_LIFETIME_MS
+            expired_ms = self._records.clock.now_ms() - self._limits.marker_lifetime_ms
             oldest = await self._records.oldest([marker.key for marker in markers], MAX_NUMBER)
             for marker, due_ms in zip(markers, oldest, strict=True):
                 if due_ms is not None:

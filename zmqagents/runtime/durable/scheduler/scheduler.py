@@ -30,7 +30,7 @@ from zmqagents.runtime.durable.execution.attempt import Dispatch
 from zmqagents.runtime.durable.execution.executor import INTERRUPT_JOB, RUN_MESSAGE, DispatchOrder, Executor, RunRequest
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
-from zmqagents.runtime.durable.scheduler.reader import Backlogs, DueBatch
+from zmqagents.runtime.durable.scheduler.reader import Backlogs, DueBatch, SchedulerLimits
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
@@ -219,7 +219,9 @@ class Insertion(MessageStore):
 
 # -- scheduler -----------------------------------------------------------------------------------------------------
 
-FIRST_PAUSE_S, MAX_PAUSE_S = 0.05, 2.0  # while a message makes no progress
+LIMITS = SchedulerLimits()
+FIRST_PAUSE_S = 0.05  # while a message makes no progress; it doubles
+MAX_PAUSE_S = 2.0
 NOTICE_S = 1.0  # the longest that a submitter waits for a busy home to be notified
 WARN_EVERY_S = 60.0
 
@@ -289,7 +291,8 @@ class Scheduler:
         self._warn = services.warn
         self.group_of = services.group_of
         self.awaiting_store = services.executor.awaiting_store
-        self.backlogs: Backlogs | None = Backlogs(storage)
+        self.limits = LIMITS
+        self.backlogs: Backlogs | None = Backlogs(storage, self.limits)
         self.blocked = BlockedWork(services.view, storage, self.announce)
         self._hosts: dict[str, NodeId] = {}
         """By key: the process that has been asked for an attempt."""

@@ -281,6 +281,11 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return _WORK[self.kind]
 
     @property
+    def was_suspended(self) -> bool:
+        """Whether its last attempt ended in a wait."""
+        return bool(self.history) and self.history[-1].outcome == _SUSPENDED
+
+    @property
     def was_interrupted(self) -> bool:
         """Whether it is a job that lost its turn to a crash, a stop or a brief outage, and so may skip the rotation.
 
@@ -288,10 +293,9 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         """
         if self.kind is not Kind.JOB or not self.starts or self.failures:
             return False
-        was_suspended = bool(self.history) and self.history[-1].outcome == _SUSPENDED
         is_backing_off = 0 < self.changed_ms < self.due_ms  # release 0.2.0 stores no ``changed_ms``
         was_requeued = self.planned_ms > self.started_ms
-        return not (was_suspended or is_backing_off or was_requeued)
+        return not (self.was_suspended or is_backing_off or was_requeued)
 
     def header(self) -> DurableMessage:
         """This message without its body."""

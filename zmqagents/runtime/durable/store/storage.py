@@ -32,6 +32,7 @@ logger = logging.getLogger("zmqagents")
 
 
 PAGE = 256  # records read at a time: about a millisecond of decoding
+MAX_TIED = 10_000  # records of one due time on one page, about 5 MiB; beyond that, their order is that of their keys
 
 
 Position: TypeAlias = tuple[int, str]
@@ -158,9 +159,9 @@ class MessageStore:
         """Delete messages, whatever their state."""
         await self.store.transact([Transaction([Write(key, None, None)]) for key in keys])
 
-    async def pending(self, agent_type: str, after: Position) -> Page:
-        """The next pending messages of a type, by due time."""
-        return await self.page(queue_of(agent_type), after)
+    async def pending(self, agent_type: str, after: Position, size: int) -> Page:
+        """The next pending messages of a type, as in ``page``."""
+        return await self.page(queue_of(agent_type), after, size)
 
     async def oldest(self, queues: Sequence[str], until_ms: int) -> list[int | None]:
         """For each queue, the earliest due time, if it is not after ``until_ms``. A built-in store doesn't count."""
@@ -168,20 +169,31 @@ class MessageStore:
         measuring = partial(store.queue_sizes, limit=1) if isinstance(store, GroupCommit) else store.queue_sizes
         return [size.oldest_due_ms for size in await measuring(queues, until_ms)]
 
-    async def page(self, queue: str, after: Position) -> Page:
-        """The next messages of a queue."""
-        records = await self.store.queued_records(queue, after, PAGE)
-        if len(records) < PAGE:
-            return Page(messages_in(records), None)
-        # Messages of one millisecond stay on one page, where they can be sorted by the time of submission.
-        records = [record for record in records if record.due_ms < records[-1].due_ms] or records
+    async def page(self, queue: str, after: Position, size: int) -> Page:
+        """The next messages of a queue: about ``size``, and always all of one millisecond or none.
+
+        The store orders a millisecond's records by key. They can be sorted by submission only once all have been read.
+        """
+        records: list[StoredRecord] = []
+        while True:
+            more = await self.store.queued_records(queue, after, size)
+            records += more
+            if len(more) < size:
+                return Page(messages_in(records), None)
+            last = records[-1]
+            if records[0].due_ms < last.due_ms:  # the last millisecond may go on, so it is left to the next page
+                records = [record for record in records if record.due_ms < last.due_ms]
+                break
+            if len(records) >= MAX_TIED:
+                break
+            after = last.due_ms, last.key
         return Page(messages_in(records), (records[-1].due_ms, records[-1].key))
 
     async def in_queue(self, queue: str) -> AsyncIterator[list[DurableMessage]]:
         """All messages of a queue, a page at a time, without bodies."""
         after: Position | None = START
         while after is not None:
-            messages, after = await self.page(queue, after)
+            messages, after = await self.page(queue, after, PAGE)
             yield messages
 
     async def with_prefix(self, prefix: str) -> AsyncIterator[list[DurableMessage]]:

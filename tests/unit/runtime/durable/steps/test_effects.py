@@ -7,6 +7,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from tests.integration.clusters import eventually
+from tests.internals import limit_scheduler
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.books import BOOK, NOTES, Book, Note
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, reach, script
@@ -28,7 +29,7 @@ async def test_receipts_of_a_jobs_events_last_until_it_ends(start_host, data, mo
         await agent.publish_message(Note(2), NOTES)
 
     monkeypatch.setattr(housekeeping, "UPKEEP_S", 0.02)
-    monkeypatch.setattr(housekeeping, "SWEEP_S", 0.02)
+    limit_scheduler(monkeypatch, sweep_s=0.02)
     host = await start_host(Actor, Book, event_retention_s=0.5)
     job = await host.submit(script(announcing), ACTOR, retention_s=0.05)
     await reach(job, "waiting")

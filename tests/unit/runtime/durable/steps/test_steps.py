@@ -13,6 +13,7 @@ import pytest
 from autogen_core import AgentId
 
 from tests.integration.clusters import eventually
+from tests.internals import limit_scheduler
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, calls, paid, reach, script
 from tests.unit.runtime.durable.workers import gates
 from zmqagents import (
@@ -27,7 +28,7 @@ from zmqagents import (
     step,
     wait_for_signal,
 )
-from zmqagents.runtime.durable import housekeeping, retention
+from zmqagents.runtime.durable import retention
 from zmqagents.runtime.durable.execution import steps
 from zmqagents.runtime.durable.jobs import handle
 
@@ -359,7 +360,7 @@ async def test_records_of_a_job_are_retained_until_it_ends_and_then_expire(start
         return {record.key: record.due_ms for record in data.records.values() if record.queue == "owned"}
 
     calls.clear()
-    monkeypatch.setattr(housekeeping, "SWEEP_S", 0.01)
+    limit_scheduler(monkeypatch, sweep_s=0.01)
     monkeypatch.setattr(retention, "MAX_PAUSE_MS", 1)
     job = await (await start_host(Actor)).submit(script(parent), ACTOR, retention_s=0.05)
     await reach(job, "waiting")
