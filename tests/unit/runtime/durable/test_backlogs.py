@@ -7,7 +7,7 @@ import json
 from collections import Counter
 
 import pytest
-from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
+from autogen_core import AgentId
 from msgspec.structs import replace
 
 from tests.integration.clusters import eventually, node_of
@@ -15,10 +15,10 @@ from tests.internals import limit_scheduler
 from tests.timeouts import NEVER_S
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
-from zmqagents import JobCancelledError, JobNotFoundError, concurrency, durable_sleep
+from zmqagents import JobCancelledError, JobNotFoundError, concurrency
 from zmqagents.runtime.durable.scheduler import reader, scheduler
 from zmqagents.runtime.durable.store import storage
-from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, encode
+from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, Wait, encode
 from zmqagents.runtime.durable.store.schema import key_of
 
 NAMES = [f"{number:03}" for number in range(120)]
@@ -157,24 +157,14 @@ async def test_page_is_bounded_however_many_jobs_are_due_in_one_millisecond(data
     assert (len(first.messages), len(second.messages), second.end) == (16, 4, None)
 
 
-async def test_jobs_that_keep_waking_do_not_starve_their_agents_backlog(start_host):
-    @concurrency(per_agent=1)
-    class Poller(RoutedAgent):
-        def __init__(self):
-            super().__init__("Polls until the gate opens")
-
-        @rpc
-        async def on_work(self, message: Work, ctx: MessageContext) -> None:
-            started.append(message.name)
-            while not gates["g"].is_set():
-                await durable_sleep("pause", 0.01)
-                await asyncio.sleep(0.001)
-
-    host = await start_host(Poller)
-    jobs = await submit_all(host, NAMES[:60], AgentId("poller", "1"))
-    await eventually(lambda: len(set(started)) == 60)
-    gates["g"].set()
-    await results(jobs)
+async def test_woken_job_does_not_overtake_its_agents_backlog(data, start_host):
+    await store_jobs(data, NAMES[:40], in_backlog=lambda number: number < 39, per_ms=1)
+    records = storage.MessageStore(MemoryRecordStore(data))
+    last = await records.get(key_of(str(SERIAL), Kind.JOB, str(999 - 39)))
+    await records.swap(last, last.started(b"former host").suspended([Wait("sleep", "pause", 0, last.due_ms)], 1))
+    await start_host()
+    await eventually(lambda: len(started) == 40)
+    assert started == NAMES[:40]
 
 
 async def test_jobs_stored_without_a_host_are_moved_to_a_backlog(wired, data, start_host):
