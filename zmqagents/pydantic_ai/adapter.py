@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
-from pydantic_ai import DeferredToolRequests, DeferredToolResults
-from pydantic_ai.agent import AbstractAgent
+from pydantic_ai import Agent, AgentRunResult, DeferredToolRequests
+from pydantic_ai.agent import AbstractAgent, WrapperAgent
 from pydantic_ai.messages import (
     AudioUrl,
     BinaryContent,
@@ -15,29 +15,41 @@ from pydantic_ai.messages import (
     ImageUrl,
     ModelMessage,
     ModelMessagesTypeAdapter,
+    ModelRequest,
     UserContent,
+    UserPromptPart,
     VideoUrl,
+    repair_messages,
 )
 
 from zmqagents.conversations import (
     Adapter,
     File,
-    InputRequest,
     Resource,
+    TextDelta,
     TurnContext,
     TurnInput,
     TurnResponse,
     TurnResult,
 )
 from zmqagents.conversations.messages import to_json
-from zmqagents.pydantic_ai.steps import StepRecorder
+from zmqagents.pydantic_ai.approvals import requests_of, results_of
+from zmqagents.pydantic_ai.compat import has_output_validators
+from zmqagents.pydantic_ai.steps import StepRecorder, recording_delegates
+from zmqagents.pydantic_ai.values import Packed, pack, unpack
 
 _URLS: dict[str, Any] = {"audio": AudioUrl, "image": ImageUrl, "video": VideoUrl}
+_OWN_ARGUMENTS = {"message_history", "infer_name"}
 
 
 class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
-    """The adapter for Pydantic AI. Subclass it to give runs their ``deps``."""
+    """The adapter for Pydantic AI. The host's ``options`` are further arguments of ``Agent.run``."""
 
+    can_keep = True
+    can_edit_arguments = True
+
+    _recorder: StepRecorder | None = None
+    """Of the turn that runs, or was cancelled."""
     _state: Any = None
     _messages: list[ModelMessage]
     """``_state``, parsed."""
@@ -47,32 +59,49 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         """Return whether this is an ``Agent``, or a wrapper of one."""
         return isinstance(agent, AbstractAgent)
 
-    def run_options(self, turn: TurnContext) -> Mapping[str, Any]:  # noqa: ARG002
-        """Return further arguments for ``Agent.run``, such as ``deps`` or ``usage_limits``."""
-        return {}
+    def run_options(self, turn: TurnContext) -> Mapping[str, Any]:
+        """Return further arguments for ``Agent.run``, such as ``deps``: by default those of the host's ``options``."""
+        return turn.options
 
     async def run(self, turn: TurnContext) -> TurnResult:
         """Run the agent until it responds, or defers tool calls."""
-        options = dict(self.run_options(turn))
-        options["capabilities"] = [*options.get("capabilities", ()), StepRecorder(turn)]
-        if not getattr(self.agent, "_output_validators", True):  # with any, a run can't have its own output type
-            options["output_type"] = [options.get("output_type", self.agent.output_type), DeferredToolRequests]
+        options = {**turn.options, **self.run_options(turn)}
+        if taken := sorted(options.keys() & _OWN_ARGUMENTS):
+            raise TypeError(f"the options include {taken[0]!r}, which the host passes to Agent.run itself")
+        output_type = options.get("output_type") or self.agent.output_type
+        if _takes_output_type(self.agent):
+            output_type = options["output_type"] = [output_type, DeferredToolRequests]
+        recorder = self._recorder = StepRecorder(turn, output_type)
+        options["capabilities"] = [*(options.get("capabilities") or ()), *recorder.capabilities()]
         if turn.input.answers is None:
             options["user_prompt"] = _prompt_of(turn.input)
         else:
-            options["deferred_tool_results"] = _results_of(turn.input.answers)
-        result = await self.agent.run(message_history=self._history(turn.state), infer_name=False, **options)
-        self._messages = result.all_messages()
-        self._state = {"messages": ModelMessagesTypeAdapter.dump_python(self._messages, mode="json")}
-        files = tuple(File(file.media_type, file.data) for file in result.response.files)
-        text, output = result.response.text or "", result.output
-        if isinstance(output, DeferredToolRequests):
-            response = TurnResponse(text, None, files, tuple(_requests_of(output)))
-        elif isinstance(output, str):
-            response = TurnResponse(output, None, files)
-        else:
-            response = TurnResponse(text, None if isinstance(output, BinaryContent) else output, files)
-        return TurnResult(self._state, response)
+            metadata = unpack(turn.state.get("deferred_metadata")) or {}
+            options["deferred_tool_results"] = results_of(turn.input.answers, turn.input.decisions, metadata)
+        with recording_delegates(turn):
+            result = await self.agent.run(message_history=self._history(turn.state), infer_name=False, **options)
+        self._recorder = None
+        response = _response_of(result)
+        if recorder.holds_text and response.text and response.output is None and not response.requests:
+            await turn.emit(TextDelta(response.text))
+        state = _state_of(result.all_messages())
+        if isinstance(result.output, DeferredToolRequests) and result.output.metadata:
+            state["deferred_metadata"] = _packed_metadata(result.output.metadata)
+        self._state, self._messages = state, result.all_messages()
+        return TurnResult(state, response)
+
+    async def stopped(self, turn: TurnContext) -> Any:
+        """Return the history so far, in which each tool call without a result is marked as interrupted."""
+        recorder, self._recorder = self._recorder, None
+        ctx = recorder.ctx if recorder is not None and recorder.turn is turn else None
+        messages = list(ctx.messages if ctx is not None and ctx.messages else self._history(turn.state))
+        has_message = ctx is not None and any(message.run_id == ctx.run_id for message in messages)
+        if turn.input.answers is None and not has_message:
+            prompt = _prompt_of(turn.input)
+            given = {name: value for name, value in self.run_options(turn).items() if name in ("deps", "model")}
+            system = [] if messages else await self.agent.system_prompt_parts(prompt=prompt, **given)
+            messages.append(ModelRequest([*system, UserPromptPart(prompt)]))
+        return _state_of(repair_messages(messages))
 
     def _history(self, state: Any) -> list[ModelMessage]:
         if state is None:
@@ -92,6 +121,32 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         return [Resource(one, one.close) for one in transports if one is not None and getattr(one, "keep_alive", False)]
 
 
+def _takes_output_type(agent: AbstractAgent[Any, Any]) -> bool:
+    """With an output validator, a run can't have an output type of its own."""
+    while isinstance(agent, WrapperAgent):
+        agent = agent.wrapped
+    return isinstance(agent, Agent) and not has_output_validators(agent)
+
+
+def _state_of(messages: list[ModelMessage]) -> dict[str, Any]:
+    return {"messages": ModelMessagesTypeAdapter.dump_python(messages, mode="json")}
+
+
+def _packed_metadata(metadata: dict[str, Any]) -> Any:
+    packed = Packed(metadata)
+    return pack(to_json(metadata)) if packed.opaque else packed.data
+
+
+def _response_of(result: AgentRunResult[Any]) -> TurnResponse:
+    files = tuple(File(file.media_type, file.data) for file in result.response.files)
+    text, output = result.response.text or "", result.output
+    if isinstance(output, DeferredToolRequests):
+        return TurnResponse(text, None, files, tuple(requests_of(output)))
+    if isinstance(output, str):
+        return TurnResponse(output, None, files)
+    return TurnResponse(text, None if isinstance(output, BinaryContent) else output, files)
+
+
 def _prompt_of(given: TurnInput) -> str | list[UserContent]:
     texts = [text for text in (given.text, "" if given.data is None else json.dumps(given.data)) if text]
     return [*texts, *map(_content_of, given.files)] if given.files else "\n\n".join(texts)
@@ -102,21 +157,3 @@ def _content_of(file: File) -> UserContent:
         return BinaryContent.narrow_type(BinaryContent(file.content, media_type=file.media_type, identifier=file.name))
     url: UserContent = _URLS.get(file.media_type.partition("/")[0], DocumentUrl)(file.url, media_type=file.media_type)
     return url
-
-
-def _requests_of(deferred: DeferredToolRequests) -> Iterator[InputRequest]:
-    texts = {call_id: json.dumps(to_json(metadata)) for call_id, metadata in deferred.metadata.items() if metadata}
-    for call in deferred.approvals:
-        text = texts.get(call.tool_call_id, "")
-        yield InputRequest(f"approval {call.tool_call_id}", "approval", text, call.tool_name, call.args_as_dict())
-    for call in deferred.calls:
-        text = texts.get(call.tool_call_id, "")
-        yield InputRequest(f"call {call.tool_call_id}", "question", text, call.tool_name, call.args_as_dict())
-
-
-def _results_of(answers: Mapping[str, Any]) -> DeferredToolResults:
-    results = DeferredToolResults()
-    for request_id, answer in answers.items():
-        kind, _, call_id = request_id.partition(" ")
-        (results.approvals if kind == "approval" else results.calls)[call_id] = answer
-    return results

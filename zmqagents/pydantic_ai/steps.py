@@ -1,71 +1,109 @@
-"""A capability that makes each model call and tool call of one run a step, and streams their parts.
+"""The capabilities that make the model calls, tool calls and decisions of one run steps, and stream their parts.
 
 A model's step is inside all hooks, which may change the history and so must run in a replay too. A tool's step includes
-its hooks, which may turn an exception into a result, and expect the tool's own objects rather than their JSON.
+its hooks, which may turn an exception into a result.
 
-*Rejected:* ``BaseDurabilityCapability``, which requires an ``id`` on every toolset, and so changes to the agent.
+Pydantic AI has no hook for the runs that a tool starts, nor one around the handlers of deferred calls. So two methods
+of its classes are wrapped, and do nothing different outside a turn.
+
+*Rejected:* ``BaseDurabilityCapability``. It requires an ``id`` on every toolset, and so changes to the agent; it makes
+``submit_output``, ``load_capability`` and ``cancel`` raise in a tool; and it doesn't reach delegates either.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import cache, wraps
 from typing import Any
 
-from pydantic import ConfigDict, TypeAdapter
-from pydantic_ai import ApprovalRequired, CallDeferred, ModelRetry, RunContext
+from pydantic_ai import Agent, ApprovalRequired, CallDeferred, DeferredToolRequests, ModelRetry, RunContext
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
-from pydantic_ai.exceptions import ToolFailed, ToolFailedError, ToolRetryError
-from pydantic_ai.messages import (
-    ModelMessage,
-    ModelMessagesTypeAdapter,
-    ModelRequest,
-    ModelResponse,
-    PartDeltaEvent,
-    PartStartEvent,
-    TextPart,
-    TextPartDelta,
-    ToolCallPart,
-    ToolReturn,
-)
-from pydantic_ai.models import CompletedStreamedResponse, Model, ModelRequestContext, ModelRequestParameters
-from pydantic_ai.models.wrapper import WrapperModel
-from pydantic_ai.settings import ModelSettings
+from pydantic_ai.exceptions import SkipToolExecution, ToolRetryError, UnexpectedModelBehavior
+from pydantic_ai.messages import ModelMessage, ModelResponse, ToolCallPart, ToolReturn
+from pydantic_ai.models import Model, ModelRequestContext
+from pydantic_ai.tool_manager import ToolManager
 
-from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext
+from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext, current_context
+from zmqagents.pydantic_ai import effects
+from zmqagents.pydantic_ai.approvals import ask_for
+from zmqagents.pydantic_ai.deps import DepsWatcher
+from zmqagents.pydantic_ai.models import ModelCalls, RecordedModel
+from zmqagents.pydantic_ai.outputs import can_defer, capabilities_of, may_reject_text
+from zmqagents.pydantic_ai.records import SIGNALS, Outcome, dump_outcome, load_outcome
+from zmqagents.pydantic_ai.values import fields_of, pack, unpack
 
-_SIGNALS = (ModelRetry, ToolFailed, ToolRetryError, ToolFailedError, ApprovalRequired, CallDeferred)
-"""What a tool raises to steer the run. The run continues after them, so they are recorded like results."""
-_RETURNS: TypeAdapter[list[ToolReturn[Any]]] = TypeAdapter(
-    list[ToolReturn], config=ConfigDict(defer_build=True, ser_json_bytes="base64", val_json_bytes="base64")
-)
+_HAS_WRAPPER_HOOK = hasattr(AbstractCapability, "get_wrapper_model")
+
+_hosted: ContextVar[TurnContext | None] = ContextVar("zmqagents_pydantic_ai_turn", default=None)
+_is_resubmitting: ContextVar[bool] = ContextVar("zmqagents_pydantic_ai_resubmitting", default=False)
 
 
 @dataclass
 class StepRecorder(AbstractCapability[Any]):
-    """The capability, for one attempt at a turn."""
+    """Records one run in one attempt at a turn: that of the hosted agent, or of a delegate, which streams nothing."""
 
     turn: TurnContext
+    output_type: Any
+    is_delegate: bool = False
+    ctx: RunContext[Any] | None = field(default=None, init=False)
+    """The latest."""
+    holds_text: bool = field(default=False, init=False)
+    """Whether text waits until the run has accepted it."""
+    _watcher: DepsWatcher | None = field(default=None, init=False)
+    _has_requested: bool = field(default=False, init=False)
+
+    def capabilities(self) -> list[AbstractCapability[Any]]:
+        """What to add to the run."""
+        return [self, _ModelRecorder(self)] if _HAS_WRAPPER_HOOK else [self]
 
     def get_ordering(self) -> CapabilityOrdering:
         """Inside all others."""
         return CapabilityOrdering(position="innermost")
 
+    async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
+        """Text that accompanies tool calls is no output, so it waits only for the hooks of its request."""
+        self.ctx = ctx
+        is_new_response = self._has_requested and Agent.is_call_tools_node(node)
+        if is_new_response and self.holds_text and not self.is_delegate:
+            response = node.model_response
+            if response.text and any(_runs(ctx, call) for call in response.tool_calls):
+                await self.turn.emit(TextDelta(response.text))
+        return node
+
+    # -- models ------------------------------------------------------------------------------------------------
+
     async def before_model_request(
         self, ctx: RunContext[Any], request_context: ModelRequestContext
     ) -> ModelRequestContext:
-        """Record the model call."""
-        if not isinstance(request_context.model, _RecordedModel):
-            request_context.model = _RecordedModel(request_context.model, self.turn, ctx)
+        """Record the model call, where Pydantic AI has no hook for that yet."""
+        self.ctx = ctx
+        if not _HAS_WRAPPER_HOOK:
+            request_context.model = self.recorded(request_context.model)
         return request_context
 
-    prepare_model_request = before_model_request
-    """Runs for each try, after a fallback has replaced the model."""
+    def recorded(self, model: Model) -> Model:
+        """The model, with each request as a step."""
+        ctx = self.ctx
+        if ctx is None:
+            raise RuntimeError("Pydantic AI has requested a model before it has run a node")
+        self._has_requested = True
+        if self.is_delegate:
+            calls = ModelCalls(
+                self.turn, ctx, "delegate's model", lambda *request: _key_of(ctx, *request), shows_text=False
+            )
+        else:
+            self.holds_text = self.holds_text or may_reject_text(ctx, self.output_type)
+            calls = ModelCalls(self.turn, ctx, "model", lambda *_: None, shows_text=not self.holds_text)
+        return RecordedModel(model, calls)
+
+    # -- tools -------------------------------------------------------------------------------------------------
 
     async def wrap_tool_execute(
         self,
-        ctx: RunContext[Any],  # noqa: ARG002
+        ctx: RunContext[Any],
         *,
         call: ToolCallPart,
         tool_def: object,  # noqa: ARG002
@@ -73,131 +111,179 @@ class StepRecorder(AbstractCapability[Any]):
         handler: Callable[[dict[str, Any]], Awaitable[Any]],
     ) -> Any:
         """Record the tool call."""
-        call_id, name = call.tool_call_id, call.tool_name
 
-        async def execute() -> Any:
-            await self.turn.emit(ToolCall(call_id, name, call.args_as_dict()))
+        async def execute() -> Outcome:
+            if not self.is_delegate:
+                await self.turn.emit(ToolCall(call.tool_call_id, call.tool_name, call.args_as_dict()))
+            outcome = await self._observe(ctx, f"tool {call.tool_name}", lambda: handler(args))
+            if not self.is_delegate and not isinstance(outcome.raised, ApprovalRequired | CallDeferred):
+                await self.turn.emit(_result_of(call, outcome))
+            return outcome
+
+        name = f"tool {call.tool_name} {call.tool_call_id}{' of a delegate' if self.is_delegate else ''}"
+        outcome = await self.turn.step(name, execute, dump=dump_outcome, load=load_outcome, key=call.args_as_dict())
+        if outcome.is_replayed and isinstance(outcome.raised, ToolRetryError) and ctx.tool_manager is not None:
+            ctx.tool_manager.failed_tools.add(call.tool_name)  # this counts the tool's retries
+        return await self._end(ctx, outcome)
+
+    async def wrap_output_process(
+        self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Callable[[Any], Awaitable[Any]]
+    ) -> Any:
+        """Record the call of an output function."""
+        if not output_context.has_function or ctx.partial_output:
+            return await handler(output)
+        name = f"output {output_context.function_name}"
+        if _is_resubmitting.get():
+            await self.turn.unrecorded(name, "a tool has passed its arguments to ctx.submit_output")
+            return await handler(output)
+
+        def dump(outcome: Outcome) -> Any:
+            pack(outcome.result)  # the run's caller needs the object, not only its JSON
+            return dump_outcome(outcome)
+
+        key = output_context.tool_call and output_context.tool_call.tool_call_id
+        outcome = await self.turn.step(
+            name,
+            lambda: self._observe(ctx, name, lambda: handler(output)),
+            dump=dump,
+            load=load_outcome,
+            key=key or repr(output),
+        )
+        return await self._end(ctx, outcome)
+
+    async def _observe(self, ctx: RunContext[Any], what: str, function: Callable[[], Awaitable[Any]]) -> Outcome:
+        """Call a tool or an output function within its step."""
+        outcome = Outcome()
+        with effects.observing(ctx, self._watcher_for(ctx)) as observed:
             try:
-                result = await handler(args)
-            except (ApprovalRequired, CallDeferred) as deferral:
-                return deferral
-            except _SIGNALS as error:
-                await self.turn.emit(ToolResult(call_id, name, str(error), is_error=True))
-                return error
-            value = result.return_value if isinstance(result, ToolReturn) else result
-            await self.turn.emit(ToolResult(call_id, name, value))
-            return result
-
-        outcome = await self.turn.step(f"tool {name} {call_id}", execute, dump=_dump_outcome, load=_load_outcome)
-        if isinstance(outcome, _SIGNALS):
-            raise outcome
-        return outcome
-
-
-class _RecordedModel(WrapperModel):
-    def __init__(self, wrapped: Model, turn: TurnContext, ctx: RunContext[Any]) -> None:
-        super().__init__(wrapped)
-        self._turn = turn
-        self._ctx = ctx
-        self._has_emitted = False
-
-    async def request(
-        self,
-        messages: list[ModelMessage],
-        model_settings: ModelSettings | None,
-        model_request_parameters: ModelRequestParameters,
-    ) -> ModelResponse:
-        """A failure is recorded as None, since a step that raises would leave a fallback and all else unrecorded."""
-
-        async def call() -> ModelResponse | Exception | None:
-            self._has_emitted = False
-            try:
-                return await self._call(messages, model_settings, model_request_parameters)
+                outcome.result = await function()
+            except SIGNALS as signal:
+                outcome.raised = signal
             except Exception as error:
-                if self._has_emitted:  # a replay would show its text
-                    raise
-                return error
-
-        outcome = None
-        while outcome is None:
-            outcome = await self._turn.step(
-                "model",
-                call,
-                dump=lambda outcome: _dump_message(outcome) if isinstance(outcome, ModelResponse) else None,
-                load=lambda record: record and _load_message(record),
-            )
-        if isinstance(outcome, Exception):
-            raise outcome
+                if _has_used_up_retries(ctx, error):
+                    outcome.raised = error
+                    self.turn.decline()
+                    return outcome
+                if observed.calls or observed.obstacle:  # a hook may recover, and a failure is stored without effects
+                    self.turn.decline()
+                    await self.turn.unrecorded(what, "it has steered its run, and then raised")
+                raise
+        outcome.effects = observed.stored()
+        if outcome.raised is not None and _has_used_up_retries(ctx, outcome.raised):
+            self.turn.decline()
+        elif observed.obstacle is not None:
+            self.turn.decline(observed.obstacle)
         return outcome
 
-    @asynccontextmanager
-    async def request_stream(
-        self,
-        messages: list[ModelMessage],
-        model_settings: ModelSettings | None,
-        model_request_parameters: ModelRequestParameters,
-        run_context: RunContext[Any] | None = None,  # noqa: ARG002
-    ) -> AsyncGenerator[CompletedStreamedResponse]:
-        """For the agent's own event handler, which gets each response once it is recorded."""
-        response = await self.request(messages, model_settings, model_request_parameters)
-        _, parameters = self.wrapped.prepare_request(model_settings, model_request_parameters)
-        yield CompletedStreamedResponse(response, model_request_parameters=parameters, replay_events=True)
+    async def _end(self, ctx: RunContext[Any], outcome: Outcome) -> Any:
+        if outcome.is_replayed:
+            previous = _is_resubmitting.set(True)
+            try:
+                await effects.replay(outcome.effects, ctx, self._watcher_for(ctx))
+            finally:
+                _is_resubmitting.reset(previous)
+        if outcome.raised is not None:
+            raise outcome.raised
+        return outcome.result
 
-    async def _call(self, *request: Any) -> ModelResponse:
-        stream = None
-        async with AsyncExitStack() as stack:
-            if _can_stream(self.wrapped):
-                with suppress(NotImplementedError):
-                    stream = await stack.enter_async_context(self.wrapped.request_stream(*request, self._ctx))
-            if stream is None:
-                response = await self.wrapped.request(*request)
-                await self._emit(response.text)
-                return response
-            async for event in stream:
-                if isinstance(event, PartStartEvent) and isinstance(event.part, TextPart):
-                    await self._emit(event.part.content)
-                elif isinstance(event, PartDeltaEvent) and isinstance(event.delta, TextPartDelta):
-                    await self._emit(event.delta.content_delta)
-        return stream.get()
+    def _watcher_for(self, ctx: RunContext[Any]) -> DepsWatcher:
+        if self._watcher is None:
+            self._watcher = DepsWatcher({"deps": ctx.deps, "metadata": ctx.metadata})
+        return self._watcher
 
-    async def _emit(self, text: str | None) -> None:
-        if text:
-            self._has_emitted = True
-            await self._turn.emit(TextDelta(text))
+    # -- deferred calls ----------------------------------------------------------------------------------------
+
+    async def resolve(self, requests: DeferredToolRequests, handlers: Callable[[], Awaitable[Any]]) -> Any:
+        """Record what the agent's own handlers decide. A run that can't end with the other requests asks for them."""
+
+        async def decide() -> Any:
+            results = await handlers()
+            if results is None:
+                self.turn.decline()
+            return results
+
+        key = [call.tool_call_id for call in (*requests.approvals, *requests.calls)]
+        results = await self.turn.step("deferred calls", decide, dump=pack, load=unpack, key=key)
+        return results if can_defer(self.output_type) else await ask_for(self.turn, requests, results)
 
 
-def _can_stream(model: Model) -> bool:
-    """A FunctionModel without a stream function can't, nor a FallbackModel that judges whole responses."""
-    predicates = getattr(model, "_predicates", None)
-    handlers = getattr(model, "_response_handlers", None) or getattr(predicates, "response_handlers", None)
-    if handlers or getattr(model, "stream_function", True) is None:
-        return False
-    return all(map(_can_stream, [model.wrapped] if isinstance(model, WrapperModel) else getattr(model, "models", ())))
+@dataclass
+class _ModelRecorder(AbstractCapability[Any]):
+    """Outside the other wrappers of the model, one of which may send requests by itself."""
+
+    recorder: StepRecorder
+
+    def get_ordering(self) -> CapabilityOrdering:
+        return CapabilityOrdering(position="outermost")
+
+    def get_wrapper_model(self, model: Model) -> Model:
+        return self.recorder.recorded(model)
 
 
-def _dump_message(message: ModelMessage) -> str:
-    return ModelMessagesTypeAdapter.dump_json([message]).decode()
+def _runs(ctx: RunContext[Any], call: ToolCallPart) -> bool:
+    return call.tool_name in ctx.tools and ctx.tools[call.tool_name].kind != "output"
 
 
-def _load_message(record: str) -> Any:
-    return ModelMessagesTypeAdapter.validate_json(record)[0]
+def _result_of(call: ToolCallPart, outcome: Outcome) -> ToolResult:
+    if outcome.raised is not None and not isinstance(outcome.raised, SkipToolExecution):
+        return ToolResult(call.tool_call_id, call.tool_name, str(outcome.raised), is_error=True)
+    result = outcome.result if outcome.raised is None else outcome.raised.result
+    value = result.return_value if isinstance(result, ToolReturn) else result
+    return ToolResult(call.tool_call_id, call.tool_name, value)
 
 
-def _dump_outcome(outcome: Any) -> dict[str, Any]:
-    if isinstance(outcome, ToolRetryError | ToolFailedError):
-        part = outcome.tool_retry if isinstance(outcome, ToolRetryError) else outcome.tool_failed
-        return {"raised": type(outcome).__name__, "part": _dump_message(ModelRequest([part]))}
-    for signal in _SIGNALS:
-        if isinstance(outcome, signal):
-            members = {key: value for key, value in vars(outcome).items() if key in ("message", "metadata", "kind")}
-            return {"raised": signal.__name__, "arguments": members}
-    is_bare = not isinstance(outcome, ToolReturn)
-    return {"returned": _RETURNS.dump_json([ToolReturn(outcome) if is_bare else outcome]).decode(), "bare": is_bare}
+def _has_used_up_retries(ctx: RunContext[Any], error: Exception) -> bool:
+    """Whether the model's arguments were refused once too often, so that the call can never finish."""
+    refusal = error.__cause__ if isinstance(error, UnexpectedModelBehavior) else error
+    return isinstance(refusal, ModelRetry | ToolRetryError) and ctx.retry >= ctx.max_retries
 
 
-def _load_outcome(record: dict[str, Any]) -> Any:
-    if "raised" in record:
-        signal = next(signal for signal in _SIGNALS if signal.__name__ == record["raised"])
-        return signal(_load_message(record["part"]).parts[0]) if "part" in record else signal(**record["arguments"])
-    (returned,) = _RETURNS.validate_json(record["returned"])
-    return returned.return_value if record["bare"] else returned
+def _key_of(ctx: RunContext[Any], messages: list[ModelMessage], settings: Any, parameters: Any) -> list[Any]:
+    """What tells concurrent delegates apart, and is equal in a replay."""
+    key: list[Any] = [ctx.model.model_name, (settings or {}).get("temperature"), sorted(parameters.tool_defs)]
+    deps = ctx.deps if isinstance(ctx.deps, dict) else fields_of(ctx.deps)
+    key += [value for value in (ctx.deps, *deps.values()) if isinstance(value, str | int)]
+    for message in messages:
+        if isinstance(message, ModelResponse):
+            key += [message.text, *(call.tool_call_id for call in message.tool_calls)]
+            continue
+        key.append(message.instructions)
+        for part in message.parts:
+            if part.part_kind in ("system-prompt", "user-prompt"):
+                items = [part.content] if isinstance(part.content, str) else part.content
+                key += [item if isinstance(item, str) else getattr(item, "identifier", None) for item in items]
+    return key
+
+
+@contextmanager
+def recording_delegates(turn: TurnContext) -> Iterator[None]:
+    """Every run that begins in the block is recorded."""
+    _wrap_classes()
+    previous = _hosted.set(turn)
+    try:
+        yield
+    finally:
+        _hosted.reset(previous)
+
+
+@cache
+def _wrap_classes() -> None:
+    start, resolve = Agent.iter, ToolManager.resolve_deferred_tool_calls
+
+    @wraps(start)
+    def start_recorded(self: Agent[Any, Any], *arguments: Any, **options: Any) -> Any:
+        turn, given = _hosted.get(), options.get("capabilities") or ()
+        if turn is not None and turn is current_context() and not any(isinstance(one, StepRecorder) for one in given):
+            recorder = StepRecorder(turn, options.get("output_type") or self.output_type, is_delegate=True)
+            options["capabilities"] = [*given, *recorder.capabilities()]
+        return start(self, *arguments, **options)
+
+    @wraps(resolve)
+    async def resolve_recorded(self: ToolManager[Any], requests: DeferredToolRequests) -> Any:
+        for capability in capabilities_of(self.root_capability):
+            if isinstance(capability, StepRecorder):
+                return await capability.resolve(requests, lambda: resolve(self, requests))
+        return await resolve(self, requests)
+
+    Agent.iter = start_recorded  # type: ignore[method-assign]
+    ToolManager.resolve_deferred_tool_calls = resolve_recorded  # type: ignore[method-assign]

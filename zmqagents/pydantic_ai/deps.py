@@ -1,0 +1,166 @@
+"""Finds what tools have changed in a run's ``deps`` and ``metadata``, and makes those changes again in a replay.
+
+Only data is watched: the attributes or items of the object itself, and below that what ``values`` can pack. A client
+or a connection is opaque, so its internal state doesn't count as a change.
+
+A change belongs to the first tool that finishes after it. Parallel tools can't be told apart, but a replay ends them in
+their original order, so the changes add up all the same.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from collections import OrderedDict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from zmqagents.conversations.turn import digest_of
+from zmqagents.pydantic_ai.values import Packed, fields_of, is_record, pack, unpack
+
+logger = logging.getLogger("zmqagents")
+
+MAX_LEVELS = 4  # of attributes that are compared one by one, so that their opaque siblings don't matter
+MAX_CHANGED = 1_000
+
+_changed: OrderedDict[str, object] = OrderedDict()
+"""The latest objects that tools have changed in this process. One that outlives an attempt has its change already."""
+
+_ABSENT = object()
+
+
+@dataclass
+class _Snapshot:
+    value: Any
+    members: dict[str, _Snapshot] | None
+    packed: Packed | None
+    """For a value whose members are not compared one by one."""
+
+    @classmethod
+    def of(cls, value: Any, level: int = 0) -> _Snapshot:
+        members = _members_of(value, level)
+        if members is None:
+            return cls(value, None, Packed(value))
+        return cls(value, {name: cls.of(member, level + 1) for name, member in members.items()}, None)
+
+    def digest(self) -> str:
+        if self.packed is not None:
+            return digest_of(_in_fixed_order(self.packed.data))
+        return digest_of({name: member.digest() for name, member in (self.members or {}).items()})
+
+
+class DepsWatcher:
+    """Watches the objects in ``roots``, which are named as the attributes of a ``RunContext``."""
+
+    def __init__(self, roots: dict[str, Any]) -> None:
+        self._roots = roots
+        self._running = 0
+        self._last = _Snapshot(None, {}, None)
+
+    def begin(self) -> None:
+        """A tool begins. What has changed while none ran was changed by code that a replay runs again."""
+        if not self._running:
+            self._last = _Snapshot.of(self._roots)
+        self._running += 1
+
+    def end(self) -> None:
+        """A tool has ended in any way."""
+        self._running -= 1
+
+    def take_changes(self) -> list[dict[str, Any]]:
+        """Those since the last call, as JSON data. Raises TypeError if one can't be stored."""
+        before, self._last = self._last, _Snapshot.of(self._roots)
+        return list(_changes(before, self._last, []))
+
+    def apply(self, changes: list[dict[str, Any]]) -> None:
+        """Make the changes of a replayed tool."""
+        for change in changes:
+            try:
+                _apply(self._roots, change)
+            except LookupError as error:
+                logger.warning("a replayed tool's change of %s is not made again: %s", ".".join(change["path"]), error)
+        if changes and self._running:
+            self._last = _Snapshot.of(self._roots)
+
+
+def _members_of(value: Any, level: int) -> dict[str, Any] | None:
+    if isinstance(value, dict):
+        return dict(value) if level <= 1 and all(type(key) is str for key in list(value)) else None
+    if is_record(value):
+        return fields_of(value) if level <= MAX_LEVELS else None
+    if level == 1 and hasattr(value, "__dict__") and not callable(value):
+        return {name: member for name, member in fields_of(value).items() if not name.startswith("_")}
+    return None
+
+
+def _changes(before: _Snapshot, after: _Snapshot, path: list[str]) -> Iterator[dict[str, Any]]:
+    """Both are snapshots of one object with members."""
+    old_members, new_members = before.members or {}, after.members or {}
+    for name in old_members | new_members:
+        old, new = old_members.get(name), new_members.get(name)
+        is_same_object = old is not None and new is not None and old.value is new.value
+        if old is not None and new is not None:
+            if is_same_object and old.members is not None and new.members is not None:
+                yield from _changes(old, new, [*path, name])
+                continue
+            if old.packed is not None and new.packed is not None and not new.packed.differs_from(old.packed):
+                continue
+        change: dict[str, Any] = {"path": [*path, name], "before": old and old.digest(), "after": new and new.digest()}
+        if new is not None:
+            try:
+                change["value"] = pack(new.value)
+            except TypeError as error:
+                raise TypeError(f"it changes {'.'.join(change['path'])}, and {error}") from None
+        change["is_in_place"] = is_same_object and isinstance(new and new.value, list | dict | set)
+        change["object"] = _remember(new.value if new is not None and change["is_in_place"] else after.value)
+        yield change
+
+
+def _remember(changed: object) -> str:
+    token = uuid.uuid4().hex
+    _changed[token] = changed
+    if len(_changed) > MAX_CHANGED:
+        _changed.popitem(last=False)
+    return token
+
+
+def _apply(roots: dict[str, Any], change: dict[str, Any]) -> None:
+    *outer, name = change["path"]
+    owner: Any = roots
+    for part in outer:
+        owner = _member(owner, part)
+    current = _member(owner, name)
+    if _changed.get(change["object"], _ABSENT) is (current if change["is_in_place"] else owner) is not _ABSENT:
+        return
+    digest = None if current is _ABSENT else _Snapshot.of(current, len(change["path"])).digest()
+    if digest == change["after"]:
+        return
+    if digest != change["before"] or owner is _ABSENT:
+        raise LookupError("its value is not the one that the tool had found")
+    if change["is_in_place"]:
+        value = unpack(change["value"])
+        current.clear()
+        (current.extend if isinstance(current, list) else current.update)(value)
+    elif "value" not in change:
+        (dict.pop if isinstance(owner, dict) else object.__delattr__)(owner, name)
+    elif isinstance(owner, dict):
+        owner[name] = unpack(change["value"])
+    else:
+        object.__setattr__(owner, name, unpack(change["value"]))
+
+
+def _member(owner: Any, name: str) -> Any:
+    return owner.get(name, _ABSENT) if isinstance(owner, dict) else getattr(owner, name, _ABSENT)
+
+
+def _in_fixed_order(data: Any) -> Any:
+    """A set's order differs between processes."""
+    if isinstance(data, list):
+        return list(map(_in_fixed_order, data))
+    if not isinstance(data, dict):
+        return data
+    members = {name: _in_fixed_order(member) for name, member in data.items()}
+    if members.get("sequence") in ("set", "frozenset"):
+        members["items"].sort(key=repr)
+    return members

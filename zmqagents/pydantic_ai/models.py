@@ -1,0 +1,207 @@
+"""Makes each request to a model a step, and streams its text.
+
+The run itself is never made to stream, since Pydantic AI then behaves differently: a ``FallbackModel`` stops falling
+back once a stream has begun. Instead, the innermost model streams within what the run takes for an ordinary request.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+from pydantic_ai import RunContext
+from pydantic_ai.messages import ModelResponse, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
+from pydantic_ai.models import CompletedStreamedResponse, Model, StreamedResponse
+from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.models.wrapper import WrapperModel
+
+from zmqagents.conversations import TextDelta, TurnContext, Usage
+from zmqagents.pydantic_ai.compat import judges_responses
+from zmqagents.pydantic_ai.records import dump_message, load_message
+
+
+@dataclass
+class ModelCalls:
+    """How one run's requests are recorded and shown."""
+
+    turn: TurnContext
+    ctx: RunContext[Any]
+    name: str
+    key_of: Callable[..., object]
+    """Takes the arguments of a request."""
+    shows_text: bool
+
+
+class RecordedModel(WrapperModel):
+    """The model as a run sees it."""
+
+    def __init__(self, wrapped: Model, calls: ModelCalls) -> None:
+        super().__init__(wrapped)
+        self._calls = calls
+
+    def _options(self, request: tuple[Any, ...]) -> dict[str, Any]:
+        return {"dump": dump_message, "load": _load, "usage": _usage_of, "key": self._calls.key_of(*request)}
+
+    async def request(self, messages: Any, model_settings: Any, model_request_parameters: Any) -> ModelResponse:
+        """Send the request, unless it is recorded."""
+        request = messages, model_settings, model_request_parameters
+        response: ModelResponse | None = None
+        while response is None:  # release 0.3.0 recorded a failed request as None, and its repetition next
+            response = await self._calls.turn.step(
+                self._calls.name, lambda: self._send(request), **self._options(request)
+            )
+        return response
+
+    async def _send(self, request: tuple[Any, ...]) -> ModelResponse:
+        text = _Text(self._calls)
+        wants_stream = self._calls.shows_text and self._calls.turn.is_streaming
+        model = _with_streaming(self.wrapped, text, wants_stream=wants_stream)
+        response = await model.request(*request)
+        if not text.is_complete:
+            await text.show(response.text)
+        return response
+
+    @asynccontextmanager
+    async def request_stream(
+        self, messages: Any, model_settings: Any, model_request_parameters: Any, run_context: Any = None
+    ) -> AsyncGenerator[Any]:
+        """The run streams by itself, as for an event handler. A replay yields each part in one piece."""
+        request, text = (messages, model_settings, model_request_parameters), _Text(self._calls)
+        while True:
+            async with self._calls.turn.open_step(self._calls.name, **self._options(request)) as step:
+                if not step.is_replayed:
+                    async with self.wrapped.request_stream(*request, run_context) as stream:
+                        with _counting_failure(self._calls.turn, stream):
+                            yield _ShownStream(stream, text)
+                    step.result = stream.get()
+                    return
+            if step.result is not None:  # as in ``request``
+                break
+        await text.show(step.result.text)
+        _, parameters = self.wrapped.prepare_request(model_settings, model_request_parameters)
+        yield CompletedStreamedResponse(step.result, model_request_parameters=parameters, replay_events=True)
+
+
+class _Text:
+    """The text of one request."""
+
+    def __init__(self, calls: ModelCalls) -> None:
+        self.calls = calls
+        self.is_complete = False
+
+    async def show(self, text: str | None) -> None:
+        if text and self.calls.shows_text:
+            await self.calls.turn.emit(TextDelta(text))
+
+    async def show_event(self, event: object) -> None:
+        if isinstance(event, PartStartEvent) and isinstance(event.part, TextPart):
+            await self.show(event.part.content)
+        elif isinstance(event, PartDeltaEvent) and isinstance(event.delta, TextPartDelta):
+            await self.show(event.delta.content_delta)
+
+
+class _ShownStream:
+    """A model's stream whose text the turn's caller gets, too."""
+
+    def __init__(self, stream: StreamedResponse, text: _Text) -> None:
+        vars(self).update(_stream=stream, _text=text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._stream, name, value)
+
+    def __aiter__(self) -> AsyncIterator[Any]:
+        return self
+
+    async def __anext__(self) -> Any:
+        event = await anext(aiter(self._stream))  # a stream has only one iterator
+        await self._text.show_event(event)
+        return event
+
+
+class _StreamingModel(WrapperModel):
+    """Answers an ordinary request by reading a stream."""
+
+    def __init__(self, wrapped: Model, text: _Text, *, wants_stream: bool) -> None:
+        super().__init__(wrapped)
+        self._text = text
+        self._wants_stream = wants_stream
+
+    async def request(self, messages: Any, model_settings: Any, model_request_parameters: Any) -> ModelResponse:
+        request, calls = (messages, model_settings, model_request_parameters), self._text.calls
+        if not self._wants_stream and _can_request(self.wrapped):
+            with suppress(NotImplementedError):  # a model that only streams
+                return await self.wrapped.request(*request)
+        async with AsyncExitStack() as stack:
+            try:
+                stream = await stack.enter_async_context(self.wrapped.request_stream(*request, calls.ctx))
+            except NotImplementedError:
+                return await self.wrapped.request(*request)
+            with _counting_failure(calls.turn, stream):
+                async for event in stream:
+                    await self._text.show_event(event)
+        self._text.is_complete = True
+        return stream.get()
+
+
+def _with_streaming(model: Model, text: _Text, *, wants_stream: bool) -> Model:
+    """A stand-in for the model that streams where that changes nothing else. The user's objects stay as they are."""
+    if type(model) is FallbackModel:
+        stand_in = copy.copy(model)
+        wants_stream = wants_stream and not judges_responses(model)
+        stand_in.models = [_with_streaming(one, text, wants_stream=wants_stream) for one in model.models]
+        return stand_in
+    if isinstance(model, WrapperModel) and _is_built_in(model) and not _can_stream(model):
+        wrapper = copy.copy(model)
+        wrapper.wrapped = _with_streaming(model.wrapped, text, wants_stream=wants_stream)
+        return wrapper
+    return _StreamingModel(model, text, wants_stream=wants_stream and _can_stream(model))
+
+
+def _is_built_in(model: Model) -> bool:
+    return type(model).__module__.startswith("pydantic_ai.")
+
+
+def _can_stream(model: Model) -> bool:
+    """Whether its stream is equivalent to its ordinary request."""
+    nearest = next(vars(cls) for cls in type(model).__mro__ if vars(cls).keys() & {"request", "request_stream"})
+    if "request_stream" not in nearest:  # a stream would bypass what a subclass does in `request`
+        return False
+    if isinstance(model, WrapperModel):
+        return _can_stream(model.wrapped)
+    if isinstance(model, FunctionModel):
+        return model.stream_function is not None
+    return not isinstance(model, FallbackModel)
+
+
+def _can_request(model: Model) -> bool:
+    if isinstance(model, WrapperModel):
+        return _can_request(model.wrapped)
+    return not isinstance(model, FunctionModel) or model.function is not None
+
+
+@contextmanager
+def _counting_failure(turn: TurnContext, stream: StreamedResponse) -> Iterator[None]:
+    """The tokens of a stream that breaks are paid for, too."""
+    try:
+        yield
+    except Exception:
+        turn.add_usage(_usage_of(stream.get()))
+        raise
+
+
+def _usage_of(response: ModelResponse) -> Usage:
+    """Includes the responses that a ``FallbackModel`` has rejected, where Pydantic AI is new enough to report them."""
+    attempts = getattr(response, "failed_attempts", None) or ()
+    paid = [response.usage, *(attempt.usage for attempt in attempts if attempt.usage is not None)]
+    return Usage(sum(one.input_tokens for one in paid), sum(one.output_tokens for one in paid))
+
+
+def _load(record: str | None) -> Any:
+    return None if record is None else load_message(record)

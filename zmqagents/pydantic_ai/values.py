@@ -1,0 +1,152 @@
+"""Converts values to JSON data and back without losing their classes, so that a replay gets equal objects.
+
+It covers containers, common scalars, enums, dataclasses and Pydantic models. Objects are rebuilt field by field, since
+validators need not be idempotent. A stored class name never causes an import.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime as dt
+import enum
+import math
+from collections.abc import Callable
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+from pydantic import BaseModel
+
+from zmqagents.runtime.serialization.names import is_class, loaded_by_key
+
+MAX_ITEMS = 10_000  # a larger value counts as opaque, so that packing never stalls the event loop
+MAX_DEPTH = 32  # this also ends cycles
+
+_SEQUENCES: dict[str, Any] = {cls.__name__: cls for cls in (tuple, set, frozenset)}
+_SCALARS: dict[type, Callable[[str], Any]] = {
+    dt.datetime: dt.datetime.fromisoformat,
+    dt.date: dt.date.fromisoformat,
+    dt.time: dt.time.fromisoformat,
+    Decimal: Decimal,
+    UUID: UUID,
+    float: float,
+    int: int,
+}
+_PARSERS = {cls.__name__: parse for cls, parse in _SCALARS.items()}
+
+
+class _TooLargeError(Exception):
+    pass
+
+
+class Packed:
+    """A value as JSON data. Two are equal if the values have equal data and the same opaque objects."""
+
+    def __init__(self, value: Any) -> None:
+        self.opaque: list[object] = []
+        """What the data only names."""
+        self._items = 0
+        try:
+            self.data = self._pack(value, 0)
+        except _TooLargeError:
+            self.opaque = []
+            self.data = self._name(value)
+
+    def differs_from(self, other: Packed) -> bool:
+        """Opaque objects are compared by identity."""
+        return self.data != other.data or list(map(id, self.opaque)) != list(map(id, other.opaque))
+
+    def _pack(self, value: Any, depth: int) -> Any:
+        self._items += 1
+        if self._items > MAX_ITEMS or depth > MAX_DEPTH:
+            raise _TooLargeError
+        cls = type(value)
+        if _is_json_scalar(value):
+            return value
+        if cls in _SCALARS and getattr(value, "tzinfo", None).__class__ in (type(None), dt.timezone):
+            return {"scalar": cls.__name__, "text": str(value)}
+        # Each container is copied first, since a tool may change it in another thread.
+        if cls is list or cls in _SEQUENCES.values():
+            items = [self._pack(item, depth + 1) for item in list(value)]
+            return items if cls is list else {"sequence": cls.__name__, "items": items}
+        if cls is dict:
+            return {"pairs": [[self._pack(part, depth + 1) for part in pair] for pair in list(value.items())]}
+        return self._pack_object(value, depth)
+
+    def _pack_object(self, value: Any, depth: int) -> Any:
+        cls = type(value)
+        if not is_record(value) and not isinstance(value, enum.Enum):
+            return self._name(value)
+        key = f"{cls.__module__}:{cls.__qualname__}"
+        if loaded_by_key(key) is not cls:  # as for a class that is defined in a function
+            self.opaque.append(cls)
+        if isinstance(value, enum.Enum):
+            return {"class": key, "value": self._pack(value.value, depth + 1)}
+        state = value.__getstate__() if isinstance(value, BaseModel) else fields_of(value)
+        return {"class": key, "fields": _field_names(cls), "state": self._pack(state, depth + 1)}
+
+    def _name(self, value: object) -> Any:
+        self.opaque.append(value)
+        return {"opaque": type(value).__qualname__}
+
+
+def pack(value: Any) -> Any:
+    """Raises TypeError if ``unpack`` could not rebuild the value."""
+    packed = Packed(value)
+    if packed.opaque:
+        first = packed.opaque[0]
+        raise TypeError(f"this {(first if is_class(first) else type(first)).__qualname__} can't be rebuilt from JSON")
+    return packed.data
+
+
+def unpack(data: Any) -> Any:
+    """The inverse of ``pack``. Raises LookupError if a class is gone, or has other fields now."""
+    if isinstance(data, list):
+        return list(map(unpack, data))
+    if not isinstance(data, dict):
+        return data
+    if "scalar" in data:
+        return _PARSERS[data["scalar"]](data["text"])
+    if "sequence" in data:
+        return _SEQUENCES[data["sequence"]](map(unpack, data["items"]))
+    if "pairs" in data:
+        return {unpack(key): unpack(value) for key, value in data["pairs"]}
+    return _unpack_object(data)
+
+
+def _unpack_object(data: dict[str, Any]) -> Any:
+    cls: Any = loaded_by_key(data["class"])
+    if is_class(cls) and issubclass(cls, enum.Enum):
+        return cls(unpack(data["value"]))
+    if not is_class(cls) or _field_names(cls) != data.get("fields"):
+        raise LookupError(f"the class {data['class']} is not loaded, or its fields have changed")
+    value, state = object.__new__(cls), unpack(data["state"])
+    if isinstance(value, BaseModel):
+        value.__setstate__(state)
+    else:
+        for name, member in state.items():
+            object.__setattr__(value, name, member)
+    return value
+
+
+def is_record(value: object) -> bool:
+    """Whether it is an instance of a dataclass or a model."""
+    return isinstance(value, BaseModel) or (dataclasses.is_dataclass(value) and not isinstance(value, type))
+
+
+def fields_of(value: object) -> dict[str, Any]:
+    """An object's attributes, also those in the slots of a dataclass."""
+    names = _field_names(type(value)) or ()
+    return {name: getattr(value, name) for name in names if hasattr(value, name)} | getattr(value, "__dict__", {})
+
+
+def _field_names(cls: type) -> list[str] | None:
+    if issubclass(cls, BaseModel):
+        return sorted(cls.model_fields)
+    return sorted(one.name for one in dataclasses.fields(cls)) if dataclasses.is_dataclass(cls) else None
+
+
+def _is_json_scalar(value: object) -> bool:
+    if type(value) is int:
+        return abs(value) < 2**63
+    return math.isfinite(value) if type(value) is float else value is None or type(value) in (str, bool)
