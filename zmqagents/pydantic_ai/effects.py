@@ -1,17 +1,18 @@
 """Records how a tool steers its run through the ``RunContext``, and does the same in a replay.
 
-The context of one call, and the run's usage while tools run, become instances of subclasses that report to the running
-step. Both are objects of the run, and keep their identity, which the framework relies on.
+Hooks and toolsets each get a copy of the context, so its methods are wrapped in the class. They report to the running
+step, and outside one they only delegate. The run's usage becomes an instance of a reporting subclass while tools run.
 """
 
 from __future__ import annotations
 
+import inspect
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, wraps
 from typing import Any
 
 from pydantic import ConfigDict, TypeAdapter
@@ -19,11 +20,22 @@ from pydantic_ai import RunContext, RunUsage
 from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.messages import AgentStreamEvent
 
-from zmqagents.pydantic_ai.compat import PendingMessage
+from zmqagents.pydantic_ai.compat import PendingMessage, publish
 from zmqagents.pydantic_ai.deps import DepsWatcher
 from zmqagents.pydantic_ai.values import pack, unpack
 
 _CONFIG = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+
+_REPLAYED = (
+    "enqueue",
+    "dequeue",
+    "set_enqueue_priority",
+    "load_capability",
+    "request_compaction",
+    "submit_output",
+    "emit",
+)
+_NOT_REPLAYED = ("cancel", "in_flight")
 
 
 @dataclass
@@ -56,8 +68,6 @@ _usage_observers: Counter[int] = Counter()
 def observing(ctx: RunContext[Any], watcher: DepsWatcher) -> Iterator[Effects]:
     """Collect the effects of the block. They are complete unless it raises."""
     effects, messages = Effects(ctx, _running.get()), list(ctx.messages)
-    if not isinstance(ctx, _ObservedContext):
-        ctx.__class__ = _observed(_ObservedContext, type(ctx))
     previous = _running.set(effects)
     watcher.begin()
     try:
@@ -82,9 +92,10 @@ async def replay(stored: dict[str, Any], ctx: RunContext[Any], watcher: DepsWatc
     for name, arguments, options in stored.get("calls", ()):
         if name == "enqueue":
             queue: Any = ctx.pending_messages
-            queue.append(_pending_messages().validate_json(arguments)[0])
+            for pending in _pending_messages().validate_json(arguments):
+                queue.append(pending)
         elif name == "emit":
-            await ctx.emit(_events().validate_json(arguments))
+            await publish(ctx, _events().validate_json(arguments))
         elif name == "submit_output":
             with suppress(ToolRetryError):  # the tool's own outcome is replayed afterwards
                 await ctx.submit_output(*unpack(arguments), **unpack(options))
@@ -110,70 +121,56 @@ def _effects_on(ctx: RunContext[Any], name: str) -> Effects | None:
     return effects
 
 
-def _note(ctx: RunContext[Any], name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> None:
-    if (effects := _effects_on(ctx, name)) is not None:
-        try:
+def _note(ctx: RunContext[Any], name: str, arguments: tuple[Any, ...], options: dict[str, Any], result: Any) -> None:
+    """A method of the context was called."""
+    effects = _effects_on(ctx, name)
+    if effects is None:
+        return
+    try:
+        if name == "enqueue":  # as queued, with the id that `dequeue` refers to
+            queued = [pending for pending in list(ctx.pending_messages or ()) if pending.enqueue_id == result]
+            effects.calls.append([name, _pending_messages().dump_json(queued, warnings="error").decode(), None])
+        elif name == "emit":
+            effects.calls.append([name, _events().dump_json(result, warnings="error").decode(), None])
+        elif name == "load_capability":
+            (capability,) = (*arguments, *options.values())
+            ids = [one_id for one_id, one in ctx.capabilities.items() if one is capability]
+            effects.calls.append([name, pack(ids or [getattr(capability, "id", capability)]), pack({})])
+        elif name in _REPLAYED:
             effects.calls.append([name, pack(arguments), pack(options)])
-        except TypeError as error:
-            effects.obstacle = f"it calls ctx.{name}, and {error}"
+        else:
+            effects.obstacle = f"it uses ctx.{name}"
+    except (TypeError, ValueError) as error:
+        effects.obstacle = f"its call of ctx.{name} can't be stored: {error!s:.200}"
 
 
-def _note_object(ctx: RunContext[Any], name: str, adapter: TypeAdapter[Any], value: object) -> None:
-    if (effects := _effects_on(ctx, name)) is not None:
+def _reporting(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(method)
+    def call(ctx: RunContext[Any], *arguments: Any, **options: Any) -> Any:
+        result = method(ctx, *arguments, **options)
+        _note(ctx, name, arguments, options, result)
+        return result
+
+    @wraps(method)
+    async def call_async(ctx: RunContext[Any], *arguments: Any, **options: Any) -> Any:
         try:
-            effects.calls.append([name, adapter.dump_json(value, warnings="error").decode(), None])
-        except ValueError as error:
-            effects.obstacle = f"it calls ctx.{name} with something that can't be stored: {error!r:.200}"
+            result = await method(ctx, *arguments, **options)
+        except ToolRetryError:  # a rejected output counts against the run's retries
+            _note(ctx, name, arguments, options, None)
+            raise
+        _note(ctx, name, arguments, options, result)
+        return result
+
+    return call_async if inspect.iscoroutinefunction(method) else call
 
 
-def _refuse(ctx: RunContext[Any], name: str) -> None:
-    if (effects := _effects_on(ctx, name)) is not None:
-        effects.obstacle = f"it uses ctx.{name}"
-
-
-class _ObservedContext(RunContext[Any]):
-    def enqueue(self, *content: Any, **options: Any) -> str | None:
-        enqueue_id = super().enqueue(*content, **options)
-        for pending in list(self.pending_messages or ()):
-            if pending.enqueue_id == enqueue_id:
-                _note_object(self, "enqueue", _pending_messages(), [pending])
-        return enqueue_id
-
-    def dequeue(self, *arguments: Any, **options: Any) -> bool:
-        _note(self, "dequeue", arguments, options)
-        return super().dequeue(*arguments, **options)
-
-    def set_enqueue_priority(self, *arguments: Any, **options: Any) -> bool:
-        _note(self, "set_enqueue_priority", arguments, options)
-        return super().set_enqueue_priority(*arguments, **options)
-
-    def load_capability(self, capability: Any) -> bool:
-        is_new = super().load_capability(capability)
-        capability_id = next((name for name, one in self.capabilities.items() if one is capability), None)
-        _note(self, "load_capability", (capability_id or getattr(capability, "id", capability),), {})
-        return is_new
-
-    def request_compaction(self, **options: Any) -> None:
-        super().request_compaction(**options)
-        _note(self, "request_compaction", (), options)
-
-    async def submit_output(self, *arguments: Any, **options: Any) -> None:
-        _note(self, "submit_output", arguments, options)  # a rejected one counts against the run's retries
-        await super().submit_output(*arguments, **options)
-
-    async def emit(self, event: Any, /) -> Any:
-        emitted = await super().emit(event)
-        _note_object(self, "emit", _events(), emitted)
-        return emitted
-
-    def cancel(self) -> None:
-        _refuse(self, "cancel")
-        super().cancel()
-
-    @property
-    def in_flight(self) -> Any:
-        _refuse(self, "in_flight")
-        return super().in_flight
+def wrap_context_methods() -> None:
+    """Call this once. Older versions of Pydantic AI lack some of these public methods."""
+    for name, member in list(vars(RunContext).items()):
+        if name in (*_REPLAYED, *_NOT_REPLAYED):
+            is_property = isinstance(member, property)
+            wrapped = property(_reporting(name, member.fget)) if is_property else _reporting(name, member)
+            setattr(RunContext, name, wrapped)
 
 
 @cache
@@ -184,12 +181,6 @@ def _pending_messages() -> TypeAdapter[Any]:
 def _events() -> TypeAdapter[Any]:
     """Not cached: the schema includes the classes of custom events that are defined so far."""
     return TypeAdapter(AgentStreamEvent, config=_CONFIG)
-
-
-@cache
-def _observed(observer: type, cls: type) -> Any:
-    bases = (observer,) if issubclass(observer, cls) else (observer, cls)
-    return type(cls.__name__, bases, {"__module__": cls.__module__, "__qualname__": cls.__qualname__})
 
 
 # -- the usage ---------------------------------------------------------------------------------------------------------
@@ -218,11 +209,18 @@ class _ObservedUsage(RunUsage):
         super().incr(incr_usage)
 
 
+@cache
+def _observed(cls: type) -> Any:
+    bases = (_ObservedUsage,) if cls is RunUsage else (_ObservedUsage, cls)
+    return type(cls.__name__, bases, {"__module__": cls.__module__, "__qualname__": cls.__qualname__})
+
+
 @contextmanager
 def _observing_usage(usage: RunUsage) -> Iterator[None]:
     """The caller of a run may own its usage, which therefore gets its class back."""
     if not isinstance(usage, _ObservedUsage):
-        usage.__class__ = _observed(_ObservedUsage, type(usage))
+        own_class: Any = type(usage)
+        usage.__class__ = _observed(own_class)
     _usage_observers[id(usage)] += 1
     try:
         yield

@@ -49,20 +49,22 @@ class RecordedModel(WrapperModel):
     async def request(self, messages: Any, model_settings: Any, model_request_parameters: Any) -> ModelResponse:
         """Send the request, unless it is recorded."""
         request = messages, model_settings, model_request_parameters
-        response: ModelResponse | None = None
-        while response is None:  # release 0.3.0 recorded a failed request as None, and its repetition next
-            response = await self._calls.turn.step(
-                self._calls.name, lambda: self._send(request), **self._options(request)
-            )
-        return response
-
-    async def _send(self, request: tuple[Any, ...]) -> ModelResponse:
         text = _Text(self._calls)
         wants_stream = self._calls.shows_text and self._calls.turn.is_streaming
         model = _with_streaming(self.wrapped, text, wants_stream=wants_stream)
-        response = await model.request(*request)
-        if not text.is_complete:
-            await text.show(response.text)
+        options = self._options(request)
+        if text.has_member_steps:
+            options["usage"] = lambda _: Usage()
+
+        async def send() -> ModelResponse:
+            response = await model.request(*request)
+            if not text.is_complete:
+                await text.show(response.text)
+            return response
+
+        response: ModelResponse | None = None
+        while response is None:  # release 0.3.0 recorded a failed request as None, and its repetition next
+            response = await self._calls.turn.step(self._calls.name, send, **options)
         return response
 
     @asynccontextmanager
@@ -92,6 +94,8 @@ class _Text:
     def __init__(self, calls: ModelCalls) -> None:
         self.calls = calls
         self.is_complete = False
+        self.has_member_steps = False
+        """Whether the members of a ``FallbackModel`` count the tokens."""
 
     async def show(self, text: str | None) -> None:
         if text and self.calls.shows_text:
@@ -150,12 +154,38 @@ class _StreamingModel(WrapperModel):
         return stream.get()
 
 
+class _Member(WrapperModel):
+    """A member of a ``FallbackModel``. Its request is a step of its own, which a retry needn't pay for again."""
+
+    def __init__(self, wrapped: Model, text: _Text, *, wants_stream: bool) -> None:
+        super().__init__(wrapped)
+        self._text = text
+        self._wants_stream = wants_stream
+
+    async def request(self, messages: Any, model_settings: Any, model_request_parameters: Any) -> ModelResponse:
+        own = _Text(self._text.calls)
+        model = _with_streaming(self.wrapped, own, wants_stream=self._wants_stream)
+
+        async def send() -> tuple[ModelResponse, bool]:
+            return await model.request(messages, model_settings, model_request_parameters), own.is_complete
+
+        response, self._text.is_complete = await own.calls.turn.step(
+            "member",
+            send,
+            dump=lambda sent: [dump_message(sent[0]), sent[1]],
+            load=lambda record: (load_message(record[0]), record[1]),
+            usage=lambda sent: Usage() if own.has_member_steps else _usage_of(sent[0]),
+        )
+        return response
+
+
 def _with_streaming(model: Model, text: _Text, *, wants_stream: bool) -> Model:
     """A stand-in for the model that streams where that changes nothing else. The user's objects stay as they are."""
     if type(model) is FallbackModel:
         stand_in = copy.copy(model)
         wants_stream = wants_stream and not judges_responses(model)
-        stand_in.models = [_with_streaming(one, text, wants_stream=wants_stream) for one in model.models]
+        stand_in.models = [_Member(one, text, wants_stream=wants_stream) for one in model.models]
+        text.has_member_steps = True
         return stand_in
     if isinstance(model, WrapperModel) and _is_built_in(model) and not _can_stream(model):
         wrapper = copy.copy(model)

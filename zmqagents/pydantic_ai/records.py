@@ -107,7 +107,7 @@ def _load_signal(record: dict[str, Any]) -> Exception:
     elif signal is SkipToolExecution:
         error = signal(_load_result(record))
     elif signal is ValidationError:
-        lines = [
+        lines: list[Any] = [
             {"type": PydanticCustomError(line["type"], line["msg"]), "loc": tuple(line["loc"]), "input": line["input"]}
             for line in json.loads(record["errors"])
         ]

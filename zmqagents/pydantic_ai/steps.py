@@ -285,5 +285,6 @@ def _wrap_classes() -> None:
                 return await capability.resolve(requests, lambda: resolve(self, requests))
         return await resolve(self, requests)
 
-    Agent.iter = start_recorded  # type: ignore[method-assign]
-    ToolManager.resolve_deferred_tool_calls = resolve_recorded  # type: ignore[method-assign]
+    effects.wrap_context_methods()
+    Agent.iter = start_recorded
+    ToolManager.resolve_deferred_tool_calls = resolve_recorded
