@@ -19,7 +19,7 @@ def test_poison_job_is_the_only_dead_letter(seed):
     assert [job.id for job in run.jobs.values() if job.dead] == ["job-0"]
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, *soak(*range(3, 40))])
+@pytest.mark.parametrize("seed", [1, 4, 5, *soak(0, 2, 3, *range(6, 40))])
 def test_backlog_runs_in_order_through_kills_and_restarts(seed):
     assert simulate(seed, ("kill", "stop", "stop"), BacklogRun).violations == []
 

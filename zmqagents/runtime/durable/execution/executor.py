@@ -254,7 +254,7 @@ class Executor:
             async with AsyncExitStack() as reservation:
                 with self._order.enter(asked.agent) as is_first:  # no message overtakes one that waits for the store
                     message = await storage.get(attempt.key) if asked.body is None else asked
-                    if message is None or message.version != asked.version:
+                    if message is None or not _has_same_place(message, asked):
                         return message
                     await is_first.wait()
                     may_start, message = await self._admit(attempt, storage, message, reservation)
@@ -408,3 +408,13 @@ class Executor:
             attempt.interrupt(Interruption.STOP)
         if running:
             await asyncio.wait([task for _, task in running], timeout=RELEASE_S)
+
+
+def _has_same_place(stored: DurableMessage, asked: DurableMessage) -> bool:
+    """Whether the home would ask for the stored message too. If it were returned, later ones would overtake it.
+
+    The home's copy may be outdated, for example if a previous host returned a job that it had only just inserted.
+    """
+    if stored.version == asked.version:
+        return True
+    return stored.is_pending and (stored.due_ms, stored.created_us) == (asked.due_ms, asked.created_us)
