@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import json
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
 from types import NoneType, SimpleNamespace
@@ -18,7 +17,7 @@ from pydantic.errors import PydanticInvalidForJsonSchema, PydanticSchemaGenerati
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
-from zmqagents.errors import CallTimeoutError, SerializationError, StateVersionError, StoreError
+from zmqagents.errors import SerializationError, StateVersionError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Operation, Reply
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
@@ -30,8 +29,8 @@ from zmqagents.runtime.context import current_chain
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.operations.flow_control import check_size
 from zmqagents.runtime.operations.requests import (
-    UNREACHABLE,
     Handler,
+    NoResponse,
     OperationCall,
     OperationHandler,
     Operations,
@@ -153,10 +152,9 @@ class SchemaDirectory:
 
     async def _ask_hosts(self, agent_type: str, hosts: list[Record]) -> TypeSchemas | None:
         for host in hosts[:MAX_ASKED_HOSTS]:
-            with suppress(CallTimeoutError, *UNREACHABLE):
-                found = await self._operations.ask(host.node_id, DESCRIBE, agent_type, timeout_s=DESCRIBE_TIMEOUT_S)
-                if found is not None:
-                    return found
+            found = await self._operations.try_ask(host.node_id, DESCRIBE, agent_type, timeout_s=DESCRIBE_TIMEOUT_S)
+            if found is not None and not isinstance(found, NoResponse):
+                return found
         return None
 
     async def _describe(self, agent_type: str) -> TypeSchemas | None:
@@ -270,33 +268,27 @@ class AgentOperations:
         """Perform an operation on an agent; ``state`` is the argument of LOAD_STATE. Raises what it raises there."""
         timeout_s = self._config.call_timeout_s
         deadline_s = None if timeout_s is None else self._driver.now_s + timeout_s
-        route = self._client.route_to(key, deadline_s)
-        while True:
-            if (host := await self._client.next_host(route)) is None:
-                try:
-                    return await self._operate(operation, key, state)
-                except RedirectedError:
-                    continue
-                finally:
-                    self._client.left(key)
-                    route.ended()
+
+        async def send(host: Record) -> Any:
             payload = b"" if state is None else encode_state(state)
             check_size(payload, self._config.max_message_bytes, host)
             call = OperationCall(operation, key, payload, deadline_s, current_chain())
             result = await self._client.exchange(host.node_id, call)
-            if isinstance(result, Reply):
-                decode = decode_state if operation is Operation.SAVE_STATE else json.loads
-                return decode(bytes(result.payload)) if result.payload else None
-            if not route.should_retry(host.node_id, result):
-                raise self._client.failure(result, key, host)
+            if not isinstance(result, Reply):
+                return result
+            decode = decode_state if operation is Operation.SAVE_STATE else json.loads
+            return decode(bytes(result.payload)) if result.payload else None
+
+        route = self._client.route_to(key, deadline_s)
+        return await self._client.follow(route, partial(self._operate, operation, key, state), send)
 
     async def may_exist(self, key: AgentKey) -> bool:
         """False if a persisted agent is certainly new. Sending it a message would create its row."""
         home = self._driver.node.directory.home(key)
-        try:
-            return home is None or await self._operations.ask(home, MAY_EXIST, key, timeout_s=MAY_EXIST_TIMEOUT_S)
-        except (CallTimeoutError, StoreError, *UNREACHABLE):
+        if home is None:
             return True
+        may_exist = await self._operations.try_ask(home, MAY_EXIST, key, timeout_s=MAY_EXIST_TIMEOUT_S)
+        return isinstance(may_exist, NoResponse) or may_exist
 
     async def _may_exist_here(self, key: AgentKey) -> bool:
         states = self._catalog.states

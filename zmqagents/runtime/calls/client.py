@@ -11,9 +11,9 @@ import asyncio
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 from autogen_core import AgentId, CancellationToken, MessageContext, UnknownPayload
 from autogen_core.exceptions import UndeliverableException
@@ -57,6 +57,10 @@ from zmqagents.runtime.telemetry.counters import Counts
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
 logger = logging.getLogger("zmqagents")
+T = TypeVar("T")
+
+Failure: TypeAlias = f.Error | CallFailure
+"""How a request ends if it gets no reply."""
 
 
 # -- routes --------------------------------------------------------------------------------------------------------
@@ -118,6 +122,11 @@ class Route:
             is_ordered=is_ordered,
         )
         self.ended = self._route.ended
+
+    @property
+    def key(self) -> AgentKey:
+        """The agent that it searches for."""
+        return self._route.key
 
     @property
     def hops(self) -> int:
@@ -335,7 +344,7 @@ class RpcClient:
                 elif not route.should_retry(record.node_id, outcome):
                     raise self.failure(outcome, call.key, record)
             tried = None
-            reached = await self.next_host(route)
+            reached = await self._next_host(route)
             if reached is None:
                 try:
                     return await self._call_here(call)
@@ -348,7 +357,31 @@ class RpcClient:
             call.hops = route.hops
             tried = reached, await self.exchange(reached.node_id, call)
 
-    async def next_host(self, route: Route) -> Record | None:
+    async def follow(
+        self, route: Route, here: Callable[[], Awaitable[T]], there: Callable[[Record], Awaitable[T | Failure]]
+    ) -> T:
+        """Perform an operation in the process that has its agent, following redirects.
+
+        ``here`` runs if that is this process, and keeps the agent from migrating. ``there`` sends the request to
+        another. Unlike a call, an operation is never repeated if it may have run.
+        """
+        while True:
+            host = await self._next_host(route)
+            if host is None:
+                try:
+                    return await here()
+                except RedirectedError:  # this process can't load the agent's state, but another can
+                    continue
+                finally:
+                    self.left(route.key)
+                    route.ended()
+            result = await there(host)
+            if not isinstance(result, (f.Error, CallFailure)):
+                return result
+            if not route.should_retry(host.node_id, result):
+                raise self.failure(result, route.key, host)
+
+    async def _next_host(self, route: Route) -> Record | None:
         """The process to send to; None if it is this one. Raises what ``Route.next`` does."""
         while (node_id := await route.next()) != self._node.node_id:
             record = self._node.membership.get(node_id)

@@ -11,14 +11,13 @@ from types import NoneType
 from typing import Any, TypeAlias
 
 from autogen_core import CancellationToken, MessageContext, TopicId
-from autogen_core.exceptions import UndeliverableException
 from msgspec import Struct
 from msgspec.structs import replace
 
 from zmqagents._logging import get_logger
 from zmqagents._text import abridged, check_text, printable
 from zmqagents.driver import Driver
-from zmqagents.errors import SerializationError, StateVersionError, ZmqAgentsError
+from zmqagents.errors import SerializationError, StateVersionError
 from zmqagents.protocol.link.events import Receipt
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
@@ -99,9 +98,8 @@ class Suspects:
         if receipt is None or peer == self._node.node_id:
             await self._storage.count_attempt(event)
             return
-        with suppress(ZmqAgentsError, UndeliverableException):
-            argument = self._node.node_id.hex(), receipt.number
-            await self._operations.ask(peer, EVENT_STARTING, argument, timeout_s=REPORT_S)
+        argument = self._node.node_id.hex(), receipt.number
+        await self._operations.try_ask(peer, EVENT_STARTING, argument, timeout_s=REPORT_S)
 
     async def _count(self, argument: tuple[str, int]) -> None:
         receiver, number = argument

@@ -7,11 +7,10 @@ from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple, TypeAlias
 
 from autogen_core import AgentId, TopicId, UnknownPayload
-from autogen_core.exceptions import UndeliverableException
 
 from zmqagents._text import check_text
 from zmqagents.config import RuntimeConfig
-from zmqagents.errors import DeliveryError
+from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.protocol.agents.locations import NOWHERE
 from zmqagents.protocol.causality.ancestry import audience_of
 from zmqagents.protocol.members.directory import PolicyConflict
@@ -23,7 +22,7 @@ from zmqagents.runtime.activations.placement import conflict_text
 from zmqagents.runtime.events.subscriptions import Subscriptions
 from zmqagents.runtime.identities import agent_key, is_agent_key
 from zmqagents.runtime.operations.flow_control import limit_bytes
-from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
+from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 from zmqagents.runtime.serialization.content_types import read_as
 from zmqagents.runtime.serialization.registry import Accepts, PayloadRegistry
 
@@ -228,14 +227,16 @@ class RecipientFinder:
     async def _ask(self, owner: NodeId, topic: TopicId) -> list[AgentKey] | None:
         """The matches of one process's subscriptions. None, and a line in the log, if it can't be asked now."""
         timeout_s = self._config.call_timeout_s or self._config.send_timeout_s
-        try:
-            return await self._operations.ask(owner, MATCH, (topic.type, topic.source), timeout_s=timeout_s)
-        except (DeliveryError, UndeliverableException) as error:
-            logger.warning("%s could not be asked for its subscriptions: %s", self._node.label(owner), error)
-            return None
-        except ValueError:
+        keys = await self._operations.try_ask(owner, MATCH, (topic.type, topic.source), timeout_s=timeout_s)
+        if not isinstance(keys, NoResponse):
+            return keys
+        if isinstance(keys.error, RuntimeNotStartedError):  # the publisher must learn that its event was not sent
+            raise keys.error
+        if isinstance(keys.error, ValueError):  # asking again would give the same
             logger.warning("%s gave no list of agents for its subscriptions", self._node.label(owner))
             return []
+        logger.warning("%s could not be asked for its subscriptions: %s", self._node.label(owner), keys.error)
+        return None
 
     async def _match(self, topic: tuple[str, str]) -> list[AgentKey]:
         return self._subscriptions.match(TopicId(*topic))

@@ -12,18 +12,16 @@ from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
 from autogen_core import DefaultSubscription, Subscription, TopicId, TypePrefixSubscription, TypeSubscription
-from autogen_core.exceptions import UndeliverableException
 
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents._text import check_text
-from zmqagents.errors import PeerLost, ZmqAgentsError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.protocol.wire.record_pages import changed
 from zmqagents.protocol.wire.records import Phase, SubscriptionEntry, SubscriptionKind
 from zmqagents.runtime.identities import agent_key
-from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
+from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, NoResponse, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.validation import check, check_subscription
 
@@ -196,10 +194,9 @@ class SubscriptionHandoff:
             self._handing_over = None
 
     async def _send(self, node_id: NodeId, batch: _Batch) -> None:
-        try:
-            accepted = await self._operations.ask(node_id, SUBSCRIBE, batch, timeout_s=TIMEOUT_S)
-        except (ZmqAgentsError, UndeliverableException) as error:
-            logger.info("%s did not take over subscriptions: %s", self._node.label(node_id), error)
+        accepted = await self._operations.try_ask(node_id, SUBSCRIBE, batch, timeout_s=TIMEOUT_S)
+        if isinstance(accepted, NoResponse):
+            logger.info("%s did not take over subscriptions: %s", self._node.label(node_id), accepted.error)
             accepted = False
         if not accepted:
             self._refusing.add(node_id)
@@ -251,7 +248,7 @@ class SubscriptionHandoff:
             try:
                 if await self._operations.ask(holder.node_id, UNSUBSCRIBE, (identity, was_ours), timeout_s=TIMEOUT_S):
                     break
-            except (UndeliverableException, PeerLost):  # it has gone, or is too old to have such subscriptions
+            except UNREACHABLE:  # it has gone, or is too old to have such subscriptions
                 continue
         return True
 

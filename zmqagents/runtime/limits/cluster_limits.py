@@ -6,7 +6,6 @@ import asyncio
 import logging
 import math
 from collections import defaultdict
-from contextlib import suppress
 from contextvars import Context
 from itertools import count
 from typing import Annotated
@@ -15,7 +14,7 @@ import msgspec
 from autogen_core.exceptions import UndeliverableException
 
 from zmqagents._tasks import create_task
-from zmqagents.errors import StoreError, ZmqAgentsError
+from zmqagents.errors import StoreError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import NodeId
@@ -23,7 +22,7 @@ from zmqagents.protocol.wire.records import LINEAGE, START_PERMITS
 from zmqagents.runtime.durable.store.schema import RATE, RECEIPTS
 from zmqagents.runtime.limits.pool import Pool
 from zmqagents.runtime.limits.turns import Turns
-from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
+from zmqagents.runtime.operations.requests import NO_RESPONSE, Handler, NoResponse, Operations, OperationSpec
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
 
@@ -86,11 +85,8 @@ class SlotLeases:
         wanted, held = pool.share.request(owner, demand=pool.demand, running=pool.running)
         pool.resize()
         request = pool.agent_type, self._node.node_id.hex(), wanted, held
-        try:
-            granted = min(await self._operations.ask(owner, LEASE_SLOTS, request, timeout_s=LEASE_TIMEOUT_S), wanted)
-        except (ZmqAgentsError, UndeliverableException, ValueError):
-            granted = 0
-        pool.share.accept(owner, granted)
+        granted = await self._operations.try_ask(owner, LEASE_SLOTS, request, timeout_s=LEASE_TIMEOUT_S)
+        pool.share.accept(owner, 0 if isinstance(granted, NoResponse) else min(granted, wanted))
         pool.resize()
 
     async def _grant(self, request: _Request) -> int:
@@ -191,7 +187,7 @@ class RateLimiter:
             source = self._source(agent_type, rate)
             try:
                 wait_s = await self._reserve(source, (agent_type, per_minute, count))
-            except (ZmqAgentsError, UndeliverableException, ValueError) as error:
+            except NO_RESPONSE as error:
                 self._report(agent_type, error)
                 await asyncio.sleep(RETRY_S)
                 continue
@@ -209,10 +205,11 @@ class RateLimiter:
         except StoreError:  # perhaps only this host has lost it
             for host in self._hosts(reservation[0])[:2]:
                 if host != source:
-                    with suppress(ZmqAgentsError, UndeliverableException, ValueError):
-                        return await self._operations.ask(
-                            host, RESERVE_STARTS, reservation, timeout_s=RESERVATION_TIMEOUT_S
-                        )
+                    wait_s = await self._operations.try_ask(
+                        host, RESERVE_STARTS, reservation, timeout_s=RESERVATION_TIMEOUT_S
+                    )
+                    if not isinstance(wait_s, NoResponse):
+                        return wait_s
             raise
 
     def _report(self, agent_type: str, error: Exception) -> None:

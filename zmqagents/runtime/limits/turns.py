@@ -13,10 +13,9 @@ from typing import Any, TypeVar
 
 import msgspec
 from autogen_core import MessageContext
-from autogen_core.exceptions import UndeliverableException
 
 from zmqagents._tasks import create_task
-from zmqagents.errors import BackpressureError, DeadlockError, ZmqAgentsError
+from zmqagents.errors import BackpressureError, DeadlockError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.frames import Operation
@@ -25,7 +24,7 @@ from zmqagents.protocol.wire.records import LEAVING, LINEAGE, Record
 from zmqagents.runtime.context import HeldTurn, Lineage, RunningHandler, running_handler
 from zmqagents.runtime.limits.concurrency import TypeLimits
 from zmqagents.runtime.limits.pool import UNKNOWN, Pool, Turn, fail
-from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
+from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 from zmqagents.runtime.tasks import STOPPED
 
 T = TypeVar("T")
@@ -282,10 +281,8 @@ class DeadlockDetector:
         return self._own_waits()
 
     async def _waits_of(self, peer: NodeId) -> set[WaitEdge]:
-        try:
-            return await self._operations.ask(peer, WAITS, None, timeout_s=RESPONSE_S)
-        except (ZmqAgentsError, UndeliverableException, ValueError):
-            return set()
+        waits = await self._operations.try_ask(peer, WAITS, None, timeout_s=RESPONSE_S)
+        return set() if isinstance(waits, NoResponse) else waits
 
     def _resolve(self, turn_ids: set[int]) -> None:
         label = self._node.label(self._node.node_id)

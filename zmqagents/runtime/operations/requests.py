@@ -27,7 +27,7 @@ from autogen_core.exceptions import UndeliverableException
 from msgspec import Raw, Struct
 
 from zmqagents.driver import Driver
-from zmqagents.errors import PeerLost, RuntimeNotStartedError
+from zmqagents.errors import PeerLost, RuntimeNotStartedError, ZmqAgentsError
 from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.link.calls import SMALL, Window
 from zmqagents.protocol.node import Node
@@ -47,7 +47,10 @@ ResultT = TypeVar("ResultT")
 # -- operations ----------------------------------------------------------------------------------------------------
 
 UNREACHABLE = (PeerLost, UndeliverableException)
-"""What asking a node raises if it is gone, is stopping, or doesn't know the operation."""
+"""What asking a node raises if it is gone, is stopping, or doesn't know the operation: another may be asked."""
+
+NO_RESPONSE = (ZmqAgentsError, UndeliverableException, ValueError)
+"""Every way in which asking a node gives no result: it is unreachable, late, fails, or sends a malformed result."""
 
 CallResult: TypeAlias = f.Reply | f.Error | CallFailure
 RawHandler: TypeAlias = Callable[[AgentKey, bytes], Awaitable[bytes]]
@@ -80,6 +83,13 @@ class OperationSpec(Generic[ArgumentT, ResultT]):
     def decode(self, result: f.MessagePayload) -> ResultT:
         """The result in a response's payload. Raises ValueError if it is malformed."""
         return cast("ResultT", _decode(bytes(result), self._result_decoder))
+
+
+@dataclass(frozen=True, slots=True)
+class NoResponse:
+    """What ``try_ask`` returns in place of a result. The node may have performed the operation all the same."""
+
+    error: Exception
 
 
 class Handler(NamedTuple):
@@ -177,6 +187,15 @@ class Operations:
         if isinstance(result, f.Reply):
             return spec.decode(result.payload)
         raise self._requester.failure(result, "", record)
+
+    async def try_ask(
+        self, node_id: NodeId, spec: OperationSpec[ArgumentT, ResultT], argument: ArgumentT, *, timeout_s: float
+    ) -> ResultT | NoResponse:
+        """As ``ask``, for a caller that can do without the result. It raises none of ``NO_RESPONSE``."""
+        try:
+            return await self.ask(node_id, spec, argument, timeout_s=timeout_s)
+        except NO_RESPONSE as error:
+            return NoResponse(error)
 
     async def send(
         self,

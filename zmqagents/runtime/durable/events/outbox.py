@@ -39,7 +39,7 @@ from zmqagents.runtime.durable.store.storage import Clock, MessageStore, Swap, r
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.storage import OUTBOX
 from zmqagents.runtime.operations.flow_control import limit_bytes
-from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
+from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 from zmqagents.runtime.serialization.content_types import read_as
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.tagged.compiler import simplified
@@ -50,6 +50,7 @@ from zmqagents.state.records import Write
 # Events as durable messages, and how a process reaches them: in its own store, or through a member that has one.
 
 UNAVAILABLE = (ZmqAgentsError, UndeliverableException)
+"""The failures of a store or a member that a retry may outlast: ``NO_RESPONSE`` without a plain ValueError."""
 """What reaching a record raises."""
 SYNC_US = 60_000_000  # how long a process without a store relies on its offset from the store's clock
 SYNC_TIMEOUT_S = 5.0
@@ -145,8 +146,8 @@ class EventRecords:
             member, (synced_with, synced_us) = min(self.members(), default=None), self._synced
             if member is None or (member == synced_with and abs(self._clock.now_us() - synced_us) < SYNC_US):
                 return
-            with suppress(*UNAVAILABLE):  # an earlier release doesn't serve it
-                store_us = await self._operations.ask(member, STORE_TIME, None, timeout_s=SYNC_TIMEOUT_S)
+            store_us = await self._operations.try_ask(member, STORE_TIME, None, timeout_s=SYNC_TIMEOUT_S)
+            if not isinstance(store_us, NoResponse):  # an earlier release doesn't serve it
                 self._offset_us = store_us - self._clock.now_us()
                 if self._created_us > store_us + MAX_DRIFT_US:
                     self._created_us = store_us

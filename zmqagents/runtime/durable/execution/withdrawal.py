@@ -17,13 +17,13 @@ from contextlib import suppress
 from types import NoneType
 
 from zmqagents.driver import Driver
-from zmqagents.errors import LocalProtocolError, StoreError, ZmqAgentsError
+from zmqagents.errors import LocalProtocolError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import REACHES_STORE, WITHDRAWN, Phase
 from zmqagents.runtime.cluster.presence import MemberRecord, StoreAccess
 from zmqagents.runtime.durable.execution.executor import Executor
-from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
+from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit
 
@@ -162,11 +162,8 @@ class Withdrawal:
         return set(filter(None, await asyncio.gather(*map(self._confirm, asked))))
 
     async def _confirm(self, node_id: NodeId) -> NodeId | None:
-        try:
-            await self._operations.ask(node_id, CHECK_STORE, None, timeout_s=CHECK_S)
-        except (ZmqAgentsError, *UNREACHABLE):
-            return None
-        return node_id
+        response = await self._operations.try_ask(node_id, CHECK_STORE, None, timeout_s=CHECK_S)
+        return None if isinstance(response, NoResponse) else node_id
 
     def _withdraw(self, confirmed: set[NodeId]) -> None:
         self._types.update(name for name in self._node.record.types if not confirmed.isdisjoint(self._peers(name)))

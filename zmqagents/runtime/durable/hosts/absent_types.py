@@ -13,7 +13,6 @@ from contextlib import suppress
 from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
-from autogen_core.exceptions import UndeliverableException
 
 from zmqagents.errors import PeerLost, StateError, StateVersionError, StoreError
 from zmqagents.protocol.wire.frames import Operation
@@ -25,7 +24,7 @@ from zmqagents.runtime.durable.store.message import DurableMessage, encode
 from zmqagents.runtime.durable.store.schema import ANNOUNCEMENT, SUBSCRIPTIONS, RecordKind
 from zmqagents.runtime.durable.store.storage import Clock, MessageStore, by_prefix, clock_of, new_version
 from zmqagents.runtime.identities import without_uuids
-from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
+from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 from zmqagents.runtime.serialization.exceptions import A_PEER, THE_STORE, UNAVAILABLE
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
 
@@ -199,7 +198,7 @@ class Announcements:
         for member in self._members_with_store():
             try:
                 return await self._operations.ask(member, IS_ANNOUNCED, name)
-            except (PeerLost, UndeliverableException):  # it is stopping, or of an earlier release
+            except UNREACHABLE:  # it is stopping, or of an earlier release
                 continue
         return False
 

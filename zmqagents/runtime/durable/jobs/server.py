@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Sequence
-from contextlib import suppress
 from types import NoneType
 from typing import Generic, NoReturn, TypeVar
 
 import msgspec
 from msgspec import Struct
 
-from zmqagents.errors import CallTimeoutError, JobConflictError, SerializationError, StateError, ZmqAgentsError
+from zmqagents.errors import JobConflictError, SerializationError, StateError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.durable.execution.executor import CANCEL_S, CHECK_SIGNALS, INTERRUPT_JOB
@@ -32,7 +31,7 @@ from zmqagents.runtime.durable.store.message import (
 )
 from zmqagents.runtime.durable.store.schema import MESSAGE, key_of
 from zmqagents.runtime.durable.store.storage import Codec
-from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
+from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
 
 T = TypeVar("T")
 
@@ -123,8 +122,8 @@ class JobQueries:
             self._codec.decode(request.signal.value, response=True)  # the sender gets the error, instead of the job
         job = await store_signal(records, key_of(request.agent, Kind.JOB, request.id), request.signal)
         if job.state == "running":
-            with suppress(asyncio.TimeoutError, ZmqAgentsError, *UNREACHABLE):  # a wait also polls
-                await self._operations.ask(job.runner, CHECK_SIGNALS, job.key, timeout_s=NOTIFY_S)
+            # A wait also polls, in case this is lost.
+            await self._operations.try_ask(job.runner, CHECK_SIGNALS, job.key, timeout_s=NOTIFY_S)
         elif job.status == "queued" and job.has_steps:
             await self._scheduler.announce(job)
 
@@ -345,8 +344,8 @@ class JobServer:
 
     async def _interrupt(self, job: DurableMessage) -> None:
         if job.state == "running":
-            with suppress(CallTimeoutError, *UNREACHABLE):  # its event loop may be blocked
-                await self._operations.ask(job.runner, INTERRUPT_JOB, job.key, timeout_s=CANCEL_S + 1)
+            # Its event loop may be blocked. The job is then cancelled in the store, and the attempt can't commit.
+            await self._operations.try_ask(job.runner, INTERRUPT_JOB, job.key, timeout_s=CANCEL_S + 1)
 
     async def _retry(self, request: JobRequest) -> bool:
         job = await self._get(request)

@@ -15,6 +15,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from types import NoneType
 from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -23,7 +24,8 @@ from msgspec.structs import replace
 from zmqagents.errors import StoreError, ZmqAgentsError
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
-from zmqagents.runtime.calls.client import RpcClient
+from zmqagents.protocol.wire.records import Record
+from zmqagents.runtime.calls.client import Failure, RpcClient
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.blocked import BlockedWork
 from zmqagents.runtime.durable.execution.attempt import Dispatch
@@ -371,8 +373,7 @@ class Scheduler:
         """Send a notice that may be lost."""
 
         async def send() -> None:
-            with suppress(ZmqAgentsError, *UNREACHABLE):
-                await self._operations.ask(node_id, operation, argument, timeout_s=NOTICE_S)
+            await self._operations.try_ask(node_id, operation, argument, timeout_s=NOTICE_S)
 
         self._tasks.spawn(send(), self._tasks.context)
 
@@ -426,9 +427,8 @@ class Scheduler:
         home = self._view.home(message.agent)
         if home is None or home == self._view.own or self._view.lacks_jobs(home):
             return
-        with suppress(asyncio.TimeoutError, ZmqAgentsError, *UNREACHABLE):  # its next sweep finds the message
-            notice = self._operations.ask(home, MESSAGE_STORED, message.key)
-            await asyncio.wait_for(notice, NOTICE_S)
+        # If this is lost, the home's next sweep finds the message.
+        await self._operations.try_ask(home, MESSAGE_STORED, message.key, timeout_s=NOTICE_S)
 
     def invalidate(self, message: DurableMessage) -> None:
         """The store no longer holds this version of a message."""
@@ -503,39 +503,44 @@ class Scheduler:
 
     async def _dispatch(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
         """A message that would overtake another is returned unchanged: waiting here could block its agent's move."""
-        view, client, agent = self._view, self._client, message.agent
-        if message.state == "running" and self._liveness.is_reachable(message):
+        agent = message.agent
+        if message.state == "running" and self._liveness.is_reachable(message):  # a former home has started it
             self._order.hold(message)
             if not self._may_go(message, message.runner):
                 return message
             return (await self._operations.ask(message.runner, RUN_MESSAGE, self._request(storage, message))).latest
-        type_name = message.type_name
-        route = None if self._node.agents.enter_active(agent, type_name) else client.route_to(agent, None, type_name)
-        while route is not None:
-            self._order.hold(message)
-            if (host := await client.next_host(route)) is None:
-                break
-            if not message.version:  # another process can run only what is stored
-                return await storage.get(message.key)
-            if not self._may_go(message, host.node_id):
-                return message
-            if view.lacks_jobs(host.node_id):
-                if message.kind is not Kind.REMINDER:
-                    raise view.unsupported(host.node_id, agent)
-                return await self._executor.run(storage, message, self._send_as_call)
-            request = self._request(storage, message)
-            outcome = await self._operations.send(host, RUN_MESSAGE, request, agent=agent, type_name=type_name)
-            if isinstance(outcome, f.Reply):
-                return RUN_MESSAGE.decode(outcome.payload).latest
-            if not route.should_retry(host.node_id, outcome):
-                raise client.failure(outcome, agent, host)
-        try:
-            is_next = self._may_go(message, self._view.own)
-            return await self._executor.run(storage, message) if is_next else message
-        finally:
-            client.left(agent)
-            if route is not None:
-                route.ended()
+        if self._node.agents.enter_active(agent, message.type_name):  # the usual case, which needs no route
+            try:
+                return await self._run_here(storage, message)
+            finally:
+                self._client.left(agent)
+        route = self._client.route_to(agent, None, message.type_name)
+        self._order.hold(message)
+        here = partial(self._run_here, storage, message)
+        return await self._client.follow(route, here, partial(self._run_there, storage, message))
+
+    async def _run_here(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
+        return await self._executor.run(storage, message) if self._may_go(message, self._view.own) else message
+
+    async def _run_there(
+        self, storage: MessageStore, message: DurableMessage, host: Record
+    ) -> DurableMessage | Failure | None:
+        if not message.version:  # another process can run only what is stored
+            return await storage.get(message.key)
+        if not self._may_go(message, host.node_id):
+            return message
+        if self._view.lacks_jobs(host.node_id):  # release 0.1.0: the attempt is made here, and its handler is a call
+            if message.kind is not Kind.REMINDER:
+                raise self._view.unsupported(host.node_id, message.agent)
+            return await self._executor.run(storage, message, self._send_as_call)
+        request = self._request(storage, message)
+        result = await self._operations.send(
+            host, RUN_MESSAGE, request, agent=message.agent, type_name=message.type_name
+        )
+        if isinstance(result, f.Reply):
+            return RUN_MESSAGE.decode(result.payload).latest
+        self._order.hold(message)  # it is no longer at that host, and later ones must wait while it finds the next
+        return result
 
     def _may_go(self, message: DurableMessage, host: NodeId) -> bool:
         """The home may have changed during a wait, and only the present one knows the order."""
