@@ -18,6 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.deploy.files import DEPLOY
 from tests.integration.clusters import Cluster, eventually, new_cluster, within
 from tests.integration.messages import Text
+from tests.internals import lifecycle_of, registry_of
 from tests.timeouts import DEADLINE_S
 from zmqagents import concurrency
 
@@ -75,12 +76,12 @@ async def exposition(cluster: Cluster, store: str) -> str:
     for topic in ("news", "rumours"):
         await within(host.publish_message(Text("hi"), DefaultTopicId(topic)))
     await host.submit(Text("hi"), AgentId("failing", "x"))
-    await eventually(host._lifecycle.require_running().stats._backlogs)
+    await eventually(lifecycle_of(host).require_running().stats._backlogs)
     unheard = asyncio.ensure_future(host.send_message(Text("hi"), AgentId("nobody", "x"), timeout_s=0.2))
     await asyncio.wait([unheard])
     waiting = asyncio.ensure_future(host.send_message(Text("hi"), AgentId("nobody", "x")))
-    await eventually(lambda: host._registry.counts.seeking)
-    page: Any = host._lifecycle._page
+    await eventually(lambda: registry_of(host).counts.seeking)
+    page: Any = lifecycle_of(host)._page
     text = await asyncio.to_thread(lambda: urllib.request.urlopen(page.url, timeout=DEADLINE_S).read().decode())
     waiting.cancel()
     await asyncio.wait([waiting])

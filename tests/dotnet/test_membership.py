@@ -22,6 +22,7 @@ from tests.integration.clusters import (
 )
 from tests.integration.forwarders import Lab, new_lab
 from tests.integration.messages import Number, Text
+from tests.internals import registry_of
 from zmqagents import ZmqAgentRuntime
 from zmqagents.errors import PeerLost
 from zmqagents.keys import make_key
@@ -63,7 +64,7 @@ async def test_misrouted_messages_reach_their_agent_elsewhere(cluster: Cluster, 
 
     assert await within(python.send_message(Number(1), agent("sharp", "called"))) == Number(1)
     await python.publish_message(Number(2), TopicId("news", "told"))
-    await eventually(lambda: "sharp/told" in python._registry.catalog.instances)
+    await eventually(lambda: "sharp/told" in registry_of(python).catalog.instances)
     await eventually(lambda: instance_of(python, "sharp/told").total == 2)
 
 

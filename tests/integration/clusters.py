@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from autogen_core import RoutedAgent
 
+from tests.internals import lifecycle_of, registry_of
 from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.node import Node
@@ -45,7 +46,7 @@ def new_name() -> str:
 
 def node_of(runtime: ZmqAgentRuntime) -> Node:
     """The protocol node of a started runtime."""
-    running = runtime._lifecycle.running
+    running = lifecycle_of(runtime).running
     assert running is not None, "not started"
     return running.node
 
@@ -73,7 +74,7 @@ def strays_of(runtime: ZmqAgentRuntime) -> int:
 
 def instance_of(runtime: ZmqAgentRuntime, key: str) -> Any:
     """The agent ``type/key`` that is active in that runtime."""
-    return runtime._registry.catalog.instances[key]
+    return registry_of(runtime).catalog.instances[key]
 
 
 @contextlib.asynccontextmanager
@@ -110,7 +111,7 @@ class Cluster:
 
     def endpoints(self) -> list[str]:
         """The endpoints of the running nodes."""
-        return [endpoint_of(one) for one in self._made if one._lifecycle.running is not None]
+        return [endpoint_of(one) for one in self._made if lifecycle_of(one).running is not None]
 
     async def host(self, *classes: type[RoutedAgent], **settings: Any) -> ZmqAgentRuntime:
         """A started runtime that hosts each class under its name in lower case."""

@@ -12,6 +12,7 @@ from autogen_core.exceptions import UndeliverableException
 from tests.integration.agents import Patient, agent
 from tests.integration.clusters import Cluster, eventually, instance_of, node_of, within
 from tests.integration.messages import Number, Text
+from tests.internals import registry_of
 from zmqagents import CallTimeoutError, ZmqAgentRuntime, call_timeout
 
 pytestmark = pytest.mark.integration
@@ -56,7 +57,7 @@ class Scene:
 
     async def patient(self) -> Patient:
         """The patient agent, once its handler has begun."""
-        await eventually(lambda: "patient/default" in self.host._registry.catalog.instances)
+        await eventually(lambda: "patient/default" in registry_of(self.host).catalog.instances)
         patient: Patient = instance_of(self.host, "patient/default")
         await within(patient.begun.wait())
         return patient

@@ -17,6 +17,7 @@ from autogen_core import (
 )
 
 from tests.integration.clusters import eventually, joined_peers, within
+from tests.internals import lifecycle_of, registry_of
 from zmqagents import (
     BackpressureError,
     CallTimeoutError,
@@ -105,7 +106,7 @@ class Scene:
 
     async def reaches(self, *, started, queued):
         def depth():
-            running = [host._lifecycle.running for host in self.hosts if host._lifecycle.running]
+            running = [lifecycle_of(host).running for host in self.hosts if lifecycle_of(host).running]
             return sum(len(pool.queued) for one in running for pool in one.turns.pools.values())
 
         await eventually(lambda: (len(self.started), depth()) == (started, queued))
@@ -319,7 +320,7 @@ async def test_host_with_a_queue_leases_idle_slots_and_returns_them(scene):
     await scene.reaches(started=5, queued=2)
     calls += [scene.call(agents[False], "z") for _ in range(3)]
     await scene.reaches(started=6, queued=4)
-    await eventually(lambda: busy._lifecycle.running.turns.pools["a"].stats().limit == 3)
+    await eventually(lambda: lifecycle_of(busy).running.turns.pools["a"].stats().limit == 3)
     assert len(scene.started) == 6
     scene.open("x")
     await scene.reaches(started=8, queued=2)
@@ -332,7 +333,7 @@ async def test_settings_override_the_class_which_overrides_its_base(cluster):
     derived = concurrency(per_process=4)(type("Derived", (base,), {}))
     runtime = cluster.make(concurrency={"a": {"max_queued": 5}})
     await derived.register(runtime, "a", lambda: derived(None))
-    assert runtime._registry.limits["a"].concurrency == Concurrency(per_agent=1, per_process=4, max_queued=5)
+    assert registry_of(runtime).limits["a"].concurrency == Concurrency(per_agent=1, per_process=4, max_queued=5)
 
 
 @pytest.mark.parametrize(

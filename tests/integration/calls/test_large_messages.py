@@ -14,6 +14,7 @@ from tests.integration.agents import Echo, agent
 from tests.integration.clusters import Cluster, eventually, instance_of, node_of, within
 from tests.integration.messages import Text
 from tests.integration.processes import Launch
+from tests.internals import lifecycle_of
 from tests.timeouts import DEADLINE_S
 from zmqagents import CborSerializer, MsgpackSerializer, ZmqAgentRuntime
 from zmqagents.protocol.wire.frames import Part
@@ -124,7 +125,7 @@ async def test_small_calls_pass_while_100_mib_are_in_flight(cluster: Cluster, la
 
 def _lose_next_large(runtime: ZmqAgentRuntime, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The transport will lose one message that has a large part; the list says how often that was."""
-    running = runtime._lifecycle.running
+    running = lifecycle_of(runtime).running
     assert running is not None
     transport = running.driver._transport
     send, lost = transport.send, [0]

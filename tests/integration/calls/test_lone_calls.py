@@ -22,6 +22,7 @@ from autogen_core import (
 from tests.integration.agents import agent
 from tests.integration.clusters import Cluster, eventually, instance_of, within
 from tests.integration.messages import Number, Text
+from tests.internals import lifecycle_of, registry_of
 from zmqagents import CallTimeoutError, ZmqAgentRuntime
 from zmqagents.errors import RuntimeNotStartedError
 
@@ -164,10 +165,10 @@ async def test_lone_call_cancelled_before_its_handler_starts_is_not_handled(pair
     token.cancel()
     with pytest.raises(asyncio.CancelledError):
         await call
-    await eventually(lambda: not pair.host._lifecycle.running.tasks)  # type: ignore[union-attr]
+    await eventually(lambda: not lifecycle_of(pair.host).running.tasks)  # type: ignore[union-attr]
     go_on.set()
     assert await pair.call() == Text("hi")
-    assert not getattr(pair.host._registry.catalog.instances.get("slow/default"), "tasks", [])
+    assert not getattr(registry_of(pair.host).catalog.instances.get("slow/default"), "tasks", [])
 
 
 async def test_lone_call_whose_task_is_cancelled_ends_its_handler_too(pair: Pair) -> None:
@@ -211,7 +212,7 @@ def _has_all(heard: list[str], told: list[str]) -> bool:
 async def test_stop_ends_a_lone_call_in_flight(cluster: Cluster) -> None:
     pair = Pair(*await cluster.pair(Handler, drain_timeout_s=0.1))
     call = asyncio.ensure_future(pair.call("wait"))
-    await eventually(lambda: "handler/default" in pair.host._registry.catalog.instances and pair.handler.tasks)
+    await eventually(lambda: "handler/default" in registry_of(pair.host).catalog.instances and pair.handler.tasks)
     await within(pair.caller.stop())
     with pytest.raises(RuntimeNotStartedError, match="stopped while the call was in flight"):
         await call

@@ -16,6 +16,7 @@ from tests.integration.agents import Counter, Patient, agent
 from tests.integration.clusters import DEADLINE_S, Cluster, eventually, instance_of, strays_of, within
 from tests.integration.messages import Number, Text
 from tests.integration.processes import Launch
+from tests.internals import registry_of
 from zmqagents import PeerLost, ZmqAgentRuntime
 
 pytestmark = pytest.mark.integration
@@ -118,7 +119,7 @@ class Scene:
             runtime.add_message_serializer(OddSerializer())
         await self.caller.wait_for_agents("given")
         self.bystander = asyncio.ensure_future(self.caller.send_message(Text("still there"), agent("patient")))
-        await eventually(lambda: "patient/default" in self.host._registry.catalog.instances)
+        await eventually(lambda: "patient/default" in registry_of(self.host).catalog.instances)
 
     async def close(self) -> None:
         """The bystander is answered, and neither node has read anything that is not legal."""
@@ -246,7 +247,7 @@ async def test_state_over_the_next_homes_limit_is_dropped_with_the_reason_and_fa
     await within(host.send_message(Number(1), agent("hoarder")))
     next_home = await cluster.host(Hoarder, max_message_bytes=100_000)
     other = asyncio.ensure_future(next_home.send_message(Text("still there"), agent("patient")))
-    await eventually(lambda: "patient/default" in host._registry.catalog.instances)
+    await eventually(lambda: "patient/default" in registry_of(host).catalog.instances)
     stopping = asyncio.ensure_future(host.stop())
     await eventually(lambda: "over that process's max_message_bytes=100,000" in caplog.text)
     instance_of(host, "patient/default").go_on.set()

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from tests.integration.agents import agent
 from tests.integration.clusters import Cluster, eventually, instance_of, node_of, within
 from tests.integration.messages import Number, Text, Whatever
+from tests.internals import lifecycle_of, registry_of
 from zmqagents import CallTimeoutError, SerializationError, ZmqAgentRuntime, send_part
 from zmqagents.protocol.wire.records import Phase
 
@@ -115,7 +116,7 @@ class Scene:
                 yield part
 
     async def teller(self) -> Teller:
-        await eventually(lambda: "teller/default" in self.host._registry.catalog.instances)
+        await eventually(lambda: "teller/default" in registry_of(self.host).catalog.instances)
         teller: Teller = instance_of(self.host, "teller/default")
         return teller
 
@@ -165,7 +166,7 @@ async def test_handler_that_waits_for_its_reader_is_stopped(scene: Scene) -> Non
     async with aclosing(scene.parts(Number(1_000_000))) as numbers:
         await anext(numbers)
     teller = await scene.teller()
-    await eventually(lambda: not scene.host._lifecycle.running.tasks)  # type: ignore[union-attr]
+    await eventually(lambda: not lifecycle_of(scene.host).running.tasks)  # type: ignore[union-attr]
     assert teller.sent < 1_000
 
 

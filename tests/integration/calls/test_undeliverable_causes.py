@@ -21,6 +21,7 @@ from tests.integration.clusters import (
 )
 from tests.integration.forwarders import new_lab
 from tests.integration.messages import Text
+from tests.internals import lifecycle_of
 from tests.timeouts import NEVER_S
 from zmqagents import CallTimeoutError, ZmqAgentRuntime
 from zmqagents.keys import make_key
@@ -33,7 +34,7 @@ NOBODY = "tcp://127.0.0.1:9"
 
 async def cause(runtime: ZmqAgentRuntime, seen: str) -> str:
     """What a call to a type that nobody hosts ends with, once its process has seen that."""
-    await eventually(lambda: seen in runtime._lifecycle.require_running().cluster.explain("echo"))
+    await eventually(lambda: seen in lifecycle_of(runtime).require_running().cluster.explain("echo"))
     with pytest.raises(UndeliverableException) as ended:
         await within(runtime.send_message(Text("hi"), agent("echo")))
     return str(ended.value)
@@ -108,7 +109,7 @@ async def test_forwarder_of_another_cluster_is_named(cluster: Cluster) -> None:
 
 async def test_peer_supplied_text_cannot_control_the_terminal(cluster: Cluster) -> None:
     caller = await cluster.host(discovery_timeout_s=0.0)
-    running = caller._lifecycle.running
+    running = lifecycle_of(caller).running
     assert running is not None
     running.driver.drop_log.note("peer", "it said: \x1b[2J", running.driver.now_s)
     assert r"it said: \x1b[2J" in await cause(caller, "it said")

@@ -14,6 +14,7 @@ from tests.integration.agents import Counter, Echo, Patient
 from tests.integration.clusters import Cluster, endpoint_of, eventually, instance_of
 from tests.integration.commands import command, ended, run
 from tests.integration.messages import Number, Text
+from tests.internals import registry_of
 from zmqagents import MsgpackSerializer, ZmqAgentRuntime
 
 pytestmark = pytest.mark.integration
@@ -138,7 +139,7 @@ async def test_call_that_is_interrupted_cancels_the_handler_leaves_and_says_so(
     host = await cluster.host(Patient)
     sent = ["call", "patient", '{"content": ""}', "--message-type", "Text", *at(host)]
     async with command(*sent) as process:
-        await eventually(lambda: "patient/default" in host._registry.catalog.instances)
+        await eventually(lambda: "patient/default" in registry_of(host).catalog.instances)
         agent = instance_of(host, "patient/default")
         await eventually(agent.begun.is_set)
         process.send_signal(number)

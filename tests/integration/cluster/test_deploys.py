@@ -10,6 +10,7 @@ import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, message_handler, rpc, type_subscription
 
 from tests.integration.clusters import Cluster, eventually, node_of, within
+from tests.internals import lifecycle_of, registry_of
 from tests.timeouts import NEVER_S
 from zmqagents import ConfigError, StateError, StateVersionError, concurrency, interleave, persistent, placement
 
@@ -66,7 +67,7 @@ async def start(cluster: Cluster, cls, state=None, **settings):
     runtime = cluster.make(state=state, **settings)
     await cls.register(runtime, "cart", cls)
     await within(runtime.start())
-    running = [node_of(one) for one in cluster._made if one._lifecycle.joined is not None]
+    running = [node_of(one) for one in cluster._made if lifecycle_of(one).joined is not None]
     await eventually(lambda: all(node_of(runtime).node_id in node.directory.hosts("cart") for node in running))
     return runtime
 
@@ -95,7 +96,7 @@ class TestNewClass:
     async def test_events_follow_their_agent_in_order(self, cluster, state, local):
         caller, old = await cluster.host(), await start(cluster, Old, state)
         await send(caller, "first")
-        instances = (await start(cluster, New, state))._registry.catalog.instances
+        instances = registry_of(await start(cluster, New, state)).catalog.instances
         for message in ("a", Refund("a"), "b", Refund("b"), "c"):
             await (old if local else caller).publish_message(message, TopicId("orders", "ann"))
         await eventually(lambda: "cart/ann" in instances and len(instances["cart/ann"].state["items"]) == 6)
@@ -117,7 +118,7 @@ class TestNewClass:
         new = await start(cluster, New, store)
         [agent] = agents_at(old)
         await caller.remind(agent, Refund("tea"), name="refund", in_s=0)
-        instances = new._registry.catalog.instances
+        instances = registry_of(new).catalog.instances
 
         await eventually(lambda: str(agent) in instances and instances[str(agent)].state == {"items": ["-tea"]})
 
@@ -158,7 +159,7 @@ class TestNewClass:
         caller = await cluster.host()
         await start(cluster, New)
         catch_all = await start(cluster, CatchAll)
-        catch_all._lifecycle.running.cluster.announce_leaving()
+        lifecycle_of(catch_all).running.cluster.announce_leaving()
         await eventually(lambda: any(peer.draining for peer in caller.peers()))
 
         seen = [(peer.draining, peer.hosted[0].state_version, peer.hosted[0].messages) for peer in caller.peers()]
@@ -303,7 +304,7 @@ class TestDrain:
         first = await within(gates.get())
         await start(cluster, type("Both", (self.chat(gates), New), {}))
         calls += [asyncio.create_task(caller.send_message(message, ANN)) for message in (Refund("tea"), "later")]
-        await eventually(lambda: len(old._lifecycle.running.turns.pools["cart"].queued) == 1)
+        await eventually(lambda: len(lifecycle_of(old).running.turns.pools["cart"].queued) == 1)
         first.set()
 
         assert [response[0] for response in (await within(asyncio.gather(*calls)))[1:]] == ["Both", "Both"]

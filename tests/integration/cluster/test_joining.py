@@ -15,6 +15,7 @@ from tests.integration.agents import Echo, agent
 from tests.integration.clusters import Cluster, endpoint_of, eventually, new_name, node_of, within
 from tests.integration.messages import Text
 from tests.integration.processes import Launch
+from tests.internals import lifecycle_of
 from tests.timeouts import DEADLINE_S
 
 pytestmark = pytest.mark.integration
@@ -183,7 +184,7 @@ async def test_process_that_was_busy_while_joining_is_not_active_before_it_knows
     other.signal(signal.SIGSTOP)  # so that it has not answered yet
     newcomer = cluster.make(seeds=[f"tcp://127.0.0.1:{unused_tcp_port}"], join_timeout_s=1.5)
     starting = asyncio.ensure_future(newcomer.start())
-    await eventually(lambda: newcomer._lifecycle.running and node_of(newcomer)._dialling.seeds.has_unidentified())
+    await eventually(lambda: lifecycle_of(newcomer).running and node_of(newcomer)._dialling.seeds.has_unidentified())
     other.signal(signal.SIGCONT)
     time.sleep(2.0)  # noqa: ASYNC251 - longer than its patience, and it has read nothing
     await within(starting)

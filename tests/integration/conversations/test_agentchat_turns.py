@@ -16,6 +16,7 @@ from autogen_ext.models.replay import ReplayChatCompletionClient
 
 from tests.conformance.speakers import Speaker
 from tests.integration.clusters import eventually, node_of, within
+from tests.internals import registry_of
 from zmqagents import BackpressureError, ConfigError, JobConflictError, Retry
 from zmqagents.agentchat import RemoteAgent, current_turn, host
 
@@ -307,6 +308,6 @@ async def test_dropped_teams_leave_nothing_registered(there, here):
     gc.collect()
     await visit()
     record = node_of(there).record
-    assert len(record.types) == len(there._registry.catalog.instances) == 4
+    assert len(record.types) == len(registry_of(there).catalog.instances) == 4
     assert {entry.agent_type for entry in record.subscriptions.values()} == set(record.types)
     assert await ask(kept, "two") == "ann 2"

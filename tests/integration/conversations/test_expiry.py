@@ -7,6 +7,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.conformance.speakers import Speaker
 from tests.integration.clusters import eventually, within
+from tests.internals import registry_of
 from zmqagents import persistent
 from zmqagents.agentchat import RemoteAgent, host
 from zmqagents.state.clock import StoreClock
@@ -72,7 +73,7 @@ async def test_only_unused_agents_expire(cluster, store, pass_days):
     pass_days(9)
     await note(runtime, "read", "")
     pass_days(3)
-    stored = runtime._registry.store
+    stored = registry_of(runtime).store
     await within(stored_are(stored.rows, "expiring/", {"read", "reminded"}))
     await within(stored_are(stored.list_records, "@expire/expiring/", {"read", "reminded"}))
     assert [await note(runtime, key, "c") for key in ("idle", "read", "reminded")] == ["c", "ac", "ac"]
@@ -84,9 +85,9 @@ async def test_agent_with_a_long_handler_does_not_expire(cluster, store, pass_da
     running = asyncio.create_task(note(runtime, "busy", "wait"))
     await note(runtime, "idle", "a")
     pass_days(12)
-    await within(stored_are(runtime._registry.store.rows, "expiring/", {"busy"}))
-    await within(stored_are(runtime._registry.store.list_records, "@expire/expiring/", {"busy"}))
-    runtime._registry.catalog.instances["expiring/busy"].released.set()
+    await within(stored_are(registry_of(runtime).store.rows, "expiring/", {"busy"}))
+    await within(stored_are(registry_of(runtime).store.list_records, "@expire/expiring/", {"busy"}))
+    registry_of(runtime).catalog.instances["expiring/busy"].released.set()
     assert await running == "await"
 
 
@@ -96,11 +97,11 @@ async def test_clock_of_older_rows_starts_when_expiry_is_turned_on(cluster, ther
     await within(there.close())
     pass_days(30)
     runtime = await cluster.host(Expiring, state=store)
-    await within(stored_are(runtime._registry.store.list_records, "@expire/expiring/", {"idle", "back"}))
+    await within(stored_are(registry_of(runtime).store.list_records, "@expire/expiring/", {"idle", "back"}))
     pass_days(9)
     assert await note(runtime, "back", "b") == "ab"
     pass_days(3)
-    await within(stored_are(runtime._registry.store.rows, "expiring/", {"back"}))
+    await within(stored_are(registry_of(runtime).store.rows, "expiring/", {"back"}))
 
 
 async def test_conversation_expires_without_a_store(cluster):
@@ -109,4 +110,4 @@ async def test_conversation_expires_without_a_store(cluster):
     for _ in range(2):
         result = await within(RemoteAgent(runtime, "ann", conversation="c").run(task="one"))
         assert result.messages[-1].content == "ann 1"
-        await eventually(lambda: not runtime._registry.catalog.instances)
+        await eventually(lambda: not registry_of(runtime).catalog.instances)

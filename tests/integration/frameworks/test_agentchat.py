@@ -31,6 +31,7 @@ from autogen_ext.models.replay import ReplayChatCompletionClient
 
 from tests.conformance.speakers import Speaker, Thinker, Verdict, fails, said
 from tests.integration.clusters import Cluster, eventually, within
+from tests.internals import registry_of
 from zmqagents import StateError, ZmqAgentRuntime
 from zmqagents.agentchat import RemoteAgent, host
 
@@ -339,7 +340,7 @@ async def test_closed_conversation_and_its_agent_are_gone_at_the_host(pair: Pair
     agent = RemoteAgent(here, "ann")
     await within(agent.run(task="begin"))
     await within(agent.close())
-    await eventually(lambda: closed and not there._registry.catalog.instances)
+    await eventually(lambda: closed and not registry_of(there).catalog.instances)
 
 
 def test_missing_agentchat_is_an_error_that_says_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:

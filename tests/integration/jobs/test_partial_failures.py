@@ -6,6 +6,7 @@ import pytest
 
 from tests.effort import soak
 from tests.integration.clusters import eventually, within
+from tests.internals import lifecycle_of
 from tests.replication import Proxy
 from tests.unit.runtime.durable.workers import SERIAL, Serial, Work, done_by, gates, started
 
@@ -48,7 +49,7 @@ async def test_job_beyond_split_is_taken_over_only_when_its_worker_is_killed(clu
     await worker.report("started")
     jobs = await submit_two(caller)
     other = await cluster.host(Serial, state=url, seeds=[])
-    await eventually(lambda: other._lifecycle.running.durable.liveness.split_from)
+    await eventually(lambda: lifecycle_of(other).running.durable.liveness.split_from)
     assert started == []
     worker.signal(signal.SIGKILL)
     assert [await within(other.job(SERIAL, job.id).result()) for job in jobs] == ["A", "B"]

@@ -11,6 +11,7 @@ from autogen_core import MessageContext, RoutedAgent, message_handler
 from tests.integration.agents import agent
 from tests.integration.clusters import Cluster, eventually, joined_peers, within
 from tests.integration.messages import Text
+from tests.internals import lifecycle_of
 from zmqagents import ZmqAgentRuntime
 from zmqagents.testing import _ReservedPort
 
@@ -74,7 +75,7 @@ async def test_later_of_two_concurrently_started_runtimes_survives(cluster: Clus
     await within(second)
     await within(first)
     await eventually(lambda: runtimes[1].peers() == [])
-    assert not runtimes[0]._lifecycle.started
+    assert not lifecycle_of(runtimes[0]).started
 
 
 @pytest.mark.usefixtures("notebook")

@@ -35,6 +35,7 @@ from tests.integration.clusters import (
 )
 from tests.integration.messages import Text
 from tests.integration.processes import Launch
+from tests.internals import registry_of
 from tests.timeouts import NEVER_S
 from tests.unit.discovery.seen import Seen, advertisement
 from zmqagents import ConfigError, DeadLetter, PeerLost, ZmqAgentRuntime
@@ -102,7 +103,7 @@ def descriptors() -> set[str]:
 
 async def patient_of(host: ZmqAgentRuntime) -> Patient:
     """The patient agent of a host, once its handler has begun."""
-    await eventually(lambda: "patient/default" in host._registry.catalog.instances)
+    await eventually(lambda: "patient/default" in registry_of(host).catalog.instances)
     patient: Patient = instance_of(host, "patient/default")
     await within(patient.begun.wait())
     return patient
@@ -390,7 +391,7 @@ async def test_handler_may_call_local_agents_during_stop(
 ) -> None:
     host, caller = await cluster.pair(Relay, Echo, intervention_handlers=handlers, drain_timeout_s=NEVER_S)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("relay")))
-    await eventually(lambda: "relay/default" in host._registry.catalog.instances)
+    await eventually(lambda: "relay/default" in registry_of(host).catalog.instances)
     relay: Relay = instance_of(host, "relay/default")
     await within(relay.begun.wait())
     stop = await stopping(host)
@@ -482,7 +483,7 @@ async def test_handler_that_stops_its_own_runtime_is_neither_waited_for_nor_canc
 ) -> None:
     host, caller = await cluster.pair(Stopping, Patient, drain_timeout_s=0.2)
     call = asyncio.ensure_future(caller.send_message(Text(method), agent("stopping")))
-    await eventually(lambda: "stopping/default" in host._registry.catalog.instances)
+    await eventually(lambda: "stopping/default" in registry_of(host).catalog.instances)
     stopping: Stopping = instance_of(host, "stopping/default")
     await within(stopping.stopped.wait())
     assert not stopping.closed.is_set()

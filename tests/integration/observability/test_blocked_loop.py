@@ -13,6 +13,7 @@ from autogen_core import MessageContext, RoutedAgent, message_handler
 from tests.integration.agents import agent
 from tests.integration.clusters import Cluster, eventually, within
 from tests.integration.messages import Number, Text
+from tests.internals import registry_of
 
 pytestmark = pytest.mark.integration
 
@@ -45,7 +46,7 @@ async def test_handler_that_blocks_is_reported_once_with_its_line(
     for _ in range(2):
         await within(host.send_message(Number(HELD_S), agent("researcher")))
         await asyncio.sleep(0.5)  # the loop has to turn in between, or it is held once
-    await eventually(lambda: [held.count for held in host._registry.counts.watchdog.found()] == [2])
+    await eventually(lambda: [held.count for held in registry_of(host).counts.watchdog.found()] == [2])
     [held] = (await host.figures()).held
     line = compute.__code__.co_firstlineno + 1
     assert (held.to, held.message, held.handler) == ("researcher", "Number", "Researcher.on_number")
@@ -67,7 +68,7 @@ async def test_handler_that_awaits_is_not_reported(cluster: Cluster) -> None:
 async def test_watchdog_thread_ends_with_the_runtime(cluster: Cluster) -> None:
     host = await cluster.host(Researcher)
     await within(host.send_message(Number(0), agent("researcher")))
-    thread = host._registry.counts.watchdog._thread
+    thread = registry_of(host).counts.watchdog._thread
     assert thread is not None
     await within(host.stop())
     await eventually(lambda: not thread.is_alive())
@@ -79,7 +80,7 @@ def test_watchdog_thread_ends_with_the_event_loop_even_without_a_stop(
     async def main() -> Thread:
         host = await Cluster().host(Researcher)
         await within(host.send_message(Number(0), agent("researcher")))
-        thread = host._registry.counts.watchdog._thread
+        thread = registry_of(host).counts.watchdog._thread
         assert thread is not None
         return thread
 

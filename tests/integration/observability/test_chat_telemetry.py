@@ -8,6 +8,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubs
 
 from tests.integration.clusters import eventually, within
 from tests.integration.messages import Text
+from tests.internals import registry_of
 from zmqagents import CallTimeoutError, send_part
 from zmqagents.admin.monitor import ClusterMonitor
 
@@ -36,7 +37,7 @@ async def test_timeout_is_a_failure_and_a_reader_who_leaves_is_not(cluster, is_l
         await within(anext(parts))
     with pytest.raises(CallTimeoutError):
         await within(caller.send_message(Text("hi"), AgentId("chat", "a"), timeout_s=1))
-    await eventually(host._registry.counts.handled.is_idle)
+    await eventually(registry_of(host).counts.handled.is_idle)
     [chat] = (await ClusterMonitor(viewer).poll()).types
     assert (chat.traffic.handled, chat.traffic.cancelled, chat.traffic.failed) == (2, 1, 1)
 

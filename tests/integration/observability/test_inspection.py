@@ -14,7 +14,7 @@ from tests.integration.analysts import Analyst, Ask
 from tests.integration.clusters import endpoint_of, within
 from tests.integration.commands import run
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
-from tests.internals import limit_scheduler
+from tests.internals import lifecycle_of, limit_scheduler
 from tests.timeouts import NEVER_S
 from zmqagents import Retry, conversations, step, wait_for_signal
 from zmqagents.admin.inspection import ClusterInspector, InspectingRuntime
@@ -134,7 +134,7 @@ async def test_inspecting_activates_no_agent_and_reads_a_bounded_part_of_a_backl
 
 
 async def test_host_without_the_operation_still_reports_its_handlers(cluster, host, url):
-    del host._lifecycle.require_running().operations.services[Operation.INSPECT]
+    del lifecycle_of(host).require_running().operations.services[Operation.INSPECT]
     await host.submit(Ask("a", via="gather"), ANN, job_id="r-1")
     async with inspector_of(cluster, url) as inspector:
         view = await view_when(inspector, lambda view: view.hosts and view.hosts[0].live.is_active, str(ANN))

@@ -16,6 +16,7 @@ from autogen_core.exceptions import UndeliverableException
 from tests.integration.agents import Echo, Patient, agent
 from tests.integration.clusters import Cluster, eventually, joined_peers, within
 from tests.integration.messages import Text
+from tests.internals import lifecycle_of, registry_of
 from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
 from zmqagents.runtime.telemetry.stats import Row, Stats
@@ -73,7 +74,7 @@ async def test_running_handlers_and_pending_calls_are_reported(cluster: Cluster)
     host, caller = await cluster.pair(Patient)
     await within(host.get("patient", lazy=False))
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
-    await eventually(host._registry.counts.handled.rows)
+    await eventually(registry_of(host).counts.handled.rows)
     assert [row.running for row in (await seen(caller)).handled] == [1]
     assert (await caller.figures()).calls_pending == 1
     (await host.try_get_underlying_agent_instance(agent("patient"), Patient)).go_on.set()
@@ -84,7 +85,7 @@ async def test_running_handlers_and_pending_calls_are_reported(cluster: Cluster)
 async def test_undeliverable_call_is_reported_by_its_caller(cluster: Cluster) -> None:
     caller = await cluster.host(discovery_timeout_s=0.3)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), AgentId("nobody", "x")))
-    await eventually(lambda: caller._registry.counts.seeking)
+    await eventually(lambda: registry_of(caller).counts.seeking)
     [waiting] = (await caller.figures()).waiting
     assert (waiting.to, waiting.why, waiting.count) == ("nobody", "host", 1)
     with pytest.raises(UndeliverableException):
@@ -97,10 +98,10 @@ async def test_undeliverable_call_is_reported_by_its_caller(cluster: Cluster) ->
 async def test_events_are_reported_by_publisher_and_subscriber(cluster: Cluster) -> None:
     host, publisher = await cluster.pair(Echo)
     await host.add_subscription(TypeSubscription("news", "echo"))
-    await eventually(lambda: publisher._lifecycle.require_running().node.directory.agent_types("news"))
+    await eventually(lambda: lifecycle_of(publisher).require_running().node.directory.agent_types("news"))
     for topic in ("news", "news", "rumours"):
         await within(publisher.publish_message(Text("hi"), DefaultTopicId(topic)))
-    await eventually(lambda: publisher._lifecycle.require_running().node.unfinished_events == 0)
+    await eventually(lambda: lifecycle_of(publisher).require_running().node.unfinished_events == 0)
     figures = await publisher.figures()
     assert {row.to: row.count for row in figures.published} == {"news": 2, "rumours": 1}
     assert figures.dead_letters == {"rumours": 1}
@@ -131,7 +132,7 @@ async def test_observing_process_is_marked_as_a_guest(cluster: Cluster) -> None:
 
 async def read(runtime: ZmqAgentRuntime) -> str:
     """What Prometheus gets from it."""
-    page: Any = runtime._lifecycle._page
+    page: Any = lifecycle_of(runtime)._page
 
     def get() -> str:
         with urllib.request.urlopen(page.url, timeout=DEADLINE_S) as answer:
@@ -145,7 +146,7 @@ async def test_blocked_event_loop_is_the_only_metric_while_blocked(
 ) -> None:
     host = await cluster.host(metrics="127.0.0.1:0")
     assert "zmqagents_event_loop_blocked 0.0" in await read(host)
-    page: Any = host._lifecycle._page
+    page: Any = lifecycle_of(host)._page
     monkeypatch.setattr(page, "_take", mock.Mock(side_effect=TimeoutError))
     text = await read(host)
     assert "zmqagents_event_loop_blocked 1.0" in text
@@ -154,7 +155,7 @@ async def test_blocked_event_loop_is_the_only_metric_while_blocked(
 
 async def test_thread_that_queries_a_blocked_event_loop_times_out(cluster: Cluster) -> None:
     host = await cluster.host()
-    own = host._lifecycle.require_running().stats
+    own = lifecycle_of(host).require_running().stats
     with ThreadPoolExecutor(1) as pool:
         asked = pool.submit(own.take_elsewhere, 0.05)
         assert isinstance(asked.exception(30), TimeoutError)  # this waits in the event loop's own thread
@@ -181,7 +182,7 @@ async def test_metrics_port_in_use_does_not_stop_the_runtime(
 
 async def test_port_for_metrics_is_free_after_the_stop(cluster: Cluster) -> None:
     host = await cluster.host(metrics="127.0.0.1:0")
-    page: Any = host._lifecycle._page
+    page: Any = lifecycle_of(host)._page
     port = int(page.url.split(":")[2].split("/")[0])
     await within(host.stop())
     with socket.create_server(("127.0.0.1", port)):

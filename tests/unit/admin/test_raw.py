@@ -16,6 +16,7 @@ from autogen_core import (
 
 from tests.integration.agents import Counter, Echo, agent
 from tests.integration.clusters import eventually, instance_of, node_of, within
+from tests.internals import registry_of
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents.admin.raw import describe_response, json_message, parse_agent, parse_topic
 from zmqagents.errors import SerializationError
@@ -112,7 +113,7 @@ async def test_event_without_a_class_reaches_the_listed_recipients(wired: WiredC
     await eventually(lambda: len(node_of(caller).directory.agent_types("numbers")) == 2)
     assert await caller.recipients(topic) == [AgentId("counter", "some")]
     await caller.publish_message(json_message("Number", '{"value": 4}'), topic)
-    await eventually(lambda: "counter/some" in host._registry.catalog.instances)
+    await eventually(lambda: "counter/some" in registry_of(host).catalog.instances)
     await eventually(lambda: instance_of(host, "counter/some").total == 4)
 
 

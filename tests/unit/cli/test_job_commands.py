@@ -11,6 +11,7 @@ from pydantic import BaseModel
 from typer.testing import CliRunner
 
 from tests.integration.clusters import eventually, new_cluster
+from tests.internals import lifecycle_of
 from tests.unit.runtime.durable.workers import WORKER, Work, Worker
 from zmqagents import JobFailedError
 from zmqagents.cli.main import app
@@ -161,7 +162,7 @@ async def test_blocked_work_is_listed_and_counted(tmp_path):
     assert "new" in await asyncio.to_thread(states, "--status queued")
     async with new_cluster() as cluster:
         host = await cluster.host(Worker, state=f"sqlite://{tmp_path}/shop.db")
-        await eventually(lambda: [one.blocked for one in host._lifecycle.stats.take(Asked()).backlogs] == [2])
+        await eventually(lambda: [one.blocked for one in lifecycle_of(host).stats.take(Asked()).backlogs] == [2])
 
 
 def test_jobs_are_cancelled_and_retried_by_filter():

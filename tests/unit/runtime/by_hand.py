@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.integration.clusters import eventually, node_of
+from tests.internals import lifecycle_of
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.wire import frames as f
@@ -14,7 +15,7 @@ class ByHand:
     """``runtime`` and its responses to ``peer``, which from now on reads only those."""
 
     def __init__(self, runtime: ZmqAgentRuntime, peer: ZmqAgentRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
-        running = runtime._lifecycle.running
+        running = lifecycle_of(runtime).running
         assert running is not None
         self.runtime = runtime
         self.running = running

@@ -13,6 +13,7 @@ from autogen_core import DefaultTopicId
 from tests.integration.agents import Echo, Patient, agent
 from tests.integration.clusters import eventually, node_of, within
 from tests.integration.messages import Text
+from tests.internals import lifecycle_of, registry_of
 from tests.timeouts import DEADLINE_S
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import ConfigError
@@ -116,7 +117,7 @@ async def test_call_that_is_made_while_the_process_says_goodbye_does_not_wait_fo
     wired: WiredCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runtime = await wired.host(Echo)
-    running = runtime._lifecycle.running
+    running = lifecycle_of(runtime).running
     assert running is not None
     leave, calls = running.cluster.leave, []
 
@@ -171,7 +172,7 @@ async def test_failure_of_a_start_that_is_awaited_is_not_logged_as_well(
 
 async def test_uses_in_another_process_than_that_of_the_start_are_refused(wired: WiredCluster) -> None:
     runtime = await wired.host(Echo)
-    runtime._lifecycle.process_id += 1  # as after a fork
+    lifecycle_of(runtime).process_id += 1  # as after a fork
     uses = [
         runtime.send_message(Text("hi"), agent("echo")),
         runtime.publish_message(Text("hi"), DefaultTopicId()),
@@ -185,7 +186,7 @@ async def test_uses_in_another_process_than_that_of_the_start_are_refused(wired:
     for synchronous in (runtime.start, runtime.peers):
         with pytest.raises(ForkedProcessError):
             synchronous()
-    runtime._lifecycle.process_id -= 1
+    lifecycle_of(runtime).process_id -= 1
 
 
 async def test_uses_in_another_event_loop_say_how_to_reach_the_right_one(wired: WiredCluster) -> None:
@@ -235,10 +236,10 @@ async def test_process_is_announced_when_it_joins_and_when_it_leaves(
 async def test_stop_that_is_cancelled_continues(wired: WiredCluster) -> None:
     host, caller = await wired.pair(Patient, drain_timeout_s=0.3)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
-    await eventually(lambda: "patient/default" in host._registry.catalog.instances)
+    await eventually(lambda: "patient/default" in registry_of(host).catalog.instances)
     with pytest.raises(asyncio.TimeoutError):
         await asyncio.wait_for(host.stop(), 0.01)
-    await eventually(lambda: not host._lifecycle.started)
+    await eventually(lambda: not lifecycle_of(host).started)
     await asyncio.wait([call], timeout=DEADLINE_S)
     assert call.done()
     call.cancelled() or call.exception()
@@ -248,14 +249,14 @@ async def test_call_that_finds_its_agent_while_its_own_process_leaves_ends_with_
     wired: WiredCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caller = await wired.host()
-    running = caller._lifecycle.running
+    running = lifecycle_of(caller).running
     assert running is not None
     leave = running.cluster.leave
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
 
     async def leave_late(timeout_s: float) -> None:
         host = await wired.host(Patient)
-        await eventually(lambda: "patient/default" in host._registry.catalog.instances)
+        await eventually(lambda: "patient/default" in registry_of(host).catalog.instances)
         await leave(timeout_s)
 
     monkeypatch.setattr(running.cluster, "leave", leave_late)
@@ -266,5 +267,5 @@ async def test_call_that_finds_its_agent_while_its_own_process_leaves_ends_with_
 
 async def test_superseded_runtime_restores_its_timeouts_when_restarted(wired: WiredCluster) -> None:
     host = await wired.host(Echo, drain_timeout_s=5.0)
-    await within(host._lifecycle.stop_quickly())
-    assert host._lifecycle.config.drain_timeout_s == 5.0
+    await within(lifecycle_of(host).stop_quickly())
+    assert lifecycle_of(host).config.drain_timeout_s == 5.0

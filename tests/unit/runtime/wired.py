@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 
 from tests.integration.clusters import Cluster, node_of
+from tests.internals import lifecycle_of
 from tests.twins.transport import MemoryHub
 from zmqagents import ZmqAgentRuntime
 from zmqagents.protocol.wire.codec import decode_envelope
@@ -41,12 +42,12 @@ class WiredCluster(Cluster):
 
     def stop_heartbeats(self, runtime: ZmqAgentRuntime) -> None:
         """It no longer shows in the store that it is alive."""
-        runtime._lifecycle.running.durable.liveness._store = None
+        lifecycle_of(runtime).running.durable.liveness._store = None
 
 
 def delay(source: ZmqAgentRuntime, destination: ZmqAgentRuntime, delay_s: float) -> None:
     """From now on, what one runtime sends to the other arrives that much later, in order."""
-    driver = destination._lifecycle.running.driver
+    driver = lifecycle_of(destination).running.driver
     receive, source_id, late = driver.node.receive, node_of(source).node_id, deque()
 
     def arrive():

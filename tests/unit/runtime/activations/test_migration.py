@@ -11,6 +11,7 @@ import pytest
 from tests.integration.agents import Counter, agent
 from tests.integration.clusters import eventually, node_of, within
 from tests.integration.messages import Number
+from tests.internals import lifecycle_of
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents.runtime.activations import migration as states
 
@@ -27,7 +28,7 @@ class Saving(Counter):
 
 async def test_state_is_dropped_when_its_agent_migrates_again_before_creation(wired: WiredCluster) -> None:
     host = await wired.host(Counter)
-    running = host._lifecycle.running
+    running = lifecycle_of(host).running
     assert running is not None
     running.handoff.adopt("counter/a", b'{"total": 5}')
     running.handoff.drop("counter/a")
@@ -46,7 +47,7 @@ async def test_no_more_states_are_saved_while_many_are_in_transit(
     heir = await wired.host(Saving, zmtp_heartbeat_s=10.0)
     await eventually(lambda: node_of(host).directory.process_count("saving") == 2)
     wired.hub.freeze(node_of(heir).node_id)
-    running = host._lifecycle.running
+    running = lifecycle_of(host).running
     assert running is not None
     stopping = asyncio.ensure_future(host.stop())
     await eventually(lambda: running.node.agents.state_bytes)

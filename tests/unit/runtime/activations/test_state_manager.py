@@ -15,6 +15,7 @@ from autogen_core import AgentId, DefaultTopicId, MessageContext, default_subscr
 from tests.integration.agents import Counter, agent
 from tests.integration.clusters import eventually, instance_of, joined_peers, node_of, within
 from tests.integration.messages import Number
+from tests.internals import registry_of
 from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import PolicyConflictError, StateError, persistent, placement
@@ -39,7 +40,7 @@ class TestDurability:
         host = await wired.host(Counter, state=store)
         store.gate.clear()
         call = asyncio.ensure_future(host.send_message(Number(1), COUNTER))
-        await eventually(lambda: "counter/default" in host._registry.catalog.instances)
+        await eventually(lambda: "counter/default" in registry_of(host).catalog.instances)
         await asyncio.sleep(0)
         assert not call.done()
         store.gate.set()
@@ -93,7 +94,7 @@ class TestDurability:
         host, publisher = await wired.pair(Listener, state=store)
         store.gate.clear()
         await within(publisher.publish_message(Number(2), DefaultTopicId()))
-        await eventually(lambda: "listener/default" in host._registry.catalog.instances)
+        await eventually(lambda: "listener/default" in registry_of(host).catalog.instances)
         assert node_of(publisher).unfinished_events == 1
         store.gate.set()
         await eventually(lambda: node_of(publisher).unfinished_events == 0)
@@ -260,7 +261,7 @@ class TestMoves:
     async def test_idle_agent_leaves_memory_and_comes_back(self, wired: WiredCluster, store: FaultyStore) -> None:
         host, caller = await wired.pair(Counter, state=store, idle_s=0.05)
         await within(caller.send_message(Number(1), COUNTER))
-        agents = host._registry.catalog
+        agents = registry_of(host).catalog
         await eventually(lambda: not agents.instances and not len(node_of(host).agents.activations))
         assert await within(caller.send_message(Number(1), COUNTER)) == Number(2)
 

@@ -12,6 +12,7 @@ from autogen_core.exceptions import UndeliverableException
 from tests.integration.agents import Counter, Echo, Patient, agent
 from tests.integration.clusters import eventually, instance_of, node_of, within
 from tests.integration.messages import Number, Text
+from tests.internals import lifecycle_of, registry_of
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import CallTimeoutError, PeerLost
 from zmqagents.errors import RuntimeNotStartedError
@@ -32,7 +33,7 @@ class Ending(RoutedAgent):
 async def test_call_in_flight_ends_as_lost_when_its_target_dies(wired: WiredCluster) -> None:
     host, caller = await wired.pair(Patient)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
-    await eventually(lambda: "patient/default" in host._registry.catalog.instances)
+    await eventually(lambda: "patient/default" in registry_of(host).catalog.instances)
     wired.kill(host)
     with pytest.raises(PeerLost, match=r"the process node-1 \(\w{8}\) went away") as lost:
         await within(call)
@@ -41,11 +42,11 @@ async def test_call_in_flight_ends_as_lost_when_its_target_dies(wired: WiredClus
 
 async def test_large_calls_waiting_for_capacity_are_each_serialized_once(wired: WiredCluster) -> None:
     host, caller = await wired.pair(Patient, zmtp_heartbeat_s=10.0)  # a busy machine writes for long
-    writes = mock.Mock(wraps=caller._registry.payloads.encode)
+    writes = mock.Mock(wraps=registry_of(caller).payloads.encode)
     large = Text("x" * (5 << 20))
-    with mock.patch.object(caller._registry.payloads, "encode", writes):
+    with mock.patch.object(registry_of(caller).payloads, "encode", writes):
         calls = asyncio.gather(*(caller.send_message(large, agent("patient")) for _ in range(20)))
-        await eventually(lambda: "patient/default" in host._registry.catalog.instances)
+        await eventually(lambda: "patient/default" in registry_of(host).catalog.instances)
         assert writes.call_count < 20, "some wait"
         instance_of(host, "patient/default").go_on.set()
         await within(calls)
@@ -54,7 +55,7 @@ async def test_large_calls_waiting_for_capacity_are_each_serialized_once(wired: 
 
 async def test_call_waiting_for_capacity_ends_at_its_deadline(wired: WiredCluster) -> None:
     _, caller = await wired.pair(Echo)
-    running = caller._lifecycle.running
+    running = lifecycle_of(caller).running
     assert running is not None
     outbound = running.client
     outbound._kinds = tuple(kind._replace(has_capacity=lambda _: False) for kind in outbound._kinds)
@@ -65,7 +66,7 @@ async def test_call_waiting_for_capacity_ends_at_its_deadline(wired: WiredCluste
 async def test_cancellation_is_sent_at_once(wired: WiredCluster) -> None:
     host, caller = await wired.pair(Patient, heartbeat_s=10.0)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
-    await eventually(lambda: "patient/default" in host._registry.catalog.instances)
+    await eventually(lambda: "patient/default" in registry_of(host).catalog.instances)
     call.cancel()
     await asyncio.wait([call])
     for _ in range(3):
@@ -117,7 +118,7 @@ async def test_call_whose_deadline_passes_while_nobody_answers_ends_without_wait
 
 async def test_direct_call_after_the_sockets_are_closed_is_refused(wired: WiredCluster) -> None:
     _, caller = await wired.pair(Echo)
-    running = caller._lifecycle.running
+    running = lifecycle_of(caller).running
     assert running is not None
     await within(caller.stop())
     with pytest.raises((RuntimeNotStartedError, UndeliverableException)):

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from tests.integration.agents import Counter, Echo, Patient, agent
 from tests.integration.clusters import eventually, instance_of, node_of, within
 from tests.integration.messages import Text
+from tests.internals import registry_of
 from tests.unit.runtime.by_hand import ByHand
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents.protocol.effects import Incoming
@@ -159,7 +160,7 @@ async def test_process_that_leaves_takes_no_new_calls(host: ByHand) -> None:
 async def test_handler_whose_caller_is_lost_continues(wired: WiredCluster) -> None:
     host, caller = await wired.pair(Patient)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("patient")))
-    await eventually(lambda: "patient/default" in host._registry.catalog.instances)
+    await eventually(lambda: "patient/default" in registry_of(host).catalog.instances)
     patient: Patient = instance_of(host, "patient/default")
     wired.kill(caller)
     await eventually(lambda: not node_of(host).served)
@@ -172,7 +173,7 @@ async def test_handler_whose_caller_is_lost_continues(wired: WiredCluster) -> No
 async def test_handler_is_cancelled_though_a_callback_of_its_token_raises(wired: WiredCluster) -> None:
     host, caller = await wired.pair(Raising, cancel_grace_s=0.05)
     call = asyncio.ensure_future(caller.send_message(Text("hi"), agent("raising")))
-    await eventually(lambda: "raising/default" in host._registry.catalog.instances)
+    await eventually(lambda: "raising/default" in registry_of(host).catalog.instances)
     raising: Raising = instance_of(host, "raising/default")
     call.cancel()
     await within(raising.ended.wait())

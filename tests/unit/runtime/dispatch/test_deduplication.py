@@ -11,6 +11,7 @@ from autogen_core import CancellationToken, MessageContext, message_handler
 from tests.integration.agents import Counter, agent
 from tests.integration.clusters import eventually, instance_of, within
 from tests.integration.messages import Number, Text, Whatever
+from tests.internals import lifecycle_of
 from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import SerializationError, ZmqAgentRuntime, idempotent
@@ -52,7 +53,7 @@ def store() -> FaultyStore:
 def once(host: ZmqAgentRuntime, message_id: str | None = None) -> Callable[..., Awaitable[Number]]:
     """Handles one call that may come again, as if it came from another process; ``losses=1`` says that it does."""
     context = MessageContext(None, None, True, CancellationToken(), message_id or MessageIds().next())
-    running = host._lifecycle.require_running()
+    running = lifecycle_of(host).require_running()
 
     async def handle(losses=0):
         handler = RunningHandler(running.node.agents.chains, "careful/default", None)

@@ -11,7 +11,7 @@ from autogen_core import AgentId
 from msgspec.structs import replace
 
 from tests.integration.clusters import eventually, node_of
-from tests.internals import limit_scheduler
+from tests.internals import lifecycle_of, limit_scheduler
 from tests.timeouts import NEVER_S
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
@@ -307,7 +307,7 @@ async def test_job_that_is_written_without_a_notice_is_found(host, data, due_ms)
 
 async def test_result_of_a_forgotten_job_is_not_served_from_memory(host):
     job = await host.submit(Work("a"), WORKER)
-    await eventually(lambda: not host._lifecycle.running.durable.executor and started)
+    await eventually(lambda: not lifecycle_of(host).running.durable.executor and started)
     await host.forget(WORKER)
     with pytest.raises(JobNotFoundError):
         await job.result()

@@ -4,6 +4,7 @@ import pytest
 from autogen_core import MessageContext, message_handler, type_subscription
 
 from tests.integration.clusters import eventually, node_of, within
+from tests.internals import lifecycle_of
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import BOOK, DESK, NOTES, Book, Desk, Note, Numbers
 from tests.unit.runtime.durable.test_events import booked, is_settled, stored
@@ -133,7 +134,7 @@ async def test_failure_during_an_outage_of_the_store_costs_no_attempt(subscribe,
     await eventually(lambda: started)
     data.is_away = True
     gates["fail"].set()
-    await eventually(lambda: host._lifecycle.running.durable.events._unwritten)
+    await eventually(lambda: lifecycle_of(host).running.durable.events._unwritten)
     data.is_away = False
     await eventually(lambda: [(one.attempts, bool(one.error)) for one in stored(data)] == [(0, True)])
 

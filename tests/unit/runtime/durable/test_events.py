@@ -9,6 +9,7 @@ import pytest
 from autogen_core import AgentId, DefaultInterventionHandler
 
 from tests.integration.clusters import eventually, node_of, within
+from tests.internals import lifecycle_of, registry_of
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.books import BOOK, DESK, NOTES, Book, Desk, Mailer, Note, SerialBook
 from tests.unit.runtime.durable.workers import gates, started
@@ -43,8 +44,8 @@ def crash(wired):
     async def crash(*runtimes):
         for runtime in runtimes:
             wired.kill(runtime)
-            if runtime._registry.store is not None:
-                elsewhere = runtime._registry.store._store.data = RecordData()
+            if registry_of(runtime).store is not None:
+                elsewhere = registry_of(runtime).store._store.data = RecordData()
                 elsewhere.is_away = True
         await within(asyncio.gather(*(runtime.stop() for runtime in runtimes)))
 
@@ -236,7 +237,7 @@ async def test_queued_events_are_passed_on_instead_of_started(wired):
     await wired.host(SerialBook)
     await eventually(lambda: len(node_of(host).directory.hosts("serialbook")) == 2)
     stopping = asyncio.ensure_future(host.stop())
-    await eventually(lambda: host._lifecycle.running.turns._leaving)
+    await eventually(lambda: lifecycle_of(host).running.turns._leaving)
     gates["first"].set()
     await within(stopping)
     gates["later"].set()

@@ -11,7 +11,7 @@ import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, event, rpc
 
 from tests.integration.clusters import eventually, joined_peers, node_of
-from tests.internals import limit_scheduler
+from tests.internals import lifecycle_of, limit_scheduler, registry_of
 from tests.timeouts import NEVER_S
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, done_by, gates, started
@@ -35,7 +35,7 @@ def _short_times(monkeypatch):
 
 
 def stats_of(runtime):
-    return runtime._lifecycle.stats.take_elsewhere()
+    return lifecycle_of(runtime).stats.take_elsewhere()
 
 
 async def results(jobs):
@@ -150,7 +150,7 @@ async def test_outage_of_whole_store_does_not_expire_heartbeats(start_host, data
     one, other = await start_host(seeds=[]), await start_host(seeds=[])
     await eventually(lambda: stats_of(one).split_from)
     data.is_away = True
-    other._lifecycle.running.durable.liveness._store = None  # it is slow to reconnect
+    lifecycle_of(other).running.durable.liveness._store = None  # it is slow to reconnect
     await eventually(lambda: all(one.due_ms < time.time() * 1_000 for one in data.heartbeats.values()))
     monkeypatch.setattr(heartbeats, "LEASE_S", NEVER_S)
     data.is_away = False
@@ -240,7 +240,7 @@ async def test_running_jobs_of_withdrawn_host_are_retried_at_no_cost(start_pair,
     ]
     await eventually(lambda: len(started) == len(jobs))
     stranded = stats_of(cut_off).agents["worker"]
-    store.fault, cut_off._registry.store._timeout_s = fault, 0.3
+    store.fault, registry_of(cut_off).store._timeout_s = fault, 0.3
     await eventually(lambda: len(started) == len(jobs) + stranded)
     gates["g"].set()
     await results(jobs)

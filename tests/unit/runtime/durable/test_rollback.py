@@ -9,6 +9,7 @@ import pytest
 from autogen_core import MessageContext, rpc
 
 from tests.integration.clusters import eventually, joined_peers, node_of
+from tests.internals import registry_of
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, Serial, Work, done_by, gates, started
 from zmqagents import step
@@ -63,8 +64,8 @@ async def test_state_is_not_handed_over_if_the_commit_of_a_message_fails(wired, 
     await eventually(lambda: started)
     store.is_cut = True
     gates["g"].set()
-    await eventually(lambda: host._registry.catalog.states.get(str(SERIAL)).saving)
-    flush = asyncio.ensure_future(host._registry.catalog.states.flush(str(SERIAL)))
+    await eventually(lambda: registry_of(host).catalog.states.get(str(SERIAL)).saving)
+    flush = asyncio.ensure_future(registry_of(host).catalog.states.flush(str(SERIAL)))
     await asyncio.sleep(0)
     gates["response"].set()
     assert await flush
@@ -81,7 +82,7 @@ async def test_job_that_is_stopped_while_it_stores_a_step_is_rolled_back(wired, 
     await host.submit(Work("a", gate="g"), SERIAL, job_id="a")
     await eventually(lambda: started)
     successor = await successor_of(wired, host, data)
-    activation = host._registry.catalog.states.get(str(SERIAL))
+    activation = registry_of(host).catalog.states.get(str(SERIAL))
     store.is_cut = True
     gates["g"].set()
     await eventually(lambda: store.is_hanging)

@@ -8,7 +8,7 @@ import pytest
 from autogen_core import AgentId
 
 from tests.integration.clusters import eventually
-from tests.internals import limit_scheduler
+from tests.internals import lifecycle_of, limit_scheduler
 from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Work, Worker, done_by, gates, started
@@ -108,7 +108,7 @@ async def test_job_whose_state_can_never_be_saved_becomes_a_dead_letter(start_ho
 
 async def test_backlog_is_measured_and_expired_jobs_are_purged(host, data):
     await host.submit(Work("a", gate="g"), WORKER, retention_s=0.01)
-    await eventually(lambda: any(one.oldest_s for one in host._lifecycle.running.durable.backlogs()))
+    await eventually(lambda: any(one.oldest_s for one in lifecycle_of(host).running.durable.backlogs()))
     metrics = {metric.name: metric.values for metric in metrics_of(await host.stats())}
     assert metrics["zmqagents.jobs.depth"][(("zmqagents.agent.type", "worker"),)] == 1
     gates["g"].set()

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.integration.clusters import eventually, within
-from tests.internals import limit_scheduler
+from tests.internals import lifecycle_of, limit_scheduler, registry_of
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import Book, Note
 from tests.unit.runtime.durable.workers import WORKER, Work, started
@@ -40,7 +40,7 @@ async def fill(host, agent):
     job = await within(host.submit(Note(2), agent, in_s=3_600))
     await within(job.signal("go", 1))
     await within(host.remind(agent, Note(3), in_s=3_600))
-    await eventually(lambda: not host._lifecycle.running.node.unfinished_events)
+    await eventually(lambda: not lifecycle_of(host).running.node.unfinished_events)
     return (await within(host.agent_save_state(agent)))["numbers"]
 
 
@@ -98,7 +98,9 @@ async def test_record_that_the_schema_lacks_fails_the_test_that_writes_it(data, 
     async def write():
         async with wired_cluster() as cluster:
             host = await cluster.host(state=MemoryRecordStore(data))
-            await host._registry.store.transact([Transaction([Write(key, None, StoredRecord(key, 1, queue, 0, b""))])])
+            await registry_of(host).store.transact(
+                [Transaction([Write(key, None, StoredRecord(key, 1, queue, 0, b""))])]
+            )
 
     assert not is_in_schema(key, queue)
     with pytest.raises(AssertionError, match="add this kind of record"):
@@ -131,7 +133,7 @@ async def test_command_cancels_the_running_job_of_a_forgotten_agent(start_host, 
     await forget_by_command(data, WORKER)
     with pytest.raises(JobNotFoundError):
         await within(job.result())
-    await eventually(lambda: not host._lifecycle.running.durable.executor)
+    await eventually(lambda: not lifecycle_of(host).running.durable.executor)
 
 
 async def test_forget_deletes_damaged_rows_and_spares_those_of_a_similar_agent(data):

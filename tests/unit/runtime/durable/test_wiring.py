@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.internals import lifecycle_of
 from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
 from zmqagents.protocol.wire.frames import Operation
@@ -18,5 +19,5 @@ NEED_RECORDS = {Operation.STORE_EVENT, Operation.ABSENT_SUBSCRIBERS, Operation.S
 )
 async def test_every_operation_gets_a_response_unless_peers_know_not_to_ask(wired, data, create_store, unserved):
     host = await wired.host(state=create_store and create_store(data))
-    served = set(host._lifecycle.running.operations.services)
+    served = set(lifecycle_of(host).running.operations.services)
     assert set(Operation) - served == {Operation.ADOPT, *unserved}  # an agent's arrival bypasses the operations

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from tests.integration.agents import Patient
 from tests.integration.clusters import eventually, instance_of, node_of, within
 from tests.integration.messages import Text
+from tests.internals import lifecycle_of, registry_of
 from tests.unit.runtime.by_hand import ByHand
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import DeadLetter, MsgpackSerializer, ZmqAgentRuntime
@@ -65,14 +66,14 @@ async def test_unfinished_event_of_a_lost_process_goes_to_the_agents_next_home_w
     first, publisher = await wired.pair(Patient)
     await subscribed(first, publisher, "patient")
     await within(publisher.publish_message(Text("hi"), NEWS, message_id="m1"))
-    await eventually(lambda: "patient/default" in first._registry.catalog.instances)
+    await eventually(lambda: "patient/default" in registry_of(first).catalog.instances)
     second = wired.make()
     await Noting.register(second, "patient", Noting)
     await second.add_subscription(TypeSubscription("news", "patient"))
     await within(second.start())
     await eventually(lambda: node_of(publisher).directory.process_count("patient") == 2)
     wired.kill(first)
-    await eventually(lambda: "patient/default" in second._registry.catalog.instances)
+    await eventually(lambda: "patient/default" in registry_of(second).catalog.instances)
     noting: Noting = instance_of(second, "patient/default")
     await eventually(lambda: noting.ids == ["m1"])
     await within(publisher.stop_when_idle())
@@ -83,7 +84,7 @@ async def test_unfinished_event_that_has_no_next_home_is_a_dead_letter(wired: Wi
     host, publisher = await wired.pair(Patient, on_dead_letter=letters.append, discovery_timeout_s=0.2)
     await subscribed(host, publisher, "patient")
     await within(publisher.publish_message(Text("hi"), NEWS, message_id="m1"))
-    await eventually(lambda: "patient/default" in host._registry.catalog.instances)
+    await eventually(lambda: "patient/default" in registry_of(host).catalog.instances)
     wired.kill(host)
     await eventually(lambda: letters)
     assert letters == [
@@ -97,7 +98,7 @@ async def test_event_for_an_agent_hosted_elsewhere_is_forwarded(
     host, other = await wired.pair(Noting)
     third = await wired.host()
     ByHand(other, third, monkeypatch).feed(event(0, "noting/default"))
-    await eventually(lambda: "noting/default" in host._registry.catalog.instances)
+    await eventually(lambda: "noting/default" in registry_of(host).catalog.instances)
     noting: Noting = instance_of(host, "noting/default")
     await eventually(lambda: noting.ids == ["m1"])
 
@@ -107,7 +108,7 @@ async def test_event_forwarded_too_often_is_a_dead_letter(wired: WiredCluster, m
     host, other = await wired.pair(Noting, on_dead_letter=letters.append)
     ByHand(other, host, monkeypatch).feed(event(MAX_EVENT_HOPS, "noting/default"))
     assert [letter.reason.partition(":")[0] for letter in letters] == ["it was forwarded too often"]
-    assert "noting/default" not in host._registry.catalog.instances
+    assert "noting/default" not in registry_of(host).catalog.instances
 
 
 async def test_event_that_cannot_be_read_is_a_dead_letter_of_its_receiver(
@@ -143,7 +144,7 @@ async def test_any_factory_error_is_reported_at_once_without_a_store(wired: Wire
 async def test_publisher_learns_that_a_subscriber_uses_another_content_type(wired: WiredCluster) -> None:
     host, publisher = await wired.pair(Noting)
     await subscribed(host, publisher, "noting")
-    running = publisher._lifecycle.joined
+    running = lifecycle_of(publisher).joined
     assert running is not None
     recipients = running.publisher._recipients
     for _ in range(2):  # the first one finds out where the agent is
@@ -157,7 +158,7 @@ async def test_publisher_learns_that_a_subscriber_uses_another_content_type(wire
 async def test_handler_of_an_event_can_cancel_its_token(wired: WiredCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     host, other = await wired.pair(Cancelling)
     ByHand(host, other, monkeypatch).feed(event(0, "cancelling/default"))
-    await eventually(lambda: "cancelling/default" in host._registry.catalog.instances)
+    await eventually(lambda: "cancelling/default" in registry_of(host).catalog.instances)
     agent: Cancelling = instance_of(host, "cancelling/default")
     await eventually(lambda: agent.seen == [False, "called back", True])
 
@@ -171,8 +172,8 @@ async def test_event_for_thousands_of_agents_of_one_process_reaches_each_once(wi
     publisher = await wired.host()
     await within(publisher.publish_message(Text("hi"), NEWS))
     await within(publisher.stop_when_idle())
-    assert len(host._registry.catalog.instances) == 300
-    assert all(len(noting.ids) == 1 for noting in host._registry.catalog.instances.values())  # type: ignore[attr-defined]
+    assert len(registry_of(host).catalog.instances) == 300
+    assert all(len(noting.ids) == 1 for noting in registry_of(host).catalog.instances.values())  # type: ignore[attr-defined]
 
 
 async def test_publisher_waits_for_a_stalled_receiver_and_its_events_arrive_in_order(

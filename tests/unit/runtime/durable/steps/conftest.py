@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.internals import registry_of
 from tests.twins.records import RecordData
 from tests.unit.runtime.durable.steps.scripts import Actor, Soloist, calls
 from zmqagents.runtime.durable.execution import steps
@@ -25,7 +26,7 @@ async def kill(wired):
     stores = []
 
     def kill(runtime):
-        store = runtime._registry.store._store
+        store = registry_of(runtime).store._store
         store.data = RecordData()
         store.data.is_away = True
         stores.append(store)

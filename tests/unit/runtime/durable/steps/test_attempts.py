@@ -10,6 +10,7 @@ from autogen_core import AgentId
 from msgspec.structs import replace
 
 from tests.integration.clusters import eventually, within
+from tests.internals import lifecycle_of
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import NOTES, Book, Note
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, reach, script
@@ -113,7 +114,7 @@ async def test_child_on_its_parents_agent_does_not_stall_a_drain(start_host):
     await eventually(lambda: calls["parent"])
     job = (await start_host(Actor)).job(ACTOR, job.id)
     stopping = asyncio.ensure_future(old.stop())
-    await eventually(lambda: old._lifecycle.running.durable.records.scheduler.closed)
+    await eventually(lambda: lifecycle_of(old).running.durable.records.scheduler.closed)
     gates["submit"].set()
     await within(stopping)
     assert (await job.result(), (await job.status()).attempts) == (repr("'done'"), 1)

@@ -13,7 +13,7 @@ import pytest
 from autogen_core import AgentId
 
 from tests.integration.clusters import eventually
-from tests.internals import limit_scheduler
+from tests.internals import lifecycle_of, limit_scheduler
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, calls, paid, reach, script
 from tests.unit.runtime.durable.workers import gates
 from zmqagents import (
@@ -308,7 +308,7 @@ async def test_attempt_that_lost_its_record_stores_no_step(host, data):
     await eventually(lambda: calls["outlived"])
     data.records.clear()
     gates["slow"].set()
-    await eventually(lambda: not host._lifecycle.running.durable.executor)
+    await eventually(lambda: not lifecycle_of(host).running.durable.executor)
     assert (journal_keys(data), calls["after"], job.id in str(data.records)) == ([], 0, False)
 
 
