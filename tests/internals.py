@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-
-from zmqagents.runtime.durable.scheduler import scheduler
+from importlib import import_module
 
 
 def registry_of(runtime):
@@ -19,4 +18,5 @@ def lifecycle_of(runtime):
 
 def limit_scheduler(monkeypatch, **limits):
     """Change some ``SchedulerLimits`` of the runtimes that start from now on."""
+    scheduler = import_module("zmqagents.runtime.durable.scheduler.scheduler")  # earlier releases run this file too
     monkeypatch.setattr(scheduler, "LIMITS", replace(scheduler.LIMITS, **limits))

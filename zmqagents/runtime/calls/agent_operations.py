@@ -125,7 +125,8 @@ class SchemaDirectory:
             releases.setdefault(hosted and hosted.release, []).append(host)
         if not releases:
             raise AgentNotFound(f"no process hosts agent type {agent_type!r}")
-        known, current = self._known.get(agent_type, {}), {}
+        known = self._known.get(agent_type, {})
+        current = {}
         for hosts in reversed(releases.values()):
             newest = hosts[0].node_id
             current[newest] = known[newest] if newest in known else await self._ask(agent_type, hosts)
@@ -177,6 +178,7 @@ def handler_schemas(cls: type[Agent], payloads: PayloadRegistry) -> TypeSchemas:
         responses = _output_schemas(getattr(handler, "produces_types", ()), payloads)
         parts = _output_schemas(getattr(handler, _PARTS, ()), payloads)
         for message_class in getattr(handler, "target_types", ()):
+            # The runtime's own messages, such as a conversation's, are no part of the application's interface.
             schema = None if message_class.__module__.startswith("zmqagents.") else _schema(message_class)
             if schema is not None:
                 described = inspect.getdoc(handler) or schema.get("description")

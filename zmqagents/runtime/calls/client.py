@@ -177,7 +177,8 @@ class Route:
         return self._route.should_retry(node_id, outcome, self._driver.now_s)
 
     def _error(self, end: End) -> PolicyConflictError | AgentNotFound | CallTimeoutError:
-        node, key = self._driver.node, self._route.key
+        node = self._driver.node
+        key = self._route.key
         agent_type = agent_type_of(key)
         policy = node.directory.policy(agent_type)
         if isinstance(policy, PolicyConflict):
@@ -238,7 +239,7 @@ class Call(Struct, eq=False):
     is_here: bool = False
     """Whether an agent of this process handles it."""
     parts: PartQueue | None = None
-    """None unless the caller streams the response."""
+    """The parts that have arrived; None unless the caller streams the response."""
 
 
 class RpcClient:
@@ -338,6 +339,8 @@ class RpcClient:
                 record, outcome = tried
                 if isinstance(outcome, f.Reply):
                     return self._read_reply(outcome, record, call.message)
+                # The handler may have run, so only an idempotent call is sent again. Any other is redirected only if
+                # it has certainly not run.
                 if _is_unknown(outcome) and call.losses < MAX_LOST and self._may_run_twice(record, call):
                     call.losses += 1
                     call.lost = self.failure(outcome, call.key, record)
@@ -348,7 +351,7 @@ class RpcClient:
             if reached is None:
                 try:
                     return await self._call_here(call)
-                except RedirectedError:
+                except RedirectedError:  # the agent has left while the call was queued
                     call.is_here = False
                     route.ended(handed_back=True)
                     continue

@@ -88,7 +88,8 @@ class StreamedResponse(asyncio.Future[Any]):
         super().__init__(loop=asyncio.get_running_loop())
         self.parts = queue
         self._driver = driver
-        queue.taken, queue.read = self._taken, read
+        queue.taken = self._taken
+        queue.read = read
 
     def _taken(self, frame: f.AnswerPart) -> None:
         if self._driver.node.parts.read(frame):
@@ -260,9 +261,11 @@ class RemotePartSender:
         if not self._is_read():
             await asyncio.sleep(0)  # so that a handler that does nothing else can be cancelled
             return
-        out, peer = self._out, self._peer
+        out = self._out
+        peer = self._peer
         frame = out.frame(peer, self._call_id, part)
-        parts, queues = out.node.parts, out.queues
+        parts = out.node.parts
+        queues = out.queues
         if not self._turn.locked() and parts.has_credit(peer, self._call_id) and not queues.must_wait(peer, out.kind):
             out.put(peer, frame)
             return

@@ -14,8 +14,6 @@ from zmqagents.errors import CallTimeoutError, DeliveryError, MessageTooLargeErr
 from zmqagents.protocol.wire import frames as f
 from zmqagents.runtime.activations.state_manager import Activation
 
-# -- delivery ------------------------------------------------------------------------------------------------------
-
 
 class Delivery(Struct, eq=False):
     """A call, event, job or reminder on its way to one agent of this process."""
@@ -40,7 +38,7 @@ class Delivery(Struct, eq=False):
     movable: bool = True
     """Whether it can be redirected to the agent's next host while it is queued."""
     resumed: bool = False
-    """Whether it was interrupted before, and so goes to the head of the queue."""
+    """Whether it lost its turn through no choice of its own, and so skips the rotation for slots."""
     defers_commit: bool = False
     """Whether the caller commits ``activation``, together with its own record of the outcome."""
     cancelled: bool = False
@@ -84,7 +82,7 @@ class Outcome(Struct):
     """For an event whose handler raised: whether its changes are persisted all the same, with its receipt."""
 
 
-# -- execution -----------------------------------------------------------------------------------------------------
+# -- whether the handler ran ---------------------------------------------------------------------------------------
 # Keeps the error of a call truthful about whether its handler ran (``DeliveryError.executed``).
 
 _MAY_DENY = (UndeliverableException, CallTimeoutError, MessageTooLargeError, RuntimeNotStartedError)

@@ -155,7 +155,9 @@ class Deduplicator:
 # -- dispatcher ----------------------------------------------------------------------------------------------------
 
 # Bound here because attribute access on an enum is slow.
-_HANDLED, _UNREADABLE, _REFUSED = Status.HANDLED, Status.UNREADABLE, Status.REFUSED
+_HANDLED = Status.HANDLED
+_UNREADABLE = Status.UNREADABLE
+_REFUSED = Status.REFUSED
 _NOT_ACTIVATED = Status.NOT_ACTIVATED
 
 
@@ -199,8 +201,10 @@ class Dispatcher:
 
         The caller calls ``handler.end()`` once it has acted on the outcome, which releases the agent's turn.
         """
-        key, context, logged = handler.key, delivery.context, self._log.enabled()
-        failure = _UNREADABLE
+        key = handler.key
+        context = delivery.context
+        logged = self._log.enabled()
+        failure = _UNREADABLE  # the status of an exception in the present stage
         try:
             if self._releases.mixed:
                 self._releases.warn_if_unhandled(key, self._type_name_of(delivery))
@@ -219,6 +223,7 @@ class Dispatcher:
             if logged:
                 self._log_delivery(identity, delivery)
             failure = _NOT_ACTIVATED
+            # The handler is called directly only if its agent is active and not persisted, and no event waits for it.
             if (
                 (agent := self._catalog.ready_in_memory(key)) is None
                 or key in self.lanes.busy
@@ -228,11 +233,12 @@ class Dispatcher:
             else:
                 outcome = await self._invoke(agent, identity, delivery.message, handler, delivery)
         except BaseException as error:  # noqa: BLE001 - user code may raise anything, and the message must still end
-            if self._releases.redirects(key, error):
+            if self._releases.redirects(key, error):  # another release can load the agent's state
                 handler.error = redirected = RedirectedError()
                 return Outcome(Status.INTERRUPTED, None, redirected)
             is_store = failure is _NOT_ACTIVATED and self._states.has_store and isinstance(error, StateError)
             outcome = _failed(Status.STORE_FAILED if is_store else failure, error)
+        # The last stage was reached, so the call has a response or an exception to log and to intercept.
         if (
             failure is _NOT_ACTIVATED
             and context.is_rpc
@@ -273,7 +279,8 @@ class Dispatcher:
             )
 
     async def _activate_and_invoke(self, identity: AgentId, handler: RunningHandler, delivery: Delivery) -> Outcome:
-        key, context = handler.key, delivery.context
+        key = handler.key
+        context = delivery.context
         if context.is_rpc and key in self.lanes.busy:
             await self.lanes.follow(key)
         if context.is_rpc and key in self._inbox.queues:
@@ -311,8 +318,9 @@ class Dispatcher:
     async def _invoke_repeatable(
         self, identity: AgentId, handler: RunningHandler, delivery: Delivery, agent: Agent
     ) -> Outcome:
-        """For an event or a reminder. The inbox calls this again after a lost commit."""
-        activation, handler.published = self._states.get(handler.key), None
+        """Call the handler of an event or a reminder. The inbox calls this again after a lost commit."""
+        activation = self._states.get(handler.key)
+        handler.published = None
         try:
             return await self._invoke(agent, identity, delivery.message, handler, delivery)
         except asyncio.CancelledError:  # it runs again elsewhere
@@ -324,16 +332,19 @@ class Dispatcher:
         self, agent: Agent, identity: AgentId, message: Any, handler: RunningHandler, delivery: Delivery
     ) -> Outcome:
         """Call the handler. Raises only STOPPED. The watchdog reads the first three arguments from the stack."""
-        if delivery.cancelled:
+        if delivery.cancelled:  # its caller gave up during the activation
             raise asyncio.CancelledError
         if delivery.deadline_s is not None and delivery.deadline_s <= self._loop.time():
             text = f"the deadline of a call to {identity} passed before its handler started"
             return Outcome(_REFUSED, None, CallTimeoutError(text, executed=False))
         delivery.started = True
         enter_handler(identity)
-        usage, context, carrier = self._catalog.usage, delivery.context, delivery.carrier
+        usage = self._catalog.usage
+        context = delivery.context
+        carrier = delivery.carrier
         if usage.expire_ms:
             usage.mark(handler.key)
+        # While a turn is in progress, no other commit may save its unfinished changes.
         activation = self._states.get(handler.key) if handler.turn is not None and handler.is_exclusive else None
         if activation is not None:
             activation.in_turn = True
@@ -342,7 +353,7 @@ class Dispatcher:
                 with self._telemetry.handling(agent, identity, message, context, carrier, self._log.text_of):
                     return Outcome(_HANDLED, await agent.on_message(message, ctx=context))
             return Outcome(_HANDLED, await agent.on_message(message, ctx=context))
-        except STOPPED:
+        except STOPPED:  # an interruption, which is no outcome of the handler
             raise
         except BaseException as error:  # noqa: BLE001 - AutoGen's ToolException is no Exception
             mark_executed(error)
@@ -360,7 +371,8 @@ class Dispatcher:
 
     async def _respond(self, handler: RunningHandler, delivery: Delivery, outcome: Outcome) -> Outcome:
         """Log how a call ended, and pass its response through the intervention handlers."""
-        identity, caller = agent_id(handler.key), delivery.context.sender
+        identity = agent_id(handler.key)
+        caller = delivery.context.sender
         if outcome.error is not None:
             self._log.handler_exception(delivery.message, identity, outcome.error)
             return outcome

@@ -249,7 +249,9 @@ _CAUSES = {
 }
 
 _Rule: TypeAlias = Action | Callable[[History], Decision] | None
-_FAIL, _DEAD, _DROP = Action.FAIL, Action.DEAD_LETTER, Action.DROP
+_FAIL = Action.FAIL
+_DEAD = Action.DEAD_LETTER
+_DROP = Action.DROP
 
 # A test compares it with the table in ARCHITECTURE.md.
 # fmt: off

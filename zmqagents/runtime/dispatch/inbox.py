@@ -109,7 +109,8 @@ class Receipts:
     async def commit(self, activation: Activation, event: EventIdentity) -> None:
         """Commit the agent's state with a receipt. Raises StateError."""
         if self._is_record(event):
-            key, due_ms = RECEIPT.of(activation.key) + event.name, self._states.store.now_ms() + self._retention_ms
+            key = RECEIPT.of(activation.key) + event.name
+            due_ms = self._states.store.now_ms() + self._retention_ms
             write = Write(key, None, StoredRecord(key, 1, RECEIPTS.name, due_ms, _HANDLED, b""))
             await self._states.commit(activation, writes=[write])
         elif activation.every_s:  # it is redelivered only after a crash, which loses the receipt with its effect
@@ -118,10 +119,13 @@ class Receipts:
             await self._states.commit(activation, event.name, _HANDLED)
 
     async def find(self, activation: Activation, events: Sequence[EventIdentity]) -> set[str]:
-        """The names of those that the agent has handled. Raises StoreError."""
-        key, prefix, store = activation.key, RECEIPT.of(activation.key), self._states.store
+        """The names of the events that the agent has handled. Raises StoreError."""
+        key = activation.key
+        prefix = RECEIPT.of(activation.key)
+        store = self._states.store
         records = [event.name for event in events if self._is_record(event)]
         outcomes = [event.name for event in events if not self._is_record(event)]
+        # An agent that commits periodically may have the receipt only in memory so far.
         deferred = {name for name in records if activation.every_s and activation.has_uncommitted_record(prefix + name)}
         found: list[object] = []
         if records:
@@ -419,7 +423,7 @@ class Inbox:
 
 
 async def _digest_of(agent: Agent) -> int | None:
-    """None if ``save_state`` fails, which its next commit reports."""
+    """The digest of the agent's present state; None if ``save_state`` fails, which its next commit reports."""
     with suppress(Exception):
         return hash(await state_of(agent))
     return None
@@ -447,7 +451,8 @@ async def _stall(queue: _EventQueue, pause_s: float) -> None:
 
 
 def _redirect(queue: _EventQueue) -> None:
-    waiting, queue.waiting = queue.waiting, []
+    waiting = queue.waiting
+    queue.waiting = []
     for _, started in waiting:
         if not started.done():
             started.set_exception(RedirectedError())

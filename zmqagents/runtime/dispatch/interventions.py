@@ -113,7 +113,8 @@ class IncomingInterventions:
 
     async def intercept(self, key: AgentKey, delivery: Delivery) -> Any:
         """The message for the agent's handler. Raises what ``on_send`` raises, or MessageDroppedException."""
-        message, context = delivery.message, delivery.context
+        message = delivery.message
+        context = delivery.context
         if not self.enabled:
             return self._unseen("on_send" if context.is_rpc else "on_publish", message)
         if not context.is_rpc:

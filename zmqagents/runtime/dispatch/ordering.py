@@ -40,7 +40,8 @@ class Lanes:
     @contextmanager
     def enter(self, key: AgentKey) -> Iterator[asyncio.Event]:
         """Join the agent's lane. The event is set once all earlier messages have left it."""
-        lane, is_first = self.busy.setdefault(key, OrderedDict()), asyncio.Event()
+        lane = self.busy.setdefault(key, OrderedDict())
+        is_first = asyncio.Event()
         lane[is_first] = None
         next(iter(lane)).set()
         try:
@@ -85,7 +86,7 @@ class Causality:
     # -- sending -----------------------------------------------------------------------------------------------
 
     def _ancestry(self) -> Ancestry | None:
-        """That of the handler that runs this task, or started it; None outside this runtime's handlers."""
+        """The ancestry of the handler that runs this task, or started it; None outside this runtime's handlers."""
         handler = running_handler()
         if handler is None or handler.chains is not self._node.agents.chains:
             return None
@@ -106,7 +107,8 @@ class Causality:
 
     def sending(self) -> ExitStack:
         """Count a message that has to wait as work until the result is closed: its handler may end first."""
-        work, handler = ExitStack(), running_handler()
+        work = ExitStack()
+        handler = running_handler()
         if handler is not None:
             self._activity.begin(work, handler.key, self.cause())
             work.callback(self._activity.end, work, None)
@@ -118,7 +120,9 @@ class Causality:
         """Count the handler as work until it ends. If this returns False, await ``wait_for_causes`` before it."""
         if cause is None:  # from a node without the feature
             return True
-        handler.cause, handler.stamp, handler.activity = cause, stamp, self._activity
+        handler.cause = cause
+        handler.stamp = stamp
+        handler.activity = self._activity
         self._activity.begin(handler, handler.key, cause)
         return (stamp is None and not cause.after) or self._order.admit(handler.key, cause, stamp)
 
@@ -155,10 +159,13 @@ class Causality:
 
         ``timeout_s`` limits only the wait for other processes, and starts when this one is first idle.
         """
-        driver, wait = self._driver, self._node.idle_wait()
-        began_s, log_after_s = None, FIRST_LOG_S
+        driver = self._driver
+        wait = self._node.idle_wait()
+        began_s = None
+        log_after_s = FIRST_LOG_S
         while await driver.wait_until(lambda: is_idle() or aborted(), None):
             now_s = driver.now_s
+            # This process is idle. ``step`` asks the others, whose work may in turn give it more.
             if aborted() or driver.closed or not timeout_s or wait.step(now_s):
                 return
             began_s = now_s if began_s is None else began_s
@@ -169,7 +176,7 @@ class Causality:
             if now_s >= began_s + log_after_s:
                 log_after_s = now_s - began_s + LOG_INTERVAL_S
                 logger.info("stop_when_idle() is waiting for %s", self._describe(wait))
-            if self._node.has_output:
+            if self._node.has_output:  # the requests of ``step``
                 driver.schedule_flush()
             await driver.wait_for_change(min(wait.due_s, began_s + timeout_s))
 
@@ -245,7 +252,8 @@ class _Rounds:
         admitted: asyncio.Future[Clearance] = loop.create_future()
         self._waiting.append(_Suspect(admitted, max_group))
         if self._timer is None:
-            self._rounds, self._since_s = 0, loop.time()
+            self._rounds = 0
+            self._since_s = loop.time()
             self._next_round()
         try:
             return await admitted
@@ -270,7 +278,8 @@ class _Rounds:
             if not suspect.admitted.done():
                 group.append(suspect.admitted)
                 size = min(size, suspect.max_group)
-        self._running, self._rounds = set(group), self._rounds + 1
+        self._running = set(group)
+        self._rounds = self._rounds + 1
         self._timer = loop.call_later(self._round_s, self._next_round) if group else None
         for member in group:
             member.set_result(Clearance(partial(self._leave, member), len(group) * self._is_isolating))

@@ -50,12 +50,14 @@ class DeadLetters:
 
     def add_message(self, key: AgentKey, message: Any, context: MessageContext, reason: str) -> None:
         """An event that was not serialized did not reach the agent ``key``."""
-        topic, type_name = str(context.topic_id), type(message).__name__
+        topic = str(context.topic_id)
+        type_name = type(message).__name__
         self._add(DeadLetter(key, topic, context.message_id, type_name, reason, *self._encoded(message)))
 
     def add_event(self, event: f.Event, reason: str) -> None:
         """The event did not reach any of its recipients."""
-        topic, payload = f"{event.topic_type}/{event.topic_source}", bytes(event.payload) if self._hook else None
+        topic = f"{event.topic_type}/{event.topic_source}"
+        payload = bytes(event.payload) if self._hook else None
         for key in event.recipients:
             self._add(DeadLetter(key, topic, event.message_id, event.type_name, reason, event.content_type, payload))
 
@@ -80,7 +82,8 @@ class DeadLetters:
 
     def add_unsubscribed(self, topic: TopicId, message_id: str, message: Any) -> None:
         """Nobody but the sender is subscribed to the topic. That is common, and no error."""
-        reason, type_name = "nobody is subscribed to its topic", type(message).__name__
+        reason = "nobody is subscribed to its topic"
+        type_name = type(message).__name__
         if self._is_news(topic.type, reason):
             logger.info("an event %s on %s has no subscribers", type_name, topic)
         self._count(DeadLetter("", str(topic), message_id, type_name, reason, *self._encoded(message)))

@@ -123,7 +123,7 @@ class _Arrival(Struct, gc=False):
     receipt: Receipt | None
     key: AgentKey
     frame: f.Event | None
-    """None if it was published here, and never serialized."""
+    """The event's frame; None if it was published here, and never serialized."""
     rank: int
     movable: bool = True
 
@@ -204,14 +204,16 @@ class EventDelivery:
         """An event is decoded in its task, not on arrival, so that a burst leaves few objects for the collector."""
         task = self._tasks.current()
         handler = RunningHandler(self._node.agents.chains, arrival.key, None, task)
-        delivery, is_done = None, False
+        delivery = None
+        is_done = False
         try:
             try:
                 opened = opened or self._open(arrival.frame, None)  # type: ignore[arg-type]  # one of them is set
             except ValueError as error:
                 is_done = await self._failed(arrival, None, Outcome(Status.UNREADABLE, None, error), None)
                 return
-            delivery, handler.token = self._delivery_of(arrival, opened), opened[-1]
+            delivery = self._delivery_of(arrival, opened)
+            handler.token = opened[-1]
             outcome = await self._dispatcher.dispatch(handler, delivery)
             is_done = outcome.error is None or await self._failed(arrival, opened, outcome, delivery.message)
         finally:
@@ -226,7 +228,8 @@ class EventDelivery:
         delivery = _EventDelivery(
             context, message, None, carrier, cause, stamp, refusable=False, arrival=arrival, suspects=self._suspects
         )
-        delivery.movable, frame = arrival.movable, arrival.frame
+        delivery.movable = arrival.movable
+        frame = arrival.frame
         if frame is not None:
             delivery.payload = frame.type_name, frame.content_type, frame.payload
             delivery.is_incoming = arrival.peer != self._node.node_id or stamp is None  # a stored event has no stamp
@@ -249,7 +252,8 @@ class EventDelivery:
 
     async def _failed(self, arrival: _Arrival, opened: Opened | None, outcome: Outcome, message: Any) -> bool:
         """Act on an outcome other than HANDLED. Returns whether the event is finished."""
-        status, error = outcome.status, outcome.error
+        status = outcome.status
+        error = outcome.error
         if error is None:
             return True
         if self._leaves(arrival, opened, status, error):

@@ -59,7 +59,7 @@ class _Waiting(NamedTuple):
     unsent: list[Event]
     """Shared by the events of one message; it shrinks by one as each is sent."""
     blocked: list[AgentKey]
-    """Its recipients, while it is set aside."""
+    """The event's recipients, while it is set aside."""
 
 
 class EventQueues:
@@ -183,7 +183,8 @@ class Publisher:
         self._refresh_record()
         recipients = self._recipients.known(topic, sender) or await self._find(topic, sender)
         token = accepted = None
-        if durable or ((recipients.persisted or self._has_outbox) and self._needs_token(recipients)):
+        may_need_token = recipients.persisted or self._has_outbox  # spares most events the next call
+        if durable or (may_need_token and self._needs_token(recipients)):
             context = MessageContext(sender, topic, False, CancellationToken(), message_id)
             message_id, token, accepted = await self._protect(
                 message, context, recipients, named=named, durable=durable
@@ -191,10 +192,11 @@ class Publisher:
         if not recipients.keys and not (accepted and accepted.parked):
             self._dead_letters.add_unsubscribed(topic, message_id, message)
         if accepted is not None:
+            # Parked recipients get it from the store. The others may have moved while it was being stored.
             recipients = self._recipients.without(recipients, accepted.parked)
         elif self._storage.has_absent_subscribers:
             self._storage.warn_of_absent(topic.type)
-        if recipients.dead:
+        if recipients.dead:  # no process can ever deliver to them
             context = MessageContext(sender, topic, False, CancellationToken(), message_id)
             self._give_up(recipients.dead, (message, context, None, (None, None), token))
         try:
@@ -205,13 +207,14 @@ class Publisher:
                 context = MessageContext(sender, topic, False, cancellation or CancellationToken(), message_id)
                 await self._publish_here(recipients.here, message, context, stamped, token)
             if events and (late := self._send(events)):
+                # Some windows are full. The event counts as work meanwhile, or the cluster would seem idle.
                 with self._causality.sending():
                     await self._event_queues.send_in_turn(late)
         except BaseException:
             if accepted is not None:
-                accepted.withdraw()
+                accepted.withdraw()  # this process will not send it, so it must stop holding it
             raise
-        if self._burst >= BURST:
+        if self._burst >= BURST:  # a loop of publishes would otherwise never yield
             self._burst = 0
             self._driver.send()
             await asyncio.sleep(0)
@@ -241,7 +244,7 @@ class Publisher:
         )
 
     def _needs_token(self, recipients: Recipients) -> bool:
-        """Only where a store can make use of it: a token costs a serialization and a hash."""
+        """Whether a store can make use of a token, which costs a serialization and a hash."""
         handler = self._publisher()
         return handler is not None and (recipients.persisted or self._catalog.may_persist(handler.key))
 
@@ -255,22 +258,24 @@ class Publisher:
         except (SerializationError, MessageTooLargeError) as error:
             if durable:
                 raise
+            # AutoGen allows such an event within one process. For another, sending it raises this error anyway.
             if type(message) not in self._unstorable and not recipients.elsewhere:
                 self._unstorable.add(type(message))
                 logger.warning("an event is delivered, but would not survive a crash: %s", error)
             return context.message_id, None, None
+        # The token must be the same when the event is published again: by the application, or by a retried handler.
         if handler is None or (durable and named):
             token = named_token(event)
         else:
             token = derived_token(handler, event, self._catalog.class_of(handler.key), self._payloads)
             event = event if named else replace(event, message_id=message_id_of(token))
-        if handler is not None and handler.published_tokens is not None:
+        if handler is not None and handler.published_tokens is not None:  # a job, which retains their receipts
             handler.published_tokens.append(token)
         event = replace(event, token=token + DURABLE if durable else token)
         accepted = None
         if durable or handler is None:
             accepted = await self._storage.accept(event, None)
-        elif self._has_outbox and self._catalog.may_persist(handler.key):
+        elif self._has_outbox and self._catalog.may_persist(handler.key):  # stored with the publisher's next commit
             event = replace(event, token=token + OUTBOX)
             accepted = await self._storage.accept(event, handler.key)
         return event.message_id, event.token, accepted
@@ -343,7 +348,8 @@ class Publisher:
         sender_key = check_text("the sender's agent id", agent_key(sender)) if sender is not None else None
         carrier = self._telemetry.carrier() if self._telemetry.enabled else None
         events: list[tuple[NodeId, f.Event]] = []
-        topic_type, source = topic.type, topic.source
+        topic_type = topic.type
+        source = topic.source
         cause, stamp = stamped
         for accepts, limit, places in readers:
             name, kind, payload = self._payloads.encode(message, accepts)

@@ -37,7 +37,7 @@ _Versions: TypeAlias = tuple[int, int, int]
 
 
 class Readers(NamedTuple):
-    """Those of the agents that an event goes to whose processes read its message alike."""
+    """The recipients of an event whose processes read its message alike."""
 
     accepts: Accepts
     """The content types, as ``PayloadRegistry.encode`` wants them."""
@@ -58,7 +58,7 @@ class Recipients(NamedTuple):
     dead: list[tuple[AgentKey, str]]
     """Agents that can't be reached, and why."""
     readers: dict[type[Any], list[Readers]]
-    """Those elsewhere, by the class of a message, as far as messages have been sent."""
+    """The remote recipients, cached by the class of the message."""
     audience: bytes
     """All of them, for the event's stamp."""
     persisted: bool
@@ -66,7 +66,7 @@ class Recipients(NamedTuple):
 
     @property
     def reachable(self) -> list[AgentKey]:
-        """Those here and elsewhere."""
+        """The recipients here and elsewhere."""
         return [*self.here, *(key for _, keys in self.elsewhere for key in keys)]
 
 
@@ -141,6 +141,7 @@ class RecipientFinder:
                 dead.append((key, "no agent can have such an id"))
                 continue
             policy = self._directory.policy(agent_type_of(key)) if conflicting else None
+            # Hosts that disagree about the placement could each create the agent.
             if isinstance(policy, PolicyConflict):
                 dead.append((key, conflict_text(policy, self._node.label)))
                 continue
@@ -149,6 +150,7 @@ class RecipientFinder:
                 here.append(key)
             else:
                 places.setdefault(node_id, []).append(key)
+        # One frame lists only so many recipients.
         elsewhere = [
             (node_id, at[start : start + RECIPIENTS_IN_EVENT])
             for node_id, at in places.items()
@@ -170,14 +172,14 @@ class RecipientFinder:
         return self._config.state is not None if hosted is None else hosted.store not in ("", IN_MEMORY)
 
     def without(self, recipients: Recipients, keys: Collection[AgentKey]) -> Recipients:
-        """The others, where they are now."""
+        """The other recipients, where they are now."""
         if not keys and recipients.versions == self._versions():
             return recipients
         ordered = [*recipients.reachable, *(key for key, _ in recipients.dead)]
         return self._by_place([key for key in ordered if key not in keys])
 
     def readers(self, recipients: Recipients, message: Any) -> list[Readers]:
-        """Those elsewhere, by how their processes read the message."""
+        """The remote recipients, by how their processes read the message."""
         found = recipients.readers.get(type(message))
         if found is None:
             found = self.grouped(recipients.elsewhere, message) if recipients.elsewhere else []
@@ -218,6 +220,7 @@ class RecipientFinder:
             complete = complete and matches is not None
             found.update(dict.fromkeys(matches or ()))
         keys = list(found)
+        # Don't cache a result that lacks an owner's matches, or that a subscription has outdated meanwhile.
         if complete and version == self._directory.version:
             if len(self._matches) >= MAX_CACHED:
                 self._matches.clear()

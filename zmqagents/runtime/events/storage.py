@@ -72,7 +72,7 @@ class EventStorage(Protocol):
 
 
 # -- tokens --------------------------------------------------------------------------------------------------------
-# Tokens: what makes an event the same event when a retried handler publishes it again (SPEC.md section 8.5).
+# A token makes an event the same event when a retried handler publishes it again (SPEC.md section 8.5).
 #
 # The message id can't serve, since applications choose it, and may give one to many events.
 
@@ -118,7 +118,7 @@ class EventHistory(NamedTuple):
         return cls(int(found[1], 16), was_blocked=True) if found[2] == "b" else cls(int(found[1], 16), int(found[2]))
 
     def token(self, earlier: str) -> str:
-        """For the next delivery: it has the same receipt, but is no duplicate of the earlier one."""
+        """The token of the next delivery. It has the same receipt, but is no duplicate of the earlier one."""
         count = "b" if self.was_blocked else self.failures
         return f"{base_of(earlier)}#{self.first_us:x}.{count}.{secrets.token_hex(4)}"
 
@@ -129,15 +129,16 @@ def new_token() -> str:
 
 
 def named_token(event: Event) -> str:
-    """For an event that its message id identifies."""
+    """The token of an event that its message id identifies."""
     return digest_of(event.message_id, _content(event))
 
 
 def derived_token(handler: RunningHandler, event: Event, cls: type[Any] | None, payloads: PayloadRegistry) -> str:
-    """The same at each attempt of the handler, for the first such event, for the second, and so on."""
+    """The token of a handler's n-th event with this content, which is the same in each of its attempts."""
     if handler.published is None:
         handler.published = _seed(handler, cls or object, payloads), Counter()
-    (seed, counts), content = handler.published, _content(event)
+    seed, counts = handler.published
+    content = _content(event)
     if handler.published_tokens is not None:
         content += current_step.get()
     counts[content] += 1
@@ -145,7 +146,7 @@ def derived_token(handler: RunningHandler, event: Event, cls: type[Any] | None, 
 
 
 def revived(token: str) -> str:
-    """For a dead letter that is retried: it has the same receipt, but is no duplicate of the failed delivery."""
+    """The token of a retried dead letter. It has the same receipt, but is no duplicate of the failed delivery."""
     return f"{base_of(token)}#{secrets.token_hex(4)}"
 
 
@@ -156,7 +157,8 @@ def message_id_of(token: str) -> str:
 
 def _seed(handler: RunningHandler, cls: Any, payloads: PayloadRegistry) -> str:
     """Identifies the message being handled. Random for a call that nobody repeats, whose id may have been passed on."""
-    context, message = handler.context, handler.message
+    context = handler.context
+    message = handler.message
     if context is None:
         return new_token()
     if handler.token is not None or handler.stamp is not None:

@@ -43,7 +43,7 @@ class Subscriptions:
         self.owned: dict[str, AgentKey] = {}
         """The subscriptions that a handler has added, by id, with its agent."""
         self.adopted: set[str] = set()
-        """Those of them that have come from another process."""
+        """The owned subscriptions that have come from another process."""
 
     def add(self, subscription: Subscription, owner: AgentKey | None = None) -> None:
         """Raises ValueError, as AutoGen does, if an equal one was added here. ``owner`` is the agent that adds it.
@@ -55,8 +55,11 @@ class Subscriptions:
         entry = _entry(subscription)
         opaque = entry.kind is SubscriptionKind.OPAQUE
         equal = self._known.get(entry, set()) | (self._entries.keys() & {identity})
-        if equal - self.adopted or (opaque and any(known == subscription for known in self._opaque.values())):
+        was_added_here = bool(equal - self.adopted)
+        has_equal_opaque = opaque and any(known == subscription for known in self._opaque.values())
+        if was_added_here or has_equal_opaque:
             raise ValueError("Subscription already exists")
+        # All of these were adopted. One that another agent owns stays, so that it can follow that agent again.
         for other in equal:
             if other == identity or owner in (None, self.owned[other]):
                 self.remove(other)
@@ -217,7 +220,8 @@ class SubscriptionHandoff:
 
     def log_lost(self) -> None:
         """This process leaves now: warn of subscriptions that end although the agents that added them live on."""
-        entries, directory = self._subscriptions.entries(), self._node.directory
+        entries = self._subscriptions.entries()
+        directory = self._node.directory
         lost = [
             owner
             for identity, owner in self._subscriptions.owned.items()

@@ -91,7 +91,8 @@ class SlotLeases:
 
     async def _grant(self, request: _Request) -> int:
         agent_type, tenant, wanted, held = request
-        pool, tenant_id = self._turns.shared_pool(agent_type), bytes.fromhex(tenant)
+        pool = self._turns.shared_pool(agent_type)
+        tenant_id = bytes.fromhex(tenant)
         if pool is None or self._node.membership.get(tenant_id) is None:
             return 0
         granted = pool.share.grant(tenant_id, wanted, held, demand=pool.demand, now_s=asyncio.get_running_loop().time())
@@ -179,7 +180,8 @@ class RateLimiter:
             self._tasks[pool] = Context().run(create_task, self._run(pool, pool.limits.per_minute))
 
     async def _run(self, pool: Pool, per_minute: int) -> None:
-        rate, agent_type = Rate(per_minute), pool.agent_type
+        rate = Rate(per_minute)
+        agent_type = pool.agent_type
         while True:
             while not (count := min(pool.startable, rate.batch)):
                 pool.needs_permits.clear()
@@ -219,7 +221,7 @@ class RateLimiter:
             logger.warning("messages for %r wait, because per_minute can't be enforced: %s", agent_type, error)
 
     def _hosts(self, agent_type: str) -> list[NodeId]:
-        """Those that grant permits, the oldest first."""
+        """The hosts that grant permits, the oldest first."""
         records = filter(None, map(self._node.membership.get, self._node.directory.hosts(agent_type)))
         ranked = sorted((record.started_ms, record.node_id) for record in records if START_PERMITS in record.features)
         return [node_id for _, node_id in ranked]

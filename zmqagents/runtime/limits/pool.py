@@ -96,8 +96,10 @@ class ClusterShare:
         return max(self.own - sum(count for count, _ in self._leased.values()), 1)
 
     def _set(self, owner: NodeId, *, granted: int, held: int) -> None:
-        self._granted[owner], self.held[owner] = granted, max(granted, held)
-        self._granted, self.held = +self._granted, +self.held  # drops the zeros
+        self._granted[owner] = granted
+        self.held[owner] = max(granted, held)
+        self._granted = +self._granted  # drops the zeros
+        self.held = +self.held
 
 
 # -- pool ----------------------------------------------------------------------------------------------------------
@@ -136,7 +138,7 @@ class Turn(Struct, eq=False):
     per_agent: int | None = None
     """Overrides the pool's limit, for a type that shares the slots of another."""
     first: bool = False
-    """Whether it goes to the head of the queue for slots."""
+    """Whether it skips the rotation for slots: a job that was interrupted, but not one that has waited."""
 
     def suspend(self, *, give_up_slot: bool) -> bool:
         """See ``Pool.suspend``."""
@@ -163,7 +165,7 @@ class _Agent(Struct):
     holders: list[Turn] = []
     queue: _Queue = field(default_factory=OrderedDict)
     parked: dict[Turn, None] = {}
-    """Those to redirect. They wait until no other message keeps the agent here, or they would only come back."""
+    """The messages to redirect. They wait until no other message keeps the agent here, or they would only come back."""
 
 
 class _FairQueue:
@@ -222,11 +224,11 @@ class Pool:
         self.next_id = count((self._tag << _SERIAL_BITS) + secrets.randbits(_SERIAL_BITS - 1) + 1).__next__
         self._agents: dict[AgentKey, _Agent] = {}
         self.queued: _Queue = OrderedDict()
-        """All that have not started, in order of arrival."""
+        """The messages that have not started, in order of arrival."""
         self._holders: set[Turn] = set()
-        """Those that have a slot."""
+        """The messages that have a slot."""
         self._active: set[Turn] = set()
-        """Those that use their slot, rather than await a call."""
+        """The holders that use their slot, rather than await a call."""
         self._resuming: _Queue = OrderedDict()
         self._borrowing: _Queue = OrderedDict()
         self._waiting = _FairQueue(group_of)
@@ -265,11 +267,12 @@ class Pool:
         if agent is None:
             agent = self._agents[turn.key] = _Agent(turn.per_agent or self.limits.per_agent)
         agent.turns += 1
-        if interleaves:
+        if interleaves:  # it needs neither a turn nor a slot, but keeps the agent from migrating
             turn.started = True
             return
+        # The usual case: an idle agent, a free slot, and no caller whose turn or slot it could share.
         if agent.turns == 1 and not (redirects or turn.lineage) and self._permits and len(self._holders) < self._slots:
-            if agent.per_agent is not None:  # the usual case: an idle agent, and a free slot
+            if agent.per_agent is not None:
                 agent.holders.append(turn)
                 turn.exclusive = agent.per_agent == 1
             self._give_slot(turn)
@@ -277,9 +280,10 @@ class Pool:
         if not redirects:
             self._request_turn(agent, turn)
         if not turn.started:
-            turn.queued_s, turn.granted = monotonic(), asyncio.get_running_loop().create_future()
+            turn.queued_s = monotonic()
+            turn.granted = asyncio.get_running_loop().create_future()
             self.queued[turn] = None
-        if redirects:
+        if redirects:  # its agent is leaving
             self.redirect([turn])
 
     def is_occupied(self, key: AgentKey) -> bool:
@@ -288,7 +292,7 @@ class Pool:
         return agent is not None and agent.per_agent is not None and len(agent.holders) >= agent.per_agent
 
     def remove(self, turn: Turn) -> None:
-        """Its handler has ended, or it has given up waiting."""
+        """The message's handler has ended, or it has given up waiting."""
         agent = self._agents[turn.key]
         agent.turns -= 1
         if not agent.turns:
@@ -358,7 +362,8 @@ class Pool:
         while agent.queue and len(agent.holders) < (agent.per_agent or 0):
             self._give_turn(agent, agent.queue.popitem(last=False)[0])
         if agent.parked and len(agent.parked) == agent.turns:
-            parked, agent.parked = agent.parked, {}
+            parked = agent.parked
+            agent.parked = {}
             for turn in parked:
                 fail(turn, RedirectedError())
 
@@ -389,6 +394,8 @@ class Pool:
         turn.started = True
 
     def _serve_slots(self) -> None:
+        # Work that has begun comes first, since its end frees slots: handlers whose call has returned, then the calls
+        # that other handlers await. Both may use the slot of a holder that is not active. A new message may not.
         while self._resuming and len(self._active) < self._slots:
             self._give_slot(self._resuming.popitem(last=False)[0])
         while self._borrowing and self._permits and len(self._active) < self._slots:
@@ -401,7 +408,7 @@ class Pool:
             self.needs_permits.set()
 
     def suspend(self, turn: Turn, *, give_up_slot: bool = False) -> bool:
-        """Its handler starts to await a call or a job. Returns whether it has a slot; if so, ``resume`` must follow."""
+        """A handler starts to await a call or a job. Returns whether it has a slot; if so, ``resume`` must follow."""
         if not (turn.awaited or turn in self._holders or turn in self._resuming):
             return False
         turn.awaited += 1
@@ -415,7 +422,7 @@ class Pool:
         return True
 
     async def resume(self, turn: Turn, *, at_once: bool) -> None:
-        """What its handler awaited has ended: wait for a slot, unless ``at_once``, which is for cancellation."""
+        """What a handler awaited has ended: wait for a slot, unless ``at_once``, which is for cancellation."""
         turn.awaited -= 1
         if turn.awaited or not turn.started:
             return

@@ -72,7 +72,8 @@ class Turns:
         pool = self.pools.get(agent_type) or self._new_pool(agent_type)
         interleaves = limits.interleaves(message, context)
         turn = Turn(pool, pool.next_id(), handler.key, type(message), handler.lineage, handler.own_chain, movable)
-        turn.per_agent, turn.first = limits.concurrency.per_agent, first
+        turn.per_agent = limits.concurrency.per_agent
+        turn.first = first
         handler.turn = turn
         handler.lineage += (turn.id,)
         # The queue of a migrating agent must not grow. But a message that needs only a slot may be awaited here.
@@ -308,12 +309,15 @@ def victims(waits: Iterable[WaitEdge]) -> list[WaitEdge]:
         for turn_id in wait.lineage:
             blocking[turn_id].append(wait)
     reached = {holders: _reachable(holders, blocking) for holders in {wait.holders for wait in stuck}}
+    # A wait that is only stuck behind a cycle ends when the cycle is broken.
     cyclic = {wait for wait in stuck if wait in reached[wait.holders]}
     found: list[WaitEdge] = []
     while cyclic:
         first = next(iter(cyclic))
         group = {wait for wait in reached[first.holders] if first in reached[wait.holders]}
         cyclic -= group
+        # Ending a wait for a slot fails nothing: it borrows one. Otherwise one call has to fail, and the sort makes
+        # every process choose the same.
         for_turn = sorted((wait for wait in group if wait.kind == "turn"), key=lambda wait: wait.lineage)
         found += [wait for wait in group if wait.kind == "slot"] or for_turn[-1:]
     return found
@@ -331,7 +335,8 @@ def _stuck(waits: set[WaitEdge]) -> set[WaitEdge]:
 
 def _reachable(holders: frozenset[int], blocking: dict[int, list[WaitEdge]]) -> set[WaitEdge]:
     found: set[WaitEdge] = set()
-    seen, pending = set(holders), list(holders)
+    seen = set(holders)
+    pending = list(holders)
     while pending:
         for wait in blocking[pending.pop()]:
             found.add(wait)

@@ -113,7 +113,9 @@ class SendQueues:
 
     def _serve(self, queue: _Queue) -> None:
         """Send what fits the window, and skip messages that their senders have abandoned."""
-        node_id, kind, waiting = queue.node_id, queue.kind, queue.waiting
+        node_id = queue.node_id
+        kind = queue.kind
+        waiting = queue.waiting
         closed = self._driver.closed
         accepted = False
         while waiting:
@@ -266,7 +268,8 @@ class StartupQueue:
     async def close(self, reason: BaseException) -> None:
         """Stop admitting, and refuse all that wait."""
         self._reason = reason
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
@@ -280,4 +283,5 @@ class StartupQueue:
         self._waiting.clear()
         self._task = None
         self._admitting = False
-        self._arrived, self._has_capacity = asyncio.Event(), asyncio.Event()
+        self._arrived = asyncio.Event()
+        self._has_capacity = asyncio.Event()

@@ -331,9 +331,11 @@ class LongPolls:
         try:
             result = await ended
         finally:
-            if caller.waiting.pop(number, None) is not None and caller.unsent.pop(number, None) is None:
+            is_abandoned = caller.waiting.pop(number, None) is not None
+            if is_abandoned and caller.unsent.pop(number, None) is None:  # the peer has it, and must stop waiting
                 caller.cancelled.append(number)
                 self._poll_soon(node_id, caller)
+        # A poll carries no exceptions, so an operation that has failed is repeated to get its own.
         return await self._operations.ask(node_id, spec, argument) if result is None else spec.decode(result)
 
     def _new_caller(self, node_id: NodeId) -> _Caller:
@@ -351,7 +353,8 @@ class LongPolls:
     async def _poll(self, node_id: NodeId, caller: _Caller) -> None:
         request = PollRequest(caller.session, len(caller.waiting) > len(caller.unsent), cancel=caller.cancelled)
         request.start = [caller.unsent.pop(number) for number in list(islice(caller.unsent, MAX_BATCH))]
-        caller.cancelled, caller.is_poll_scheduled = [], False
+        caller.cancelled = []
+        caller.is_poll_scheduled = False
         if caller.unsent:
             self._poll_soon(node_id, caller)
         response = await self._operations.ask(node_id, LONG_POLL, request)
@@ -369,7 +372,8 @@ class LongPolls:
             return
         if self._callers.get(node_id) is caller:
             del self._callers[node_id]
-        waiting, caller.waiting = caller.waiting, {}
+        waiting = caller.waiting
+        caller.waiting = {}
         for ended in waiting.values():
             if not ended.done():  # each gets an exception of its own, since a shared one would collect all tracebacks
                 is_stopped = isinstance(error, RuntimeNotStartedError)
@@ -378,14 +382,15 @@ class LongPolls:
                 )
 
     async def _serve(self, request: PollRequest) -> PollResponse:
-        loop, session = asyncio.get_running_loop(), self._sessions.get(request.session)
-        if session is None and request.resumes:
+        loop = asyncio.get_running_loop()
+        session = self._sessions.get(request.session)
+        if session is None and request.resumes:  # the operations that the caller awaits are gone
             raise UndeliverableException("the session has expired")
         session = session or self._sessions.setdefault(request.session, _Session())
         if session.expiry is not None:
             session.expiry.cancel()
         session.expiry = loop.call_later(EXPIRE_S, self._expire, request.session)
-        session.wake()
+        session.wake()  # this poll replaces the earlier one
         for number in request.cancel:
             session.ended.pop(number, None)
             if number in session.running:
@@ -393,7 +398,7 @@ class LongPolls:
         for number, code, argument in request.start:
             work = self._perform(session, number, code, bytes(argument))
             session.running[number] = self._tasks.spawn(work, self._tasks.context)
-        if session.running and not session.ended:
+        if session.running and not session.ended:  # nothing to report yet
             session.poll = loop.create_future()
             timer = loop.call_later(RENEW_S, session.wake)
             await session.poll
@@ -415,7 +420,9 @@ class LongPolls:
 
 
 def _take_ended(session: _Session) -> PollResponse:
-    response, size_bytes, taken = PollResponse(), 0, list[int]()
+    response = PollResponse()
+    size_bytes = 0
+    taken = list[int]()
     for number, result in session.ended.items():
         size_bytes += len(result or b"")
         if taken and size_bytes > MAX_RESULT_BYTES:

@@ -111,7 +111,8 @@ class EventRecords:
 
     def scheduler_of(self, agent: AgentKey) -> NodeId | None:
         """Who delivers the agent's stored events: its home, or a stand-in if that lacks the store."""
-        home, members = self._node.directory.home(agent), self.members()
+        home = self._node.directory.home(agent)
+        members = self.members()
         return home if home in members else min(members, default=None)
 
     def any_store(self, agent: AgentKey = "/") -> NodeId:
@@ -143,7 +144,8 @@ class EventRecords:
         if self.has_store:
             return
         async with self._syncing:
-            member, (synced_with, synced_us) = min(self.members(), default=None), self._synced
+            member = min(self.members(), default=None)
+            synced_with, synced_us = self._synced
             if member is None or (member == synced_with and abs(self._clock.now_us() - synced_us) < SYNC_US):
                 return
             store_us = await self._operations.try_ask(member, STORE_TIME, None, timeout_s=SYNC_TIMEOUT_S)
@@ -164,7 +166,8 @@ class EventRecords:
 
     def message_of(self, event: Event, recipient: AgentKey, record_id: str) -> DurableMessage:
         """An event for one recipient, queued behind all that this process has created before."""
-        created_us, payload = self.next_us(), bytes(event.payload)
+        created_us = self.next_us()
+        payload = bytes(event.payload)
         header = EventHeader(event.topic_type, event.topic_source, event.message_id, event.token or record_id)
         body = Body((event.type_name, event.content_type, payload), event.sender, event.context, event=header)
         times = created_us, created_us // 1_000
@@ -278,7 +281,7 @@ class Outbox:
         self.get = self._held.get
         """By token and recipient."""
         self.keys: set[str] = set()
-        """Those of their records."""
+        """The keys of the held events' records."""
         self.left_behind: set[tuple[str, AgentKey]] = set()
         """What ``release_all`` has released, by token and recipient."""
 
@@ -295,7 +298,7 @@ class Outbox:
         return held
 
     def finish(self, held: HeldEvent) -> None:
-        """It needs no record any more."""
+        """The event needs no record any more."""
         held.is_finished = True
         self._states.detach(held.publisher or "", held.message.key)
         if held.is_written:
@@ -312,7 +315,8 @@ class Outbox:
 
     def count_attempt(self, held: HeldEvent, crashes: int) -> asyncio.Task[None]:
         """Count the crash in advance: it may be this process that ends."""
-        held.crashes, held.message = crashes, replace(held.message, crashes=crashes + 1)
+        held.crashes = crashes
+        held.message = replace(held.message, crashes=crashes + 1)
         return self._write_soon(held)
 
     def release(self, held: HeldEvent, crashes: int | None = None) -> asyncio.Task[None]:
@@ -398,7 +402,8 @@ class EventRelay:
 
     def is_ours(self, message: DurableMessage) -> bool:
         """Whether this process is to deliver it."""
-        agent, records = message.agent, self._records
+        agent = message.agent
+        records = self._records
         is_free = not self.is_held(message) and records.has_host(agent)
         return is_free and records.scheduler_of(agent) == self._node.node_id
 
@@ -457,7 +462,7 @@ class EventRelay:
         return swap
 
     def _readable(self, event: Event) -> Event:
-        """In a content type that the recipient's host reads, which was not known when the event was stored."""
+        """The event in a content type that its recipient's host reads, which was not known when it was stored."""
         host = self._node.membership.get(self._node.directory.home(event.recipients[0]) or b"")
         if host is None or event.content_type in (read_as(host.readable, event.type_name) or [event.content_type]):
             return event

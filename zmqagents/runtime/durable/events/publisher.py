@@ -95,7 +95,7 @@ class DurableEvents:
         self._tasks = tasks
         self._last_parked: OrderedDict[AgentKey, str] = OrderedDict()
         self._unannounced: set[AgentKey] = set()
-        """Those whose last event was parked without their scheduler's knowledge."""
+        """The agents whose last event was parked without their scheduler's knowledge."""
         self._absent: dict[str, list[str]] = {}
         self._absent_version = -1
         self._unwritten: set[asyncio.Task[None]] = set()
@@ -110,21 +110,25 @@ class DurableEvents:
 
     async def accept(self, event: Event, publisher: AgentKey | None) -> Accepted:
         """See ``EventStorage``. For a durable event, raises StateError or MessageTooLargeError."""
-        token, added = event.token or "", list[HeldEvent]()
+        token = event.token or ""
+        added = list[HeldEvent]()
         if publisher is None:
-            self._records.any_store()
+            self._records.any_store()  # raises, before anything is held, if no process has one
         try:
             await self._records.sync_clock()
             absent = [f"{name}/{event.topic_source}" for name in await self._absent_types(event.topic_type)]
             keys = dict.fromkeys([*event.recipients, *(key for key in absent if key != event.sender)])
             messages = [self._records.message_of(event, key, base_of(token)) for key in keys if is_agent_key(key)]
-            parked, stored = [], []
+            parked = []
+            stored = []
             for message in messages:
                 self._subscribers.recipients.add(agent_type_of(message.agent))
-                if message.agent not in event.recipients or await self._must_park(message.agent):
+                is_absent = message.agent not in event.recipients
+                if is_absent or await self._must_park(message.agent):
                     parked.append(message.agent)
                     await self._park(token, message, publisher)
                     continue
+                # An earlier publication of the same event may hold it already, and must not be withdrawn if this fails.
                 is_new = self._outbox.get((token, message.agent)) is None
                 held = self._outbox.hold(token, message, publisher)
                 added += [held] * is_new
@@ -132,6 +136,7 @@ class DurableEvents:
             if publisher is None:
                 await asyncio.gather(*map(self._put, stored))
         except BaseException as error:
+            # If the write has certainly failed, there is no record to leave to the scheduler.
             if isinstance(error, MessageTooLargeError) or (isinstance(error, StoreError) and error.committed is False):
                 for held in added:
                     held.is_written = False
@@ -153,7 +158,8 @@ class DurableEvents:
             return self._subscribers.stored(topic_type)
         version = self._node.directory.version
         if version != self._absent_version or len(self._absent) >= MAX_PARKED_AGENTS:
-            self._absent_version, self._absent = version, {}
+            self._absent_version = version
+            self._absent = {}
         cache = self._absent
         if topic_type not in cache:
             node_id = self._records.any_store()
@@ -225,16 +231,18 @@ class DurableEvents:
         writes: list[asyncio.Task[Any]] = []
         can_store = self._can_store()
         for key in event.recipients:
-            if (event.token, key) in self._outbox.left_behind:
+            if (event.token, key) in self._outbox.left_behind:  # its record remains, for another process
                 continue
             held = self._outbox.get((event.token or "", key))
-            if can_store and may_wait and event.token is not None and (held is not None or self._records.has_store):
+            can_have_record = can_store and (held is not None or self._records.has_store)
+            if may_wait and can_have_record and event.token is not None:
                 # A forwarded event gets a record of its own: its holder takes it for finished, and deletes the first.
                 held = held or self._outbox.hold(event.token, self._records.message_of(event, key, new_token()), None)
                 self._parked(key, self._last_parked.get(key, held.message.key))
                 writes.append(self._outbox.release(held, event.crashes))
                 continue
             self._dead_letters.add_event(replace(event, recipients=[key]), reason)
+            # The bound doesn't apply to a held event, whose record would otherwise be delivered again.
             if can_store and is_agent_key(key) and (held is not None or len(self._unwritten) < MAX_UNWRITTEN):
                 writes.append(self._spawn(self._store_dead_letter(event, key, reason)))
         return writes
@@ -254,7 +262,8 @@ class DurableEvents:
         history = EventHistory(earlier.first_us or self._records.next_us(), was_blocked=True)
         message = self._next_copy(event, history)
         message = replace(message, created_us=history.first_us, due_ms=history.first_us // 1_000)
-        now_ms, retention_ms = self._records.now_us() // 1_000, self._announcements.retention_ms
+        now_ms = self._records.now_us() // 1_000
+        retention_ms = self._announcements.retention_ms
         await self._store_copy(event, self._announcements.block(message, error, now_ms, message.due_ms + retention_ms))
 
     async def retry(self, event: Event, cause: Cause, reason: str, error: BaseException) -> None:
@@ -283,7 +292,7 @@ class DurableEvents:
         await self._store_copy(event, message)
 
     def _next_copy(self, event: Event, history: EventHistory) -> DurableMessage:
-        """It has a record of its own, because the holder of the present one deletes that."""
+        """The event's next copy. It has a record of its own, because the holder of the present one deletes that."""
         token = history.token(event.token or "")
         return self._records.message_of(replace(event, token=token), event.recipients[0], token)
 
@@ -308,24 +317,29 @@ class DurableEvents:
 
     async def _store_dead_letter(self, event: Event, key: AgentKey, reason: str) -> None:
         await self._records.sync_clock()
-        history, earlier = EventHistory.of(event.token), event.token or new_token()
+        history = EventHistory.of(event.token)
+        earlier = event.token or new_token()
         token = history.token(earlier) if history.was_blocked else revived(earlier)  # a retry must not ignore it
         message = self._records.message_of(replace(event, token=token), key, event.message_id)
-        crashes, failures = event.crashes or 0, history.failures  # before the last attempt
+        crashes = event.crashes or 0
+        failures = history.failures  # before the last attempt
         message = replace(message, attempts=crashes + failures + 1, crashes=crashes + (reason == POISON))
         await self._store(event, message.dead_lettered(reason, self._records.now_us() // 1_000))
 
     async def _store(self, event: Event, message: DurableMessage) -> None:
         """Write what replaces the event for one recipient; at its scheduler if that is to run it."""
-        key, tries = message.agent, 0
+        key = message.agent
+        tries = 0
         at = None if message.dead else self._records.scheduler_of(key)
         while True:
             try:
                 await self._records.ask(key, EventRequest(put=message), at)
                 break
             except UNAVAILABLE as error:
-                at = None
-                tries += not self._records.has_store and self._outbox.get((event.token or "", key)) is None
+                at = None  # any process with the store will do; the scheduler finds the record with a sweep
+                # A store of our own is worth waiting for, and so is any store for an event that has a record there.
+                may_give_up = not self._records.has_store and self._outbox.get((event.token or "", key)) is None
+                tries += may_give_up
                 if tries == REMOTE_TRIES or isinstance(error, MessageTooLargeError):
                     logger.warning("the undelivered %s was not stored: %s", message.label, error)
                     if not message.dead:
@@ -339,7 +353,8 @@ class DurableEvents:
 
     def member_changed(self, change: MemberChange) -> None:
         """See ``EventStorage``."""
-        record, is_gone = change.previous or change.record, change.change in (MemberEvent.LEFT, MemberEvent.DIED)
+        record = change.previous or change.record
+        is_gone = change.change in (MemberEvent.LEFT, MemberEvent.DIED)
         has_store = self._records.has_our_store(record)
         self._has_seen_store |= has_store
         self._announcements.member_changed(change.record)

@@ -46,7 +46,7 @@ class _Entry:
     agent: AgentKey
     rank: tuple[int, int]
     host: NodeId | None = None
-    """None until it is dispatched."""
+    """The process that has the message; None until it is dispatched."""
     dispatched: asyncio.Event = field(default_factory=asyncio.Event)
     overdue_s: float = math.inf
     """When later messages stop waiting for its host to return it."""
@@ -63,7 +63,8 @@ class DispatchOrder:
 
     def hold(self, message: DurableMessage) -> None:
         """Hold the agent's later messages until this one is admitted or removed."""
-        key, agent = message.key, message.agent
+        key = message.key
+        agent = message.agent
         self.remove(key)
         if not self._is_keyless(agent):
             entry = self._entries[key] = _Entry(agent, (message.due_ms, message.created_us))
@@ -92,6 +93,7 @@ class DispatchOrder:
             return True
         now_s = asyncio.get_running_loop().time()
         elsewhere = [one for one in self._earlier(entry) if one.host != host and now_s < one.overdue_s]
+        # An earlier message at another host has to come back first, but a host beyond a split may never return it.
         for one in elsewhere:
             if one.host is not None:
                 one.overdue_s = min(one.overdue_s, now_s + RETURN_S)
@@ -99,7 +101,7 @@ class DispatchOrder:
             return False
         entry.host = host
         entry.dispatched.set()
-        if host == self._own:
+        if host == self._own:  # the executor keeps the order from here on
             self.remove(message.key)
         return True
 
@@ -226,7 +228,8 @@ class Executor:
         if key not in self._attempts:
             if self._closed or not self._returned.admit(message):
                 return message
-            attempt, self._asked[key] = Attempt(self._services, storage, message, dispatch), message
+            attempt = Attempt(self._services, storage, message, dispatch)
+            self._asked[key] = message
             # The caller's task was created for a new job, and has done nothing else. But it must not overtake.
             if not message.version and self._last_spawned is None:
                 return await self._run_here(attempt, storage, message)
@@ -287,12 +290,14 @@ class Executor:
                     return Swap(applied=False, latest=latest)
                 message = latest
                 continue
+            # The message is queued, or its runner is dead.
             if status is not RunnerStatus.ALIVE:
                 if await reservation.enter_async_context(liveness.reserve(message.agent)):
                     return Swap(applied=True, latest=message)
-                await reservation.aclose()
-            elif liveness.is_reachable(message):
+                await reservation.aclose()  # the other side of a split has the agent
+            elif liveness.is_reachable(message):  # the home has to ask that runner
                 return Swap(applied=False, latest=message)
+            # Only the store shows when a process beyond a split has finished.
             await asyncio.sleep(POLL_S)
             latest = await storage.get(message.key)
             is_waiting = latest is not None and latest.is_pending and latest.due_ms <= message.due_ms
@@ -349,7 +354,7 @@ class Executor:
             self._tasks.spawn(self._release_misplaced(), self._tasks.context)
 
     async def _release_misplaced(self) -> None:
-        """It repeats, because a new home sends a message here again until it learns that the agent has left."""
+        """Repeat the release, since a new home sends a message here again until it learns that the agent has left."""
         agents: set[AgentKey] = set()
         for pause_s in RELEASE_PAUSES_S:
             for attempt, _ in list(self._attempts.values()):
@@ -363,7 +368,8 @@ class Executor:
                 self._view.node.agents.retire(agent)
 
     def _is_misplaced(self, agent: AgentKey) -> bool:
-        node, catalog = self._view.node, self._catalog
+        node = self._view.node
+        catalog = self._catalog
         if agent in catalog.instances or agent in catalog.arrived or catalog.is_activating(agent):
             return False
         is_routed_here = agent_type_of(agent) in node.directory.mixed  # it may need this host's release

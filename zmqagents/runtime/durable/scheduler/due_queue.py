@@ -93,7 +93,7 @@ class _Group:
     agents: int = 0
     weight: int = 0
     ready: OrderedDict[_Agent, None] = field(default_factory=OrderedDict)
-    """Its agents that have a message to start."""
+    """The group's agents that have a message to start."""
 
 
 @dataclass(slots=True, eq=False)
@@ -109,7 +109,7 @@ class _Agent:
     reading: int = 0
     """How many of those in flight are being read. A message that has its body must not overtake them."""
     backlog: Position | None = None
-    """From where its backlog has yet to be read."""
+    """The position from which its backlog has yet to be read; None if it has no backlog."""
     added: _Rank | None = None
     """The lowest rank that was added to the backlog since the last read started."""
     adopted: Sequence[DurableMessage] = ()
@@ -471,10 +471,12 @@ class DueQueue:
     def _requeue(self, agent: _Agent) -> None:
         """Put an agent and its group where their state requires. Those that are in a rotation keep their place."""
         group = agent.group
-        if agent.waiting and agent.weight < self._limits.max_in_flight_per_agent and not self.reader.closed:
+        can_start_more = agent.waiting and agent.weight < self._limits.max_in_flight_per_agent
+        if can_start_more and not self.reader.closed:
             group.ready[agent] = None
         else:
             group.ready.pop(agent, None)
+        # A group is in at most one rotation. Only the idle one may use the reserved half of the capacity.
         rotation = self._busy_groups if group.weight else self._idle_groups
         other = self._idle_groups if group.weight else self._busy_groups
         other.pop(group, None)

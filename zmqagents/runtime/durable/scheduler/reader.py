@@ -292,7 +292,8 @@ class Backlogs:
     async def add(self, agent: AgentKey, jobs: Sequence[DurableMessage]) -> None:
         """Move jobs to their agent's queue, unless they have changed."""
         if self.queue_for(agent) is None:
-            now_ms, key = self._records.clock.now_ms(), backlog_of(agent)
+            now_ms = self._records.clock.now_ms()
+            key = backlog_of(agent)
             marker = StoredRecord(key, new_version(), markers_of(agent_type_of(agent)), now_ms, b"", b"")
             await self._records.store.transact([Transaction([Write(key, None, marker)])])
             self._renewed_ms = {one: at_ms for one, at_ms in self._renewed_ms.items() if now_ms - at_ms < RENEW_MS}

@@ -48,7 +48,9 @@ T = TypeVar("T")
 MIN_RECHECK_S = 20.0
 RECHECK_EVERY_S = 0.2  # one watcher at a time, however many there are
 STAND_IN_S = 0.25  # in a process that is not the job's home, and so is notified of nothing
-MAX_RECENT, MAX_RECENT_BYTES, RECENT_S = 1_024, 4_096, 1.0  # outcomes retained for a request that is on its way
+MAX_RECENT = 1_024  # outcomes retained for a request that is on its way
+MAX_RECENT_BYTES = 4_096
+RECENT_S = 1.0
 
 _Change: TypeAlias = asyncio.Future[DurableMessage | None]
 
@@ -79,7 +81,8 @@ class Watchers:
 
         None means that the store has to be read.
         """
-        home, change = self._home_of(agent), self._loop.create_future()
+        home = self._home_of(agent)
+        change = self._loop.create_future()
         patience_s = MIN_RECHECK_S if home == self._own else STAND_IN_S
         watchers = self._by_key.setdefault(key, {})
         watchers[change] = dispatch
@@ -166,7 +169,7 @@ class Insertion(MessageStore):
         self._waiters: list[asyncio.Future[None]] = []
 
     async def stored(self) -> Swap:
-        """For the submission, right after it has created the attempt's task. Raises StoreError."""
+        """The submission's outcome; to be awaited right after creating the attempt's task. Raises StoreError."""
         asyncio.get_running_loop().call_soon(self._wake_unless_inserting)
         await self._wait()
         return await self._insert_once(self._job)
@@ -334,7 +337,7 @@ class Scheduler:
         await self.blocked.release_own(agent_type, self.is_ours)
 
     def queues(self) -> list[DueQueue]:
-        """Those that have been read."""
+        """The queues that have been read."""
         return [queue for queue in self._queues.values() if queue.reader.complete_ms >= 0]
 
     def remove_types(self, agent_types: set[str]) -> None:
@@ -387,6 +390,7 @@ class Scheduler:
             insertion = Insertion(records, job)
             queue.start_new(job, insertion)
             swap = await insertion.stored()
+            # During the write, the home may have changed, or the attempt may have ended without running the job.
             if swap.applied and self.is_home(job.agent) and queue.is_delivering(job.key):
                 return swap
         else:
@@ -395,6 +399,7 @@ class Scheduler:
             if backlog is not None and swap.applied and swap.latest is not None and self.is_home(job.agent):
                 queue.changed(job.key, swap.latest, in_backlog=True)
                 return swap
+        # Also if the key was taken: an earlier submission may have been stored without reaching any scheduler.
         if swap.latest is not None:
             await self.announce(swap.latest)
         return swap
@@ -472,9 +477,11 @@ class Scheduler:
                     message = await self._attempt(storage, message)
                 if before is None or message is None or not self._is_due(storage, message):
                     break
-                if message.version != before.version and message.lost_commits == before.lost_commits:
+                # It is still due. If nothing has changed, or its commit was lost, a retry at once would only spin.
+                has_progressed = message.version != before.version and message.lost_commits == before.lost_commits
+                if has_progressed:
                     continue
-            except UNREACHABLE:
+            except UNREACHABLE:  # its host was lost, perhaps after a write: read it again
                 message = None
             except ZmqAgentsError as error:
                 self._warn(error)
