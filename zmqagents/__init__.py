@@ -47,8 +47,8 @@ if TYPE_CHECKING:
     from zmqagents.runtime.cluster.membership import PeerInfo
     from zmqagents.runtime.context import call_timeout
     from zmqagents.runtime.durable.jobs.client import Retry
-    from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus, JobStep, JobWait
-    from zmqagents.runtime.durable.jobs.steps import durable_sleep, step, wait_for_signal
+    from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus, JobStep, JobWait, wait_for_job
+    from zmqagents.runtime.durable.jobs.steps import durable_sleep, sleep_until, step, wait_for_signal
     from zmqagents.runtime.durable.reminders import Reminder
     from zmqagents.runtime.events.dead_letters import DeadLetter
     from zmqagents.runtime.limits.concurrency import concurrency, interleave
@@ -135,8 +135,10 @@ __all__ = [
     "persistent",
     "placement",
     "send_part",
+    "sleep_until",
     "step",
     "streams",
+    "wait_for_job",
     "wait_for_signal",
 ]
 

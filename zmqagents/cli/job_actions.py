@@ -177,7 +177,7 @@ class Actions:
             print_json({"signalled": {"agent": job.agent, "id": job.id, "name": signal.name, "signal_id": signal.id}})
             return
         typer.echo(f"sent the signal {signal.name!r} to {job.label}")
-        if job.status == "waiting" and not job.waits_for_signal(signal.name):
+        if job.status == "waiting" and not job.is_waiting_for("signal", signal.name):
             print_note(f"the signal is stored, but the job still waits for {summary_of(job).waits_for}")
 
     async def change_one(self, change: Change, agent: str, message_id: str) -> None:

@@ -46,6 +46,7 @@ from zmqagents.runtime.cluster.membership import PeerInfo
 from zmqagents.runtime.context import check_timeout, running_handler
 from zmqagents.runtime.durable.jobs.client import JobClient, JobOptions, Retry
 from zmqagents.runtime.durable.jobs.handle import Job, list_jobs
+from zmqagents.runtime.durable.jobs.steps import warn_if_repeated
 from zmqagents.runtime.durable.reminders import Reminder
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.events.dead_letters import DeadLetter
@@ -301,6 +302,8 @@ class ZmqAgentRuntime(AgentRuntime):
             SerializationError: The message can't be serialized.
             MessageTooLargeError: The message exceeds the size limit.
         """
+        if job_id is None:
+            warn_if_repeated("a submit without a job_id")
         job = self.job(recipient, secrets.token_hex(16) if job_id is None else job_id)
         validation.check_message(sender, None, None)
         options = JobOptions.of(in_s=in_s, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s)

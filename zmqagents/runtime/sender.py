@@ -23,6 +23,7 @@ from zmqagents.runtime.calls.client import Call
 from zmqagents.runtime.calls.streaming import PartQueue
 from zmqagents.runtime.context import current_chain, current_deadline_s, running_handler
 from zmqagents.runtime.dispatch.interventions import DROPPED
+from zmqagents.runtime.durable.jobs.steps import warn_if_repeated
 from zmqagents.runtime.identities import MessageIds, agent_key, check_topic
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.limits.turns import await_call
@@ -76,6 +77,8 @@ class Sender:
         # A handler makes this call. Its lineage and turn go along, so that concurrency limits can't deadlock the two.
         if chain is not None and (handler := running_handler()) is not None:
             call.lineage = handler.lineage
+            if handler.token is not None:
+                warn_if_repeated("a call")
             if handler.turn is not None:
                 work = await_call(handler.turn, work)
         self._in_flight += 1

@@ -124,6 +124,8 @@ class Operation(IntEnum):
     LIST_JOBS = 50
     JOB_MESSAGE = 51
     JOB_STEPS = 52
+    RESUME_JOB = 53
+    JOB_CHILDREN = 54
     INSPECT = 56
     DESCRIBE = 65
     MAY_EXIST = 66

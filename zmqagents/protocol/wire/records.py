@@ -56,6 +56,7 @@ RUNS_JOBS = "jobs"
 BACKLOGS = "backlogs"
 LONG_POLLS = "long-polls"
 RUNS_STEPS = "steps"
+REPLAYS = "replay"  # it replays failures and order, and runs the clean-up of cancelled jobs (SPEC.md section 8.4.7)
 CAUSALITY = "causality"
 CENSUS_REPORTS = "census-reports"
 SMALL_EVENTS = "small-events"

@@ -32,6 +32,7 @@ from zmqagents._text import abridged, printable
 from zmqagents.errors import SerializationError, StateError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import IN_MEMORY
+from zmqagents.runtime.activations.interleaving import OtherChanges
 from zmqagents.runtime.activations.persistence import present_state, state_of
 from zmqagents.runtime.serialization.exceptions import THE_STORE, mark_unavailable
 from zmqagents.state.engine import RejectedError
@@ -90,6 +91,8 @@ class Activation:
     """Set while a snapshot is being taken or committed."""
     in_turn: bool = False
     """Whether a handler runs that has the agent to itself (``per_agent=1``). Snapshots wait for its end."""
+    other_changes: OtherChanges | None = None
+    """Set while that handler is a job's."""
     ended: str = ""
     """Why this instance must not be used any more."""
     replaced: bool = False
@@ -375,6 +378,36 @@ class StateManager:
         attached = self._attached.get(key)
         if attached is not None and attached.pop(record_key, None) is not None and not attached:
             del self._attached[key]
+
+    async def commit_attached(self, key: AgentKey) -> None:
+        """Write the attached records now, without the agent's state. Raises StoreError."""
+        if attached := dict(self._attached.get(key, ())):
+            await self.store.transact([Transaction([write()]) for write in attached.values()])
+            for record_key in attached:
+                self.detach(key, record_key)
+
+    def watch_others(self, activation: Activation, position: Callable[[], int | None]) -> None:
+        """A job takes the agent's turn; see ``OtherChanges``."""
+
+        async def read_committed() -> bytes:
+            rows = await self.store.rows(activation.key, "", 1)
+            return next((row.value or b"" for row in rows if row.key == activation.key), b"")
+
+        is_stored = activation.digest is not None
+        activation.other_changes = OtherChanges(activation.agent, read_committed if is_stored else None, position)
+
+    async def discard_turn(self, activation: Activation, reason: str) -> None:
+        """As ``discard``, but first commit what other handlers have changed during a job's turn. Raises StoreError."""
+        others, committed = activation.other_changes, None
+        while others is not None and not others.is_mixed and others.state is not committed:
+            committed = others.state
+            request = activation.request or activation.deferred or _Request()
+            change = Change(activation.key, activation.version, committed, dict(request.outcomes))
+            await self.store.transact([Transaction(tuple(request.writes.values()), (change,))])
+        if others is not None and others.is_mixed:  # only just now: repeating the job's changes is the lesser harm
+            self.touch(activation)
+        else:
+            self.discard(activation, reason)
 
     def touch(self, activation: Activation) -> None:
         """Commit the agent's state soon: a handler has ended, and no response waits for that."""

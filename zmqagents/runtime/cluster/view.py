@@ -15,6 +15,7 @@ from zmqagents.protocol.wire.records import (
     BACKLOGS,
     CHUNKED_STATES,
     LONG_POLLS,
+    REPLAYS,
     RUNS_JOBS,
     RUNS_STEPS,
     HostedType,
@@ -93,6 +94,11 @@ class ClusterView:
         """Whether any process has the type, or a registered instance of it."""
         return self._directory.process_count(agent_type) > 0
 
+    def hosted_types(self) -> set[str]:
+        """All types that ``is_hosted`` holds for."""
+        records = (self.node.record, *self._membership.live())
+        return {name for one in records for name in (*one.types, *map(agent_type_of, one.pinned))}
+
     def pinned_at(self, agent: AgentKey) -> NodeId | None:
         """The process that has registered the agent as an instance."""
         return self._directory.pinned_at(agent)
@@ -132,6 +138,17 @@ class ClusterView:
     def lacks_steps(self, node_id: NodeId) -> bool:
         """Whether it is of release 0.2.0 or earlier, which can't read a job that has steps."""
         return self.lacks(node_id, RUNS_STEPS)
+
+    def lacks_replay(self, node_id: NodeId) -> bool:
+        """Whether it is of release 0.3.0 or earlier, which replays only results, and runs no clean-up."""
+        return self.lacks(node_id, REPLAYS)
+
+    def can_take_over(self, agent: AgentKey, type_name: str) -> bool:
+        """Whether another process could continue a job with steps, whichever host becomes the agent's home."""
+        agent_type = agent_type_of(agent)
+        others = [host for host in self.hosts(agent_type) if host != self.own]
+        is_capable = any(self.handles(agent_type, type_name, host) for host in others)
+        return is_capable and not any(map(self.lacks_steps, others)) and self.pinned_at(agent) != self.own
 
     def lacks_long_polls(self, node_id: NodeId) -> bool:
         """Whether it is of release 0.2.0 or earlier, which has to be polled for a job's progress."""

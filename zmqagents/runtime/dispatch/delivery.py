@@ -52,6 +52,10 @@ class Delivery(Struct, eq=False):
         """What to await last, once the message has its turn. An exception refuses the message."""
         return None
 
+    def position(self) -> int | None:
+        """For a job; see ``OtherChanges``."""
+        return None
+
 
 class Status(Enum):
     """How the handling of a message ended. The handler has run only where that is stated."""

@@ -301,6 +301,8 @@ class Dispatcher:
             if handler.is_exclusive and (activation.every_s or key in self._catalog.pinned):
                 await self._states.flush(key)  # the state that a rollback returns to
             delivery.activation = activation
+            if handler.is_exclusive:
+                self._states.watch_others(activation, delivery.position)
         elif activation is not None:
             # If the agent had to be loaded, another process may have had it, and this call, meanwhile.
             is_first = ready is not None and not delivery.redelivered
@@ -329,7 +331,14 @@ class Dispatcher:
             raise
 
     async def _invoke(
-        self, agent: Agent, identity: AgentId, message: Any, handler: RunningHandler, delivery: Delivery
+        self,
+        agent: Agent,
+        identity: AgentId,
+        message: Any,
+        handler: RunningHandler,
+        delivery: Delivery,
+        *,
+        is_recorded: bool = False,
     ) -> Outcome:
         """Call the handler. Raises only STOPPED. The watchdog reads the first three arguments from the stack."""
         if delivery.cancelled:  # its caller gave up during the activation
@@ -344,8 +353,13 @@ class Dispatcher:
         carrier = delivery.carrier
         if usage.expire_ms:
             usage.mark(handler.key)
+        activation = None if handler.turn is None else self._states.get(handler.key)
+        if activation is not None and not handler.is_exclusive:
+            others, activation = activation.other_changes, None
+            if others is not None and not is_recorded:  # it runs in the middle of a job's turn
+                async with others.recording():
+                    return await self._invoke(agent, identity, message, handler, delivery, is_recorded=True)
         # While a turn is in progress, no other commit may save its unfinished changes.
-        activation = self._states.get(handler.key) if handler.turn is not None and handler.is_exclusive else None
         if activation is not None:
             activation.in_turn = True
         try:

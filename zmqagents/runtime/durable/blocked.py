@@ -15,6 +15,7 @@ from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.store.message import DurableMessage
 from zmqagents.runtime.durable.store.schema import blocked_queue_of
 from zmqagents.runtime.durable.store.storage import PAGE, MessageStore
+from zmqagents.runtime.identities import without_uuids
 from zmqagents.state.records import MAX_NUMBER
 
 RESCAN_S = 5.0  # after a change of hosts, until all have heard of it and have written what they blocked before
@@ -32,6 +33,8 @@ class BlockedWork:
         self._announce = announce
         self._hosts: dict[str, dict[NodeId, HostedType]] = {}
         """By type: its hosts at the last scan."""
+        self._hosted: set[str] = set()
+        """All types that had a host then."""
         self._rescans_s: dict[str, float] = {}
         """By type: when it is scanned again after a change."""
 
@@ -49,6 +52,10 @@ class BlockedWork:
         now_s = asyncio.get_running_loop().time()
         hosts = {name: dict(self._view.claimants(name)) for name in agent_types}
         changed = {name for name in agent_types if self._hosts.get(name) != hosts[name]}
+        # Any job may be waiting for a type that has just got a host. One whose name has a UUID never comes back.
+        hosted = {name for name in self._view.hosted_types() if without_uuids(name) == name}
+        if hosted - self._hosted:
+            changed = set(agent_types)
         # A process that has not heard of the change yet may block more, so each type is scanned once again later.
         rescans = {name for name, at_s in self._rescans_s.items() if at_s <= now_s}
         for agent_type in await self._with_work(changed | rescans, MAX_NUMBER):
@@ -58,6 +65,7 @@ class BlockedWork:
             await self._release(runnable)
         # Only now, so that a scan that fails is repeated.
         self._hosts = hosts
+        self._hosted = hosted
         self._rescans_s = {name: at_s for name, at_s in self._rescans_s.items() if name not in rescans}
         self._rescans_s.update(dict.fromkeys(changed, now_s + RESCAN_S))
 
@@ -79,6 +87,8 @@ class BlockedWork:
 
     def _may_run(self, message: DurableMessage) -> bool:
         """A registered instance or a host of an earlier release announces no classes, so only an attempt can tell."""
+        if message.blocked is not None and message.blocked.needs:
+            return self._view.is_hosted(message.blocked.needs)
         version = 0 if message.blocked is None else message.blocked.state_version
         return bool(self._view.pinned_at(message.agent)) or any(
             hosted.release is None or (hosted.handles(message.type_name) and hosted.release.state_version >= version)

@@ -34,7 +34,7 @@ from zmqagents.runtime.durable.housekeeping import AgentExpiry, EventUpkeep, Hou
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.server import JobServer, refuse_jobs
 from zmqagents.runtime.durable.reminders import LegacyReminders, ReminderClient, ReminderServer, refuse_reminders
-from zmqagents.runtime.durable.scheduler.scheduler import DelayLog, Scheduler, SchedulerServices
+from zmqagents.runtime.durable.scheduler.scheduler import DelayLog, Scheduler, SchedulerServices, notify_home
 from zmqagents.runtime.durable.service import DurableService, RecordWork, StoreWork
 from zmqagents.runtime.durable.store.storage import Codec, MessageStore, clock_of
 from zmqagents.runtime.events.dead_letters import DeadLetters
@@ -111,7 +111,7 @@ class _Wiring:
         self._outbox = Outbox(node.node_id, self._events, states, self._event_writes)
 
         attempts = AttemptServices(
-            node,
+            core.view,
             core.dispatcher,
             states,
             self._codec,
@@ -121,6 +121,7 @@ class _Wiring:
             core.tasks,
             self._announcements,
             core.telemetry,
+            partial(notify_home, core.view, core.operations, core.background),
         )
         self._executor = Executor(
             attempts, core.view, core.client, liveness=self._liveness, catalog=core.catalog, tasks=core.background

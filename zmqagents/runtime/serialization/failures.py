@@ -1,55 +1,143 @@
 """Stores an exception so that a replay can raise it again.
 
-Unlike an exception from a peer, it gets its own class whenever that is loaded, because the code that caught the
-original must catch it too. A stored name never causes an import.
+Unlike an exception from a peer, it gets its own class whenever that is loaded, with its attributes and its cause,
+because the code that caught the original must decide the same again. A stored name never causes an import.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from types import NoneType
 from typing import Any
 
 from zmqagents.protocol.wire.frames import Error, ErrorCode
-from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
+from zmqagents.runtime.serialization.exceptions import ExceptionRegistry, RemoteTraceback
+from zmqagents.runtime.serialization.names import describe, is_class, loaded_by_key, may_have_moved, subclasses
+from zmqagents.runtime.serialization.values import VALUE_SERIALIZERS
+
+MAX_DEPTH = 4  # of causes, and of groups within groups
+MAX_VALUE_BYTES = 64 << 10  # of an attribute that is no JSON
+
+_SCALARS = (str, int, float, bool, NoneType)
+_NOT_FAILURES = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit)
+_TAGGED = VALUE_SERIALIZERS[list][-1]
+_ARGS = "args"
 
 
-def dump_failure(error: Exception) -> dict[str, Any]:
-    """The exception as JSON data, without those of its attributes that are not."""
+class StoredAttribute:
+    """Stands in for an attribute that can't be stored, such as an HTTP response. It has that one's plain fields."""
+
+    def __init__(self, fields: Mapping[str, Any]) -> None:
+        vars(self).update(fields)
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(
+            f"{name!r} was not stored with the exception of a step, so a replay lacks it: read it inside the step"
+        )
+
+
+def is_failure(error: BaseException) -> bool:
+    """Whether it reports an error, rather than ending a task or the process. AutoGen's ToolException does."""
+    return not isinstance(error, _NOT_FAILURES)
+
+
+def members_of(error: BaseException) -> list[BaseException]:
+    """Those of an exception group; none for any other exception."""
+    members = getattr(error, "exceptions", ())
+    return [one for one in members if isinstance(one, BaseException)] if isinstance(members, tuple) else []
+
+
+def dump_failure(error: BaseException, depth: int = MAX_DEPTH) -> dict[str, Any]:
+    """The exception as JSON data."""
     frame = ExceptionRegistry().encode(0, ErrorCode.RAISED, error)
-    classes = {_lineage(type(one)) for one in _with_members(error)}
-    return {"name": frame.exception, "text": frame.text, "detail": frame.payload.decode(), "classes": sorted(classes)}
+    classes = {_lineage(cls) for one in _with_members(error) for cls in type(one).__mro__[:-1]}
+    stored: dict[str, Any] = {
+        "name": frame.exception,
+        "text": frame.text,
+        "detail": frame.payload.decode(),
+        "classes": sorted(classes),
+        "values": [_dump_values(one) for one in _with_members(error)],
+    }
+    cause = error.__cause__
+    if depth and cause is not None and is_failure(cause) and not isinstance(cause, RemoteTraceback):
+        stored["cause"] = dump_failure(cause, depth - 1)
+    return stored
 
 
 def load_failure(stored: Mapping[str, Any]) -> BaseException:
     """The inverse of ``dump_failure``. A class that is not loaded yields a RemoteCallError with its known bases."""
-    names = {lineage.partition(" ")[0] for lineage in stored["classes"]}
-    loaded = [cls for cls in _subclasses(Exception) if _name(cls) in names and _lineage(cls) in stored["classes"]]
-    registry = ExceptionRegistry(cls for cls in loaded if not issubclass(cls, StopIteration | StopAsyncIteration))
+    if stored["name"] == StopAsyncIteration.__name__:  # which never crosses to other processes
+        return StopAsyncIteration()
+    classes = {lineage.partition(" ")[0]: cls for lineage in stored["classes"] if (cls := _find(lineage)) is not None}
+    name = describe(classes[stored["name"]]) if stored["name"] in classes else stored["name"]  # it may have moved
     detail = json.loads(stored["detail"] or "{}")
-    detail.pop("traceback", None)  # it would become a note, which frameworks may show to the model
-    frame = Error(0, ErrorCode.RAISED, stored["name"], stored["text"], json.dumps(detail).encode())
-    return registry.decode(frame, "an earlier attempt")
+    trace = detail.pop("traceback", "")  # it would become a note, which frameworks may show to the model
+    frame = Error(0, ErrorCode.RAISED, name, stored["text"], json.dumps(detail).encode())
+    error = ExceptionRegistry(classes.values()).decode(frame, "an earlier attempt")
+    for one, values in zip(_with_members(error), stored["values"], strict=False):
+        _load_values(one, values)
+    # It may be a frozen dataclass.
+    BaseException.__setattr__(error, "__context__", RemoteTraceback(f"in an earlier attempt:\n{trace}"))
+    if "cause" in stored:
+        BaseException.__setattr__(error, "__cause__", load_failure(stored["cause"]))
+    return error
 
 
-def _with_members(error: BaseException) -> Iterator[BaseException]:
+def _with_members(error: BaseException, depth: int = MAX_DEPTH) -> Iterator[BaseException]:
     yield error
-    members = getattr(error, "exceptions", ())
-    for member in members if isinstance(members, tuple) else ():
-        if isinstance(member, BaseException):
-            yield from _with_members(member)
-
-
-def _subclasses(base: type[Exception]) -> Iterator[type[Exception]]:
-    for cls in base.__subclasses__():
-        yield cls
-        yield from _subclasses(cls)
-
-
-def _name(cls: type) -> str:
-    return f"{cls.__module__}.{cls.__qualname__}"
+    for member in members_of(error) if depth else ():
+        yield from _with_members(member, depth - 1)
 
 
 def _lineage(cls: type) -> str:
     """Includes the base classes, since a library may give several classes one name, as Pydantic AI does."""
-    return " ".join(map(_name, cls.__mro__))
+    return " ".join(map(describe, cls.__mro__))
+
+
+def _find(lineage: str) -> type[BaseException] | None:
+    """The loaded class; of several definitions, as of a class inside a handler, the latest."""
+    name = lineage.partition(" ")[0]
+    if name.startswith(("builtins.", "zmqagents.")):  # every registry has them
+        return None
+    module, _, bare = name.rpartition(".")
+    found = loaded_by_key(f"{module}:{bare}")
+    if is_class(found) and _lineage(found) == lineage:
+        return found
+    namesakes = [cls for cls in subclasses(BaseException) if name.endswith(f".{cls.__qualname__}")]
+    exact = [cls for cls in namesakes if _lineage(cls) == lineage]
+    moved = [cls for cls in namesakes if may_have_moved(cls, name.removesuffix(f".{cls.__qualname__}"))]
+    candidates = exact or (moved if len(moved) == 1 else [])
+    return candidates[0] if candidates and not issubclass(candidates[0], (*_NOT_FAILURES, StopAsyncIteration)) else None
+
+
+def _dump_values(error: BaseException) -> dict[str, Any]:
+    """The arguments and attributes that JSON would lose or change: as tagged JSON, or else their plain fields."""
+    values = {name: value for name, value in vars(error).items() if not name.startswith("__")}
+    if not members_of(error) and not all(type(value) in _SCALARS for value in error.args):
+        values[_ARGS] = error.args
+    dumped: dict[str, Any] = {}
+    for name, value in values.items():
+        if type(value) in _SCALARS:
+            continue
+        with suppress(Exception):  # an application's object may raise anything
+            payload = bytes(_TAGGED.write([value]))
+            if len(payload) <= MAX_VALUE_BYTES:
+                _TAGGED.read(payload)
+                dumped[name] = payload.decode()
+        if name not in dumped and name != _ARGS and hasattr(value, "__dict__"):
+            fields = vars(value).items()
+            dumped[name] = {key: item for key, item in fields if type(item) in _SCALARS and not key.startswith("_")}
+    return dumped
+
+
+def _load_values(error: BaseException, values: Mapping[str, Any]) -> None:
+    for name, dumped in values.items():
+        with suppress(Exception):  # its class is gone; the value then stays as JSON has it, if at all
+            value = _TAGGED.read(dumped.encode())[0] if isinstance(dumped, str) else StoredAttribute(dumped)
+            if name == _ARGS:
+                BaseException.__setattr__(error, name, value)
+            elif isinstance(dumped, str) or name not in vars(error):
+                vars(error)[name] = value

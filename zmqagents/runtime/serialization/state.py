@@ -262,6 +262,8 @@ def _dump_array(value: Any) -> tuple[Any, dict[str, Any]]:
         node["type"] = next(name for name, cls in _ARRAYS.items() if isinstance(value, cls))
         if isinstance(value, deque):
             node["maxlen"] = value.maxlen
+        elif _is_named_tuple(type(value)):
+            node["class"] = class_key(type(value))
     return data, node
 
 
@@ -320,7 +322,7 @@ class _Loader:
 
     def __init__(self, *, lenient: bool) -> None:
         self._lenient = lenient
-        self._namesakes = cache(_moved_enums)  # searched once per state, however many members it has
+        self._namesakes = cache(_moved_classes)  # searched once per state, however many members it has
 
     def load(self, data: Any, tree: Any) -> Any:
         if tree is None:
@@ -335,12 +337,25 @@ class _Loader:
         # A plain list or dict has no kind: it is in the tree only for the sake of its items or keys.
         if isinstance(data, list):
             items = [self.load(item, trees.get(str(index))) for index, item in enumerate(data)]
+            if "class" in node:
+                return self._load_named_tuple(items, node["class"])
             return deque(items, node["maxlen"]) if kind == "deque" else _ARRAYS[kind or "list"](items)
         keys = node.get("keys", {})
         mapping = {self._load_key(name, keys): self.load(item, trees.get(name)) for name, item in data.items()}
         if kind == "defaultdict":
             return defaultdict(_FACTORIES[node["factory"]], mapping)
         return mapping if kind is None else _MAPPINGS[kind](mapping)
+
+    def _load_named_tuple(self, items: list[Any], key: str) -> tuple[Any, ...]:
+        """A plain tuple, which is equal, if its class is gone or no longer has so many fields."""
+        cls = loaded_by_key(key)
+        if not _is_named_tuple(cls):
+            namesakes = [one for one in self._namesakes(tuple, key) if _is_named_tuple(one)]
+            cls = namesakes[0] if len(namesakes) == 1 else None
+        if is_class(cls) and len(cls._fields) - len(cls._field_defaults) <= len(items) <= len(cls._fields):
+            named: tuple[Any, ...] = cls._make([*items, *map(cls._field_defaults.get, cls._fields[len(items) :])])
+            return named
+        return tuple(items)
 
     def _load_key(self, name: str, keys: Any) -> Any:
         if keys == "int":
@@ -360,7 +375,7 @@ class _Loader:
         cls = loaded_by_key(key)
         if is_class(cls) and issubclass(cls, enum.Enum):
             return cls
-        namesakes = self._namesakes(key)
+        namesakes = self._namesakes(enum.Enum, key)
         moved = choose([cls for cls in namesakes if _has_member(cls, value)] or namesakes, key)
         if moved is None:
             raise UnfitError(
@@ -370,10 +385,14 @@ class _Loader:
         return moved
 
 
-def _moved_enums(key: str) -> list[type[Any]]:
-    """The loaded enums that have the name in this class key, and another module."""
+def _is_named_tuple(cls: object) -> bool:
+    return is_class(cls) and issubclass(cls, tuple) and hasattr(cls, "_field_defaults")
+
+
+def _moved_classes(base: type[Any], key: str) -> list[type[Any]]:
+    """The loaded subclasses of ``base`` that have the name in this class key, and another module."""
     module, _, name = key.partition(":")
-    return [cls for cls in subclasses(enum.Enum) if cls.__qualname__ == name and may_have_moved(cls, module)]
+    return [cls for cls in subclasses(base) if cls.__qualname__ == name and may_have_moved(cls, module)]
 
 
 def _has_member(cls: type[enum.Enum], value: Any) -> bool:

@@ -8,8 +8,9 @@ import random
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import partial
 from typing import TypeAlias
 
 import msgspec
@@ -18,20 +19,21 @@ from msgspec.structs import replace
 
 from zmqagents.errors import RemoteCallError, StateError, StateVersionError, StoreError
 from zmqagents.protocol.causality.ancestry import DETACHED
-from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import agent_type_of
-from zmqagents.protocol.wire.records import RUNS_STEPS, Phase
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
 from zmqagents.runtime.cluster.presence import has_withdrawn
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.context import RunningHandler, running_handler
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.failures import Cause, cause_of
 from zmqagents.runtime.dispatch.ordering import Quarantine
+from zmqagents.runtime.durable.execution.control import Phase
 from zmqagents.runtime.durable.execution.journal import STORE_RETRY_S, Journal
 from zmqagents.runtime.durable.execution.parts import PartBuffer, PartBuffers
 from zmqagents.runtime.durable.execution.steps import StepRunner
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, outage_in, unavailable_in
+from zmqagents.runtime.durable.store.journal_records import rechecked
 from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, decode_body, encode
 from zmqagents.runtime.durable.store.storage import Codec, MessageStore, Swap, replacement
 from zmqagents.runtime.events.dead_letters import DeadLetters
@@ -49,6 +51,8 @@ Dispatch: TypeAlias = Callable[[RunningHandler, Delivery], Awaitable[Outcome]]
 """``Dispatcher.dispatch``, or what stands in for it where the agent's host can't make attempts."""
 
 current_attempt: ContextVar[Attempt | None] = ContextVar("zmqagents_attempt", default=None)
+CLEANUP_S = 300.0  # for one attempt at the clean-up of a cancelled job
+_ROLLED_BACK = "a job has ended early, and its changes were rolled back"
 _jitter = random.SystemRandom().random
 
 
@@ -57,6 +61,7 @@ class Interruption(Enum):
 
     CANCEL = auto()
     STOP = auto()
+    HAND_OVER = auto()
     SUSPEND = auto()
     TIMEOUT = auto()
 
@@ -65,7 +70,7 @@ class Interruption(Enum):
 class AttemptServices:
     """What the attempts of one process share."""
 
-    node: Node
+    view: ClusterView
     dispatcher: Dispatcher
     states: StateManager
     codec: Codec
@@ -75,13 +80,21 @@ class AttemptServices:
     runtime_tasks: Tasks
     announcements: Announcements
     telemetry: Telemetry
+    notify_home: Callable[[DurableMessage], None]
+    """Makes the message's home read its record again."""
+    warned: set[tuple[str, str, str]] = field(default_factory=set)
+    """The agent types and message types whose replays repeat something, and what."""
 
 
 class _StoredDelivery(Delivery, eq=False, kw_only=True):
-    start: Callable[[], Awaitable[None]]
+    attempt: Attempt
+    queued: DurableMessage
 
     def gate(self) -> Awaitable[None]:
-        return self.start()
+        return self.attempt.start(self.queued)
+
+    def position(self) -> int | None:
+        return None if self.attempt.steps is None else self.attempt.steps.control.position()
 
 
 class _NotStartedError(Exception):
@@ -103,13 +116,14 @@ class Attempt:
         self._message = message
         """As the store holds it."""
         self._dispatch = dispatch or services.dispatcher.dispatch
-        self._handler = RunningHandler(services.node.agents.chains, message.agent, None, cause=DETACHED)
+        self._handler = RunningHandler(services.view.node.agents.chains, message.agent, None, cause=DETACHED)
         self._token = CancellationToken()
         self._interruption: Interruption | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._parts: PartBuffer | None = None
         self._tokens: list[str] = []
-        self._has_handler_ended = self._has_raised = False
+        self._delivery: Delivery | None = None
+        self._has_handler_ended = self._has_raised = self._is_exclusive = False
         self._blocked = message.blocked
         """Its earlier wait for a host, which the start of this attempt erases from the record."""
         self.steps: StepRunner | None = None
@@ -131,27 +145,79 @@ class Attempt:
     @property
     def is_withdrawn(self) -> bool:
         """Whether this process has lost the store, so that another host queues the message again."""
-        return has_withdrawn(self._services.node.record, self._message.agent)
+        return has_withdrawn(self._services.view.node.record, self._message.agent)
 
     def interrupt(self, reason: Interruption) -> None:
         """Cancel the handler's task and token, or prevent it from running."""
-        if self._interruption is reason:  # the handler may be cleaning up
+        if self._interruption is reason:  # the handler may be in its ``finally`` blocks
+            return
+        if reason is Interruption.CANCEL and self._message.cleanup is not None:  # a late notice of the same
+            return
+        if reason is Interruption.CANCEL and self.steps is not None and self.interruptible and not self._interruption:
+            self._begin_cleanup(self.steps, is_replay=False)
             return
         self._interruption = self._interruption or reason
-        if self.interruptible and self._handler.task is not None:
-            self._handler.task.cancel(SUSPENDED if reason is Interruption.SUSPEND else None)
-            self._token.cancel()
+        if self.interruptible:
+            self.cancel_handler()
         elif self.steps is not None:
-            self.steps.abort_drain()
+            self.steps.control.abort_drain()
 
-    def suspend(self) -> None:
+    def _begin_cleanup(self, steps: StepRunner, *, is_replay: bool) -> None:
+        if steps.control.phase is Phase.RUNNING:
+            steps.control.cancel(is_replay=is_replay)
+            self._time_out_in(CLEANUP_S)
+
+    def _time_out_in(self, timeout_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(timeout_s, self.interrupt, Interruption.TIMEOUT)
+
+    # -- for its steps -----------------------------------------------------------------------------------------
+
+    def cancel_handler(self) -> None:
         """See ``Suspendable``."""
-        self.interrupt(Interruption.SUSPEND)
+        if self.interruptible and self._handler.task is not None:
+            self._handler.task.cancel(SUSPENDED if self._interruption is Interruption.SUSPEND else None)
+            self._token.cancel()
+
+    def suspend(self) -> bool:
+        """See ``Suspendable``."""
+        if can_suspend := self._can_roll_back_alone():
+            self.interrupt(Interruption.SUSPEND)
+        return can_suspend
+
+    def should_hand_over(self) -> bool:
+        """See ``Suspendable``."""
+        view = self._services.view
+        if view.is_active:
+            return False
+        return view.can_take_over(self.agent, self._message.type_name) and self._can_roll_back_alone()
+
+    def hand_over(self) -> None:
+        """See ``Suspendable``."""
+        self.interrupt(Interruption.HAND_OVER)
+
+    def _can_roll_back_alone(self) -> bool:
+        """Whether the job's changes can be undone without those that other callers know to have happened."""
+        activation = None if self._delivery is None else self._delivery.activation
+        others = None if activation is None else activation.other_changes
+        if others is not None and others.is_mixed and not others.has_warned:
+            others.has_warned = True
+            logger.warning(
+                "%s is not suspended or handed over, and holds its agent's turn while it waits: it has changed the same"
+                " state as a handler that ran meanwhile. Change the state after the job's last wait",
+                self._message.label,
+            )
+        return others is None or not (others.is_mixed or others.running)
 
     def abandon(self) -> None:
         """See ``Suspendable``."""
         if self._interruption is None:
             self.interrupt(Interruption.STOP)
+
+    def report_idle(self) -> None:
+        """See ``Suspendable``."""
+        self._services.notify_home(self._message)
 
     def span(self, step: str) -> AbstractContextManager[object]:
         """See ``Suspendable``."""
@@ -163,23 +229,52 @@ class Attempt:
         return self._message.kind is Kind.JOB and running_handler() is self._handler and not is_over
 
     def all_hosts_run_steps(self) -> bool:
-        """Whether no host of the agent's type is of an earlier release."""
-        node = self._services.node
-        records = map(node.membership.get, node.directory.hosts(agent_type_of(self._message.agent)))
-        return all(record is None or RUNS_STEPS in record.features for record in records)
+        """Whether no host of the agent's type is of release 0.2.0 or earlier."""
+        view = self._services.view
+        return not any(map(view.lacks_steps, view.hosts(agent_type_of(self.agent))))
+
+    def all_hosts_replay(self) -> bool:
+        """Whether none is of release 0.3.0 or earlier."""
+        view = self._services.view
+        return not any(map(view.lacks_replay, view.hosts(agent_type_of(self.agent))))
+
+    def warn_if_repeated(self, what: str) -> None:
+        """The handler does this outside a step. Log that, once per handler, if an earlier attempt has done it too."""
+        job, steps = self._message, self.steps
+        handler = agent_type_of(job.agent), job.type_name, what
+        if steps is None or not steps.is_replay or handler in self._services.warned:
+            return
+        if self.runs_this_code() and steps.is_repeating:
+            self._services.warned.add(handler)
+            logger.warning(
+                "the handler of %r for %.100r makes %s outside a step, so each replay repeats it: put it into a step",
+                *handler,
+            )
 
     def step_runner(self) -> StepRunner | None:
         """That of this attempt, if the caller belongs to it."""
         return self._create_steps() if self.runs_this_code() else None
 
-    def _create_steps(self) -> StepRunner | None:
-        if self.steps is None and self._parts is not None and not self._storage.is_legacy:
-            journal = Journal(self._storage, self._message, lambda: self.is_withdrawn, self._tokens)
-            self.steps = StepRunner(self, journal, self._services.codec, self._parts, self._storage.clock)
+    def _create_steps(self, journal: Journal | None = None) -> StepRunner | None:
+        """Without a ``journal`` that was loaded, the job has no entries."""
+        if self.steps is None and self._parts is not None:
+            services = self._services
+            self.steps = StepRunner(self, journal or self._journal(), services.codec, self._parts, self._handler.task)
             self._handler.parts = self.steps
             if self._has_handler_ended:
-                self.steps.close()
+                self.steps.control.close()
         return self.steps
+
+    def _journal(self) -> Journal:
+        return Journal(
+            self._storage,
+            self._message,
+            is_abandoned=lambda: self.is_withdrawn,
+            tokens=self._tokens,
+            commit_events=partial(self._services.states.commit_attached, self.agent),
+        )
+
+    # -- running -----------------------------------------------------------------------------------------------
 
     async def run(self, message: DurableMessage) -> DurableMessage | None:
         """Attempt ``message``, which has its body, and return what the store holds then. Raises StoreError."""
@@ -187,28 +282,34 @@ class Attempt:
         self._handler.task = self._services.runtime_tasks.current()
         current_attempt.set(self)
         self._services.parts.expect(self.key)
-        own = self._services.node.node_id
+        if message.state == "running":  # in a process that is gone
+            message = message.crashed(self._now_ms(), self._services.view.own)
         try:
-            return await self._run(message.crashed(self._now_ms(), own) if message.state == "running" else message)
+            return await self._run(message)
         finally:
             self.leave_quarantine()
             self._handler.end()
-            if self.steps is not None:
-                self._release_steps(self.steps)
+            self._break_cycles()
             self._services.parts.close(self.key)
             current_attempt.set(None)
 
-    def _release_steps(self, steps: StepRunner) -> None:
-        """Break the reference cycles, or a burst of suspensions would hold its memory until a full collection."""
-        steps.close()
-        steps.journal.abort()
-        self.steps = self._handler.parts = None
+    def _break_cycles(self) -> None:
+        """Or a burst of suspensions would hold its memory until a full collection."""
+        if self._delivery is not None and self._delivery.activation is not None and self._is_exclusive:
+            self._delivery.activation.other_changes = None
+        self._delivery = None
+        if self.steps is not None:
+            self.steps.control.close()
+            self.steps.journal.abort()
+            self.steps = self._handler.parts = None
         if self._interruption is Interruption.SUSPEND and self._handler.error is not None:
             self._handler.error.__traceback__ = None
 
     async def _run(self, queued: DurableMessage) -> DurableMessage | None:
-        if queued.dead:
+        if not queued.is_pending:  # that crash was its last
             return await self._write(queued)
+        if queued.waits and (later := await rechecked(self._storage.store, queued, self._now_ms())) is not None:
+            return await self._write(later)
         try:
             body = decode_body(queued.body or b"")
         except msgspec.DecodeError as error:
@@ -217,32 +318,41 @@ class Attempt:
             return await self._write(self._block(queued, None))
         if self.is_interrupted():
             return self._message
-        delivery = self._delivery_of(queued, body)
+        delivery = self._delivery = self._delivery_of(queued, body)
         self.interruptible = True
         outcome = await self._dispatch(self._handler, delivery)
-        self.interruptible, self._has_raised = False, outcome.error is not None
+        self.interruptible = False
+        self._has_raised = outcome.error is not None
+        self._is_exclusive = self._handler.is_exclusive
         if not self.has_started:
             return await self._not_started(queued, body, outcome)
-        was_interrupted = self.is_interrupted()
-        with self._services.states.turn_extended(delivery.activation if self._handler.is_exclusive else None):
-            if self.steps is not None and self._has_raised and not was_interrupted:
-                await self.steps.drain()
-            self._has_handler_ended = True
-            if self._timer is not None:
-                self._timer.cancel()
-            if self._tokens and self._has_raised:  # a retry will publish these events again
-                self._create_steps()
-            if self.steps is not None:
-                self.steps.close()
-                await self.steps.journal.settle()
-                self._message = self.steps.journal.job
-                if self._interruption is Interruption.SUSPEND:
-                    return await self._suspend(self.steps, delivery.activation)
-            if outcome.error is None and queued.kind is Kind.JOB and was_interrupted:
-                # The handler has suppressed the cancellation, so its work may be partial.
-                outcome = Outcome(Status.INTERRUPTED, None, asyncio.CancelledError())
+        if outcome.error is None and queued.kind is Kind.JOB and self.is_interrupted():
+            # The handler has suppressed the cancellation, so its work may be partial.
+            outcome = Outcome(Status.INTERRUPTED, None, asyncio.CancelledError())
+        activation = delivery.activation
+        # Until the outcome is known, no snapshot may include the changes of the handler.
+        with self._services.states.turn_extended(activation if self._is_exclusive else None):
+            await self._end_handler()
+            if self.steps is not None and self._interruption in (Interruption.SUSPEND, Interruption.HAND_OVER):
+                return await self._pause(self.steps, activation)
             after, succeeded = await self._next_state(body, outcome)
-        return await self._commit(after, delivery.activation if succeeded else self._roll_back(delivery.activation))
+        return await self._commit(after, activation if succeeded else self._roll_back(activation))
+
+    async def _end_handler(self) -> None:
+        """The handler has returned or raised. Afterwards its other tasks can't change the job's record any more."""
+        steps = self.steps
+        is_cancelled = steps is not None and steps.control.phase is not Phase.RUNNING
+        if steps is not None and (self._has_raised or is_cancelled) and not self.is_interrupted():
+            await steps.control.drain()
+        self._has_handler_ended = True
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._tokens and self._has_raised:  # a retry will publish these events again
+            steps = self._create_steps()
+        if steps is not None:
+            steps.control.close()
+            await steps.journal.settle()
+            self._message = replace(steps.journal.job, cleanup="running") if is_cancelled else steps.journal.job
 
     async def _must_block(self, queued: DurableMessage) -> bool:
         """Whether to wait for a host with a handler for it. A reminder in a row of release 0.1.0 can't."""
@@ -255,11 +365,19 @@ class Attempt:
         until_ms = now_ms + announcements.retention_ms if self._blocked is None else self._blocked.until_ms
         return announcements.block(message, error, now_ms, until_ms)
 
-    async def _suspend(self, steps: StepRunner, activation: Activation | None) -> DurableMessage | None:
-        """Apart from the agent's commit, because a signal can fail this write, which would end the activation."""
-        if (shared := self._roll_back(activation)) is not None:
-            self._services.states.touch(shared)
-        return await steps.journal.suspend(steps.suspended_on)
+    async def _pause(self, steps: StepRunner, activation: Activation | None) -> DurableMessage | None:
+        """Suspend the job, or hand it over.
+
+        This is apart from the agent's commit, because a signal can fail the write, which would end the activation.
+        """
+        states = self._services.states
+        if activation is not None and self._is_exclusive:
+            await steps.journal.retrying(lambda: states.discard_turn(activation, _ROLLED_BACK))
+        elif activation is not None:
+            states.touch(activation)
+        if self._interruption is Interruption.HAND_OVER:
+            return await self._write(self._message.released(self._now_ms()))
+        return await steps.journal.suspend(steps.control.suspended_on)
 
     def _delivery_of(self, queued: DurableMessage, body: Body) -> Delivery:
         """A reminder's handler may replace its own record, so its commit can't depend on that: it is deduplicated."""
@@ -271,15 +389,16 @@ class Attempt:
             MessageContext(sender, None, True, self._token, queued.message_id),
             payload=body.message,
             carrier=body.trace,
-            is_incoming=body.submitter != self._services.node.node_id,
+            is_incoming=body.submitter != self._services.view.own,
             deduplication_id=None if is_job else queued.attempt_id,
             refusable=False,
             resumed=queued.was_interrupted,
             defers_commit=is_job,
-            start=lambda: self._start(queued),
+            attempt=self,
+            queued=queued,
         )
 
-    async def _start(self, queued: DurableMessage) -> None:
+    async def start(self, queued: DurableMessage) -> None:
         """The message has its turn: pass the quarantine, and record the attempt before the handler runs."""
         group_size = 0
         if queued.crashes:
@@ -294,21 +413,28 @@ class Attempt:
             raise _NotStartedError(None, error) from error
         if not applied or latest is None:
             raise _NotStartedError(latest)
-        self._message, self.has_started = latest, True
+        self._message = latest
+        self.has_started = True
         if self._interruption is not None:
             raise asyncio.CancelledError
         self.interruptible = True
+        if latest.attempt_timeout_ms:
+            self._time_out_in(latest.attempt_timeout_ms / 1_000)
         if latest.kind is Kind.JOB:
             self._handler.parts = self._parts = self._services.parts.open(self.key, latest.starts)
-        if latest.attempt_timeout_ms:
-            timeout_s = latest.attempt_timeout_ms / 1_000
-            self._timer = asyncio.get_running_loop().call_later(timeout_s, self.interrupt, Interruption.TIMEOUT)
+        if latest.entries or latest.cleanup is not None:
+            # Read now, since waiting for it later would change the order in which the handler's tasks run.
+            journal = self._journal()
+            await journal.load()
+            steps = self._create_steps(journal)
+            if steps is not None and latest.cleanup is not None:
+                self._begin_cleanup(steps, is_replay=True)
 
     async def _record_start(self, queued: DurableMessage) -> Swap:
         """An attempt that has its agent's turn waits out an outage of the store, so that the next can't overtake it."""
         while True:
             try:
-                own = self._services.node.record
+                own = self._services.view.node.record
                 started = queued.started(own.node_id, own.instance_id, self._now_ms())
                 return await self._storage.swap(self._message, started)
             except StoreError:
@@ -335,43 +461,85 @@ class Attempt:
 
     async def _next_state(self, body: Body, outcome: Outcome) -> tuple[DurableMessage | None, bool]:
         """What the message becomes after its handler, and whether that succeeded."""
-        message = self._message
+        message, now_ms = self._message, self._now_ms()
         status, error = outcome.status, outcome.error
-        if error is None and message.kind is Kind.JOB:
+        has_ended_cleanup = error is None or (isinstance(error, asyncio.CancelledError) and not self._is_cut_short())
+        if message.cleanup is not None and has_ended_cleanup:
+            return message.cancelled(now_ms), False
+        if error is None and message.kind is not Kind.JOB:
+            return message.succeeded(now_ms), True
+        if error is None:
             try:
                 result = self._services.codec.encode(outcome.response)
-                message = replace(message, body=encode(replace(body, result=result, exception=None)))
             except Exception as unserializable:  # noqa: BLE001 - a custom serializer may raise anything
                 status = Status.RAISED
                 error = self._handler.error = unserializable
-        if error is None:
-            return message.succeeded(self._now_ms()), True
-        if self._interruption is Interruption.CANCEL:
-            return message.cancelled(self._now_ms()), False
+            else:
+                return await self._succeeded(replace(body, result=result, exception=None))
+        if self._interruption is Interruption.CANCEL:  # before its steps were loaded, or after its handler had ended
+            return message.cancel_requested(now_ms), False
         if self._interruption is Interruption.TIMEOUT:
-            text = f"the attempt was cancelled after attempt_timeout_s={message.attempt_timeout_ms / 1_000:g}"
-            self._handler.error = timeout = TimeoutError(text)
-            timeout.__cause__ = error  # its traceback shows where the handler was
-            return self._failed(message, body, Cause.RAISED, timeout), False
+            return self._timed_out(body, error), False
         if self._is_due_to_stop(error) or isinstance(error, RedirectedError):
-            return message.released(self._now_ms()), False
+            if self._interruption is None:
+                self._release_failures(error, is_outage=True)
+            return message.released(now_ms), False
         return await self._after_error(body, status, error), False
+
+    def _is_cut_short(self) -> bool:
+        return self._interruption not in (None, Interruption.CANCEL) or self._services.runtime_tasks.cut_off
+
+    async def _succeeded(self, body: Body) -> tuple[DurableMessage | None, bool]:
+        """A job that ends because it found no signal runs again if one has come since, which nobody would read."""
+        if self.steps is not None and (timeouts := self.steps.journal.final_timeouts()):
+            journal = self.steps.journal
+            is_empty = await journal.close_mailbox(timeouts)
+            self._message = journal.job
+            if not is_empty:  # the mailbox stays closed, or a busy sender could make the job run again for ever
+                return replace(self._message.released(self._now_ms(), "late signal"), is_closing=True), False
+        return replace(self._message, body=encode(body)).succeeded(self._now_ms()), True
+
+    def _timed_out(self, body: Body, cancellation: BaseException) -> DurableMessage:
+        message = self._message
+        if message.cleanup is None:
+            text = f"the attempt was cancelled after attempt_timeout_s={message.attempt_timeout_ms / 1_000:g}"
+        else:
+            text = f"the clean-up was cancelled after {CLEANUP_S:g} s"
+        self._handler.error = timeout = TimeoutError(text)
+        timeout.__cause__ = cancellation  # its traceback shows where the handler was
+        return self._failed(message, body, Cause.RAISED, timeout)
+
+    def _release_failures(self, error: BaseException, *, is_outage: bool = False) -> None:
+        if self.steps is not None:
+            self.steps.release(error, is_outage=is_outage)
 
     async def _after_error(self, body: Body, status: Status, error: BaseException) -> DurableMessage:
         message = self._message
         outage = await outage_in(error, self._services.announcements)
         # A reminder in a row of release 0.1.0 has no queue in which it could be blocked.
-        cause = cause_of(status, error, outage, can_block=not self._storage.is_legacy)
+        can_block = not self._storage.is_legacy
+        cause = cause_of(status, error, outage, can_block=can_block)
         if cause is Cause.NO_CAPABLE_HOST:
             return self._block(message, error if isinstance(error, StateVersionError) else None)
         if cause is outage:
+            self._release_failures(error, is_outage=True)
             raised_outages = message.raised_outages + (status is Status.RAISED)
-            return self._postponed(replace(message, raised_outages=raised_outages), cause, error)
+            after = self._postponed(replace(message, raised_outages=raised_outages), cause, error)
+            return await self._awaiting_host(after, error) if can_block and after.is_pending else after
         if cause is Cause.NOT_ACTIVATED:
             return self._not_activated(message, error)
         if message.is_own_failure(cause):
             return self._failed(message, body, cause, error)
         return message.failed(cause, str(error), self._now_ms())
+
+    async def _awaiting_host(self, postponed: DurableMessage, error: BaseException) -> DurableMessage:
+        """If the handler needs an agent type that has no host, running it again is pointless until that has one."""
+        needed = unavailable_in(error) or ""
+        with suppress(StoreError):  # then it is retried as after any outage
+            until_ms = 0 if needed.startswith("@") else await self._services.announcements.absent_until_ms(needed)
+            if until_ms > postponed.due_ms and until_ms > self._now_ms():
+                return postponed.awaiting_host(needed, until_ms)
+        return postponed
 
     def _not_activated(self, message: DurableMessage, error: BaseException) -> DurableMessage:
         summary = f"its agent can't be activated: {self._summary_of(error)}"
@@ -391,17 +559,18 @@ class Attempt:
     def _is_due_to_stop(self, error: BaseException) -> bool:
         if self._interruption is Interruption.STOP or self._services.runtime_tasks.cut_off:
             return True
-        return isinstance(error, UNREACHABLE) and self._services.node.record.phase is not Phase.ACTIVE
+        return isinstance(error, UNREACHABLE) and not self._services.view.is_active
 
     def _roll_back(self, activation: Activation | None) -> Activation | None:
         """Drop what the handler has changed, unless other handlers' changes may be mixed in. Returns what is left."""
         if activation is None or not self._handler.is_exclusive:
             return activation
-        self._services.states.discard(activation, "a job has ended early, and its changes were rolled back")
+        self._services.states.discard(activation, _ROLLED_BACK)
         return None
 
     def _failed(self, message: DurableMessage, body: Body, cause: Cause, error: BaseException) -> DurableMessage:
         """Apply the message's retry policy. If that ends it, its body retains the exception."""
+        self._release_failures(error)
         classes = ancestry_of(error, message.retry.on)
         after = message.failed(cause, self._summary_of(error), self._now_ms(), _jitter(), classes)
         if after.is_pending and after.failures:

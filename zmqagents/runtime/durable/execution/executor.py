@@ -10,9 +10,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
 from types import NoneType
+from typing import Any
 
 from msgspec import Struct
 
+from zmqagents._tasks import create_task
 from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
@@ -330,11 +332,19 @@ class Executor:
         if key in self._attempts:
             attempt, task = self._attempts[key]
             attempt.interrupt(Interruption.CANCEL)
-            await asyncio.wait([task], timeout=CANCEL_S)
+            if attempt.steps is None:
+                await asyncio.wait([task], timeout=CANCEL_S)
+                return
+            # Once a step of its clean-up begins, the store says that it is cancelled.
+            cleanup: asyncio.Future[Any] = create_task(attempt.steps.control.has_begun_cleanup.wait())
+            try:
+                await asyncio.wait([task, cleanup], timeout=CANCEL_S, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                cleanup.cancel()
 
     async def _check_signals(self, key: str) -> None:
         if key in self._attempts and (steps := self._attempts[key][0].steps) is not None:
-            steps.check_signals()
+            steps.control.waits.notify()
 
     def cancel_outdated(self, message: DurableMessage) -> None:
         """Cancel the attempt at this version of a message, which an operator has replaced or deleted."""
@@ -396,7 +406,7 @@ class Executor:
             stalled = {
                 (key, child)
                 for key, (attempt, _) in self._attempts.items()
-                for child in (attempt.steps.awaited_children() if attempt.steps is not None else ())
+                for child in (attempt.steps.control.awaited_children() if attempt.steps is not None else ())
                 if child not in self._attempts and self._is_stuck_here(split_key(child)[0], split_key(key)[0])
             }
             for key, _ in stalled & suspects:  # a child that has just finished is not seen twice

@@ -7,8 +7,8 @@ was cancelled or taken over can't add anything. Entries that are appended during
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from typing import TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
@@ -19,12 +19,15 @@ from zmqagents.runtime.durable.store.journal_records import (
     EntryKind,
     Mailbox,
     Path,
+    Signal,
     entry_write,
     mailbox_of,
     owned_write,
+    read_jobs,
     read_journal,
+    unused_failures,
 )
-from zmqagents.runtime.durable.store.message import DurableMessage, Wait
+from zmqagents.runtime.durable.store.message import NEVER_MS, DurableMessage, State, Wait
 from zmqagents.runtime.durable.store.schema import MAILBOX, PIN, journal_of
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap, replacement
 from zmqagents.state.records import Transaction, Write
@@ -34,166 +37,306 @@ T = TypeVar("T")
 STORE_RETRY_S = 0.5
 
 
+Names: TypeAlias = dict[tuple[EntryKind, str], dict[int, Entry]]
+"""The entries directly inside one step, or outside all steps: by kind and name, and then by count."""
+
+
 class Journal:
-    """Waits out an outage of the store, which is cheaper than running a step again, unless ``is_abandoned``."""
+    """Waits out an outage of the store, which is cheaper than running a step again, unless ``is_abandoned``.
+
+    Args:
+        tokens: The handler adds the tokens of its events, and each write pins the new ones.
+        commit_events: Stores the events that the handler has published. A replay may not publish them again.
+    """
 
     def __init__(
         self,
         records: MessageStore,
         job: DurableMessage,
+        *,
         is_abandoned: Callable[[], bool],
         tokens: list[str],
+        commit_events: Callable[[], Awaitable[None]],
     ) -> None:
-        """The handler adds the ``tokens`` of its events, and each write pins the new ones."""
         self._tokens = tokens
         self._records = records
+        self.now_ms = records.clock.now_ms
         self._is_abandoned = is_abandoned
+        self._commit_events = commit_events
         self._prefix = journal_of(job.key)
         self.job = job
         """As the store holds it."""
         self.waits: tuple[Wait, ...] = ()
-        """For the header, with the next write."""
+        self.is_cancelled = job.cleanup is not None
+        self.has_cleaned_up = False
+        self._is_closing = job.is_closing
+        """These four are for the header, with the next write."""
         self.is_lost = False
         """Whether a write has failed for good, so that the attempt must end."""
+        self.writes_begun = 0
         self.size_bytes = 0
-        self._is_loaded = not job.entries
-        self._entries: dict[tuple[EntryKind, Path], tuple[Entry, bytes]] = {}
+        self._count = 0
+        self._has_published = False
+        self._names: dict[Path, Names] = {}
+        self._bodies: dict[int, bytes] = {}
         self._unwritten: list[tuple[Entry, bytes]] = []
-        self._mailbox: Mailbox | None = None
-        self._mailbox_read_ms = 0
+        self._amended: dict[int, tuple[Entry, bytes | None]] = {}
+        self.mailbox: Mailbox | None = None
+        self.mailbox_read_ms = 0
         self._consumed: set[int] = set()
-        self._lock = asyncio.Lock()
-        self._writers: set[asyncio.Task[None]] = set()
+        self._writer: asyncio.Task[None] | None = None
+        self._after_next_write: list[Callable[[], object]] = []
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return self._count
 
     # -- reading -----------------------------------------------------------------------------------------------
 
     async def load(self) -> None:
-        """Read what earlier attempts have stored, once."""
-        if self._is_loaded:
+        """Read what earlier attempts have stored. Raises StoreError if the attempt is abandoned."""
+        self.mailbox_read_ms = self.now_ms()
+        entries, self.mailbox = await self.retrying(lambda: read_journal(self._records.store, self.job))
+        for entry, body in entries:
+            self._index(entry, body)
+            self._bodies[entry.index] = body
+        if self.job.planned_ms:  # ``retry()`` undoes the failures that the rest of the journal doesn't depend on
+            self.release(one for one in unused_failures(self.within(())) if one.epoch != self.job.planned_ms)
+
+    def names_in(self, scope: Path) -> Names:
+        """The entries directly inside the step with this path."""
+        return self._names.get(scope, {})
+
+    def within(self, scope: Path) -> Iterator[Entry]:
+        """The entries inside the step with this path, at any depth."""
+        if scope and scope not in self._names:  # as for most steps, which have no inner ones
             return
-        async with self._lock:
-            if not self._is_loaded:
-                self._mailbox_read_ms = self._records.clock.now_ms()
-                entries, self._mailbox = await self._retrying(lambda: read_journal(self._records.store, self.job))
-                for entry, body in entries:
-                    self._index(entry, body, len(body))
-                self._is_loaded = True
+        for path, names in self._names.items():
+            if path[: len(scope)] == scope:
+                for entries in names.values():
+                    yield from entries.values()
 
-    def find(self, kind: EntryKind, path: Path) -> tuple[Entry | None, bytes]:
-        """An entry, with its body if an earlier attempt stored it."""
-        return self._entries.get((kind, path), (None, b""))
+    def find(self, kind: EntryKind, path: Path) -> Entry | None:
+        """The latest entry of this kind and path."""
+        name, count = path[-1]
+        return self.names_in(path[:-1]).get((kind, name), {}).get(count)
 
-    async def read_mailbox(self, not_before_ms: int | None = None) -> Mailbox:
-        """Read the signals again, unless that was done since ``not_before_ms``."""
-        if self._mailbox is None or not_before_ms is None or self._mailbox_read_ms < not_before_ms:
-            now_ms = self._records.clock.now_ms()
-            [record] = await self._retrying(lambda: self._records.store.get_records([self._prefix + MAILBOX]))
-            self._mailbox, self._mailbox_read_ms = mailbox_of(self.job, record), now_ms
-        return self._mailbox
+    def body_of(self, entry: Entry) -> bytes:
+        """The body of an entry that can be replayed."""
+        return self._bodies[entry.index]
 
-    def next_signal(self, mailbox: Mailbox, wait: Wait) -> int | None:
-        """The position of the first unconsumed signal that has come in time for this wait."""
-        for position, signal in enumerate(mailbox.signals if wait.kind == "signal" else ()):
-            if signal.name == wait.name and signal.sent_ms <= wait.deadline_ms and position not in self._consumed:
-                return position
+    async def read_mailbox(self) -> Mailbox:
+        """Read the signals again. Raises StoreError if the attempt is abandoned."""
+        now_ms = self.now_ms()
+        [record] = await self.retrying(lambda: self._records.store.get_records([self._prefix + MAILBOX]))
+        self.mailbox = mailbox_of(self.job, record)
+        self.mailbox_read_ms = now_ms
+        return self.mailbox
+
+    async def read_jobs(self, keys: list[str]) -> list[DurableMessage | None]:
+        """Other jobs in this store. Raises StoreError if the attempt is abandoned."""
+        return await self.retrying(lambda: read_jobs(self._records.store, keys))
+
+    def next_signal(self, name: str, deadline_ms: int) -> tuple[int, Signal] | None:
+        """The first unconsumed signal with this name that has come in time, and its position."""
+        for position, signal in enumerate(self.mailbox.signals if self.mailbox is not None else ()):
+            if signal.name == name and signal.sent_ms <= deadline_ms and position not in self._consumed:
+                return position, signal
         return None
 
-    # -- writing -----------------------------------------------------------------------------------------------
+    def final_timeouts(self) -> list[Entry]:
+        """The waits for signals that have timed out, and that no step or wait has followed."""
+        if self.mailbox is None:
+            return []
+        entries = [entry for entry in self.within(()) if entry.kind != "note"]
+        # Entries of release 0.3.0 don't say what they have seen.
+        seen = max((entry.seen[0] if entry.seen else entry.index - 1 for entry in entries), default=-1)
+        return [one for one in entries if one.kind == "signal" and one.outcome == "timeout" and one.index > seen]
+
+    # -- changing ----------------------------------------------------------------------------------------------
 
     def append(self, entry: Entry, body: bytes = b"") -> None:
         """Add an entry to the next write."""
-        self._index(entry, b"", len(body))
+        entry.index = self.job.entries + len(self._unwritten)
+        entry.epoch = self.job.planned_ms
+        self._index(entry, body)
         self._unwritten.append((entry, body))
+        if len(entry.path) > 1:  # a further try of the enclosing step replays it
+            self._bodies[entry.index] = body
 
-    def _index(self, entry: Entry, body: bytes, size_bytes: int) -> None:
-        self._entries[entry.kind, entry.path] = entry, body
-        self.size_bytes += size_bytes
+    def _index(self, entry: Entry, body: bytes) -> None:
+        name, count = entry.path[-1]
+        entries = self._names.setdefault(entry.path[:-1], {}).setdefault((entry.kind, name), {})
+        replaced = entries.get(count)
+        entries[count] = entry
+        self._count += replaced is None
+        self.size_bytes += len(body)
+        if replaced is not None and replaced.signal is not None:  # the wait was cancelled before it got its signal
+            self._consumed.discard(replaced.signal)
         if entry.signal is not None:
             self._consumed.add(entry.signal)
 
-    @property
-    def has_unwritten_outcome(self) -> bool:
-        """Whether a wait has ended since the last write."""
-        return any(entry.is_wait and entry.outcome for entry, _ in self._unwritten)
+    def amend(self, entry: Entry) -> None:
+        """Rewrite an entry that was changed, in its place, with the next write."""
+        _, body = self._amended.get(entry.index, (entry, None))
+        self._amended[entry.index] = entry, body
 
-    def flush(self) -> Awaitable[None]:
-        """Start a write, which nobody has to await, and which a cancellation doesn't interrupt. See ``is_lost``."""
-        writer = create_task(self._flush())
-        self._writers.add(writer)
-        writer.add_done_callback(self._writers.discard)
-        return asyncio.shield(writer)
+    def overwrite(self, earlier: Entry, entry: Entry, body: bytes) -> None:
+        """Put an entry in the place of one with the same path, with the next write."""
+        entry.index = earlier.index
+        entry.epoch = earlier.epoch
+        self._index(entry, b"")
+        self._amended[entry.index] = entry, body
 
-    async def _flush(self) -> None:
-        async with self._lock:
-            if self.is_lost or not (self._unwritten or self.waits != self.job.waits):
-                return
-            count, pinned, after = len(self._unwritten), len(self._tokens), replace(self.job, waits=self.waits)
-            if any(entry.outcome and not entry.is_wait for entry, _ in self._unwritten):
-                after = after.progressed()
-            try:
-                applied, latest = await self.write(after)
-            except StoreError:
-                applied, latest = False, None
-            if applied and latest is not None:
-                self.job = latest
-                del self._unwritten[:count], self._tokens[:pinned]
-            else:
-                self.is_lost = True
+    def release(self, entries: Iterable[Entry]) -> None:
+        """Undo these outcomes with the next write, so that their steps run again."""
+        for entry in [one for one in entries if not one.released]:
+            entry.released = self.job.entries + len(self._unwritten)
+            self.amend(entry)
+
+    # -- writing -----------------------------------------------------------------------------------------------
+
+    def write_soon(self, then: Callable[[], object] | None = None) -> None:
+        """Start a write of all changes so far, which no cancellation interrupts. ``then`` follows; see ``is_lost``."""
+        self._after_next_write.append(then or bool)
+        if self._writer is None:
+            self._writer = create_task(self._write_all())
+
+    async def flush(self) -> None:
+        """As ``write_soon``, and wait for it."""
+        written = asyncio.Event()
+        self.write_soon(written.set)
+        await written.wait()
+
+    async def _write_all(self) -> None:
+        try:
+            while self._after_next_write:
+                callbacks = self._after_next_write
+                self._after_next_write = []
+                self.writes_begun += 1
+                try:
+                    await self._write_changes()
+                except StoreError:
+                    self.is_lost = True
+                for callback in callbacks:
+                    callback()
+        finally:
+            self._writer = None
+
+    async def _write_changes(self) -> None:
+        job = self.job
+        has_new_header = self.waits != job.waits or self._is_closing != job.is_closing
+        if self.is_lost or not (self._unwritten or self._amended or has_new_header):
+            return
+        cleanup: State | None = "running" if self.is_cancelled else None
+        after = replace(job, waits=self.waits, cleanup=cleanup, is_closing=self._is_closing)
+        if any(entry.outcome == "done" and entry.kind in ("step", "job", "result") for entry, _ in self._unwritten):
+            after = after.progressed()
+        applied, _ = await self.write(after)
+        self.is_lost = not applied
 
     def writes_for(self, after: DurableMessage, *more: Write) -> tuple[list[Write], DurableMessage | None]:
-        """What replaces the job's record and adds the unwritten entries, and the job as it then is."""
-        now_ms, tokens = self._records.clock.now_ms(), self._tokens if after.is_pending else ()
-        pins = [owned_write(PIN.prefix + token, after, now_ms, None) for token in tokens]
-        writes = {write.key: write for write in (*more, *pins)}
+        """What replaces the job's record and applies the changes to the journal, and the job as it then is."""
+        now_ms = self.now_ms()
+        writes = {write.key: write for write in more}
+        for token in self._tokens if after.is_pending else ():
+            writes[PIN.prefix + token] = owned_write(PIN.prefix + token, after, now_ms, None)
         if self._unwritten and not after.entries:
             mailbox = owned_write(self._prefix + MAILBOX, after, now_ms, None)
             writes.setdefault(mailbox.key, mailbox)
-        entries, first_outcome, has_steps = after.entries, after.first_outcome, after.has_steps
-        for entry, body in self._unwritten:
+        changed: dict[int, tuple[Entry, bytes | None]] = {entry.index: (entry, body) for entry, body in self._unwritten}
+        for index, amendment in self._amended.items():
+            if amendment[1] is not None or index not in changed:
+                changed[index] = amendment
+        entries = [entry_write(self._prefix, entry, body) for entry, body in changed.values()]
+        write, stored = replacement(self.job, self._with_unwritten(after))
+        return [write, *writes.values(), *entries], stored
+
+    def _with_unwritten(self, after: DurableMessage) -> DurableMessage:
+        # ``retry()`` cuts the journal at ``first_outcome``. After a clean-up, no step's effect can be relied on.
+        first_outcome = 0 if self.has_cleaned_up else after.first_outcome
+        has_steps = after.has_steps
+        for entry, _ in self._unwritten:
             if first_outcome is None and entry.is_wait and entry.outcome in ("done", "timeout"):
-                first_outcome = entries
-            key = f"{self._prefix}{entries}"
-            writes[key] = entry_write(key, entry, body)
-            entries, has_steps = entries + 1, has_steps or entry.kind != "job"
-        after = replace(after, entries=entries, first_outcome=first_outcome, has_steps=has_steps)
-        write, stored = replacement(self.job, after)
-        return [write, *writes.values()], stored
+                first_outcome = entry.index
+            # Children, and results that don't suspend, leave a job that release 0.2.0 can continue.
+            is_suspending = entry.is_wait or (entry.kind == "result" and not entry.outcome)
+            has_steps = has_steps or is_suspending or entry.kind == "step"
+        entries = after.entries + len(self._unwritten)
+        return replace(after, entries=entries, first_outcome=first_outcome, has_steps=has_steps)
 
     async def write(self, after: DurableMessage, *more: Write) -> Swap:
-        """Replace the job's record, together with the unwritten entries. Raises StoreError if it is abandoned."""
+        """Replace the job's record, together with the changes. Raises StoreError if the attempt is abandoned."""
+        appended, pinned, amended = len(self._unwritten), len(self._tokens), dict(self._amended)
         writes, stored = self.writes_for(after, *more)
-        if all(await self._retrying(lambda: self._records.store.transact([Transaction(writes)]))):
-            return Swap(applied=True, latest=stored)
-        latest = await self._retrying(lambda: self._records.get(after.key))
-        # An earlier try may have been applied without a response.
-        return Swap(latest is not None and stored is not None and latest.version == stored.version, latest)
+        self._has_published |= bool(pinned)
+        if self._has_published and after.is_pending:
+            await self.retrying(self._commit_events)
+        if not all(await self.retrying(lambda: self._records.store.transact([Transaction(writes)]))):
+            latest = await self.retrying(lambda: self._records.get(after.key))
+            # An earlier try may have been applied without a response.
+            if latest is None or stored is None or latest.version != stored.version:
+                return Swap(applied=False, latest=latest)
+        self.job = stored or after
+        del self._unwritten[:appended], self._tokens[:pinned]
+        for index, amendment in amended.items():
+            if self._amended.get(index) is amendment:  # else it was amended again during the write
+                del self._amended[index]
+        return Swap(applied=True, latest=stored)
 
     async def suspend(self, waits: Sequence[Wait]) -> DurableMessage | None:
-        """End the attempt with the job waiting, or due if a signal has just come. Returns what the store holds."""
-        while True:
-            mailbox, now_ms = await self.read_mailbox(), self._records.clock.now_ms()
+        """End the attempt with the job waiting, or due if a wait has just ended. Returns what the store holds."""
+        applied, latest = False, None
+        while not applied:
+            mailbox = await self.read_mailbox()
+            now_ms = self.now_ms()
             after = self.job.suspended(waits, now_ms)
-            if any(self.next_signal(mailbox, wait) is not None for wait in waits):
+            if any(self.next_signal(wait.name, wait.deadline_ms) for wait in waits if wait.kind == "signal"):
                 after = after.woken(now_ms)
-            _, latest = await self.write(after, owned_write(self._prefix + MAILBOX, after, now_ms, mailbox.version))
+            applied, latest = await self.write(after, self._mailbox_guard(mailbox.version))
             if latest is None or latest.version != self.job.version:
                 return latest
+        # A child that finished just now has found its parent still running, and has not woken it.
+        awaited = await self.read_jobs([wait.name for wait in waits if wait.kind == "job"])
+        if any(job is not None and job.has_outcome for job in awaited):
+            _, latest = await self.write(self.job.woken(self.now_ms()))
+        return latest
+
+    async def close_mailbox(self, timeouts: Sequence[Entry]) -> bool:
+        """Keep signals out until the job's commit. If these waits have missed one, undo them and return False."""
+        if not self.job.is_closing:  # if this fails, the record is no longer this attempt's, as its commit will find
+            await self.write(replace(self.job, is_closing=True), self._mailbox_guard(None))
+        await self.read_mailbox()
+        missed = [entry for entry in timeouts if self.next_signal(entry.path[-1][0], NEVER_MS)]
+        for entry in missed:
+            entry.outcome = ""
+            entry.ended_ms = 0
+            entry.deadline_ms = NEVER_MS
+            self.amend(entry)
+        return not missed
+
+    def reopen_mailbox(self) -> None:
+        """The job ran again to take late signals, and is not about to end after all."""
+        if self._is_closing:
+            self._is_closing = False
+            self.write_soon()
+
+    def _mailbox_guard(self, version: int | None) -> Write:
+        """Makes a signal fail that is on its way. With ``version``, it fails itself if one has come since."""
+        return owned_write(self._prefix + MAILBOX, self.job, self.now_ms(), version)
 
     async def settle(self) -> None:
         """Wait for the writes in progress, after which ``job`` no longer changes."""
-        while self._writers:
-            await asyncio.wait(self._writers)
+        while self._writer is not None:
+            await asyncio.wait([self._writer])
 
     def abort(self) -> None:
         """The attempt's task ends."""
         self.is_lost = True
-        for writer in self._writers:
-            writer.cancel()
+        if self._writer is not None:
+            self._writer.cancel()
 
-    async def _retrying(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def retrying(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a request until the store is back. Raises StoreError if the attempt is abandoned."""
         while True:
             try:
                 return await request()

@@ -57,17 +57,17 @@ class PartBuffer:
 
     async def send(self, part: Any) -> None:
         """See ``send_part``."""
-        await self.send_encoded(self._encode(part))
+        self.add(self._encode(part))
+        await asyncio.sleep(0)  # lets readers and cancellation in
 
-    async def send_encoded(self, part: Payload) -> None:
-        """As ``send``, for a part that a step stores or replays."""
+    def add(self, part: Payload) -> None:
+        """Buffer an encoded part."""
         self._parts.append(part)
         self.size_bytes += size_of(part)
         while self.size_bytes > MAX_JOB_BYTES and len(self._parts) > 1:
             self.size_bytes -= size_of(self._parts.popleft())
             self._first += 1
         self._changed.set()
-        await asyncio.sleep(0)  # lets readers and cancellation in
 
     def end(self) -> None:
         """The attempt has ended."""

@@ -1,65 +1,38 @@
-"""Runs and replays the steps and waits of one attempt, and decides when the job is suspended.
+"""Runs and replays the steps and waits of one attempt.
 
-A step is identified by its name and the count of equal names within the enclosing step. Arguments can't serve, since
-prompts contain timestamps; nor can the position among other names, since deploys reorder code.
-
-A job that only waits is suspended by cancelling its attempt. *Rejected:* raising from the wait, because agent
-frameworks swallow an ``Exception`` from a tool, and hang on anything else.
+The journal holds everything by which the runtime can influence a handler: results, exceptions, cancellations and their
+order (``replay.py``). A failure stands until an attempt fails and *releases* it, so that its step runs again.
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from functools import partial
+from typing import Any
 
 from msgspec.structs import replace
 
-from zmqagents.errors import JobError, MessageTooLargeError, SerializationError
+from zmqagents.errors import JobError
+from zmqagents.runtime.durable.execution.control import Control, Phase, Suspendable
 from zmqagents.runtime.durable.execution.journal import Journal
+from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, OutcomeCodec, StepPolicy, raised_from
 from zmqagents.runtime.durable.execution.parts import MAX_JOB_BYTES, PartBuffer, size_of
-from zmqagents.runtime.durable.store.journal_records import Entry, EntryKind, Path, StepOutput, decode_output
-from zmqagents.runtime.durable.store.message import MAX_LISTED_WAITS, NEVER_MS, Payload, Wait, WaitKind, encode
-from zmqagents.runtime.durable.store.storage import Clock, Codec
-from zmqagents.runtime.events.storage import current_step
+from zmqagents.runtime.durable.execution.replay import Identities, Order, digest_of
+from zmqagents.runtime.durable.execution.waits import WaitEnd
+from zmqagents.runtime.durable.store.journal_records import Ending, Entry, EntryKind, Path, unused_failures
+from zmqagents.runtime.durable.store.message import NEVER_MS, Payload, Wait, WaitKind
+from zmqagents.runtime.durable.store.storage import Codec
+from zmqagents.runtime.events.storage import current_step, step_prefix
+from zmqagents.runtime.serialization.failures import is_failure
 
 MAX_STEPS = 50_000  # steps, waits and children of one job; further children work, but are not recorded
 MAX_JOURNAL_BYTES = 256 << 20  # each attempt reads all results
-SUSPEND_AFTER_S = 0.1  # bridges the gap between two steps of a task that runs beside a wait
-IDLE_AFTER_S = 1.0  # then the header says that the job only awaits a child
-POLL_S = 5.0  # of a wait that can't suspend, for a signal whose notification was lost
-ABANDONED_S = 1.0  # for a replay to cancel a wait again, before a signal that came later can change its course
-
-
-class Suspendable(Protocol):
-    """The attempt, as its steps see it."""
-
-    def is_interrupted(self) -> bool:
-        """Whether it has been asked to end."""
-
-    def suspend(self) -> None:
-        """Cancel the handler, so that the job waits in the store."""
-
-    def abandon(self) -> None:
-        """Cancel the handler, since its record is no longer this attempt's."""
-
-    def span(self, step: str) -> AbstractContextManager[object]:
-        """Surrounds a step that runs."""
-
-
-@dataclass(slots=True)
-class _Use:
-    """The latest use of a name."""
-
-    count: int
-    task: asyncio.Task[Any] | None
-    number: int
-    is_running: bool = True
+MIN_SUSPENDING_PAUSE_MS = 2_000  # between the tries of a step; a shorter pause costs less than a replay
 
 
 @dataclass(slots=True, eq=False)
@@ -67,96 +40,182 @@ class _Scope:
     """A running step, or the handler around all steps."""
 
     journal: Journal
+    owner: asyncio.Task[Any] | None = None
     outer: _Scope | None = None
     path: Path = ()
-    uses: dict[tuple[EntryKind, str], _Use] = field(default_factory=dict)
+    seen: tuple[int, ...] = ()
+    inside: tuple[Order, Identities] | None = None
+    """Created by the first step or wait in it."""
+    failures: dict[int, tuple[BaseException, Entry]] = field(default_factory=dict)
+    """By ``id``: the exceptions that its steps have raised."""
     awaited: int = 0
     """Inner steps and child jobs. While there are any, a step does nothing by itself."""
     has_ended: bool = False
+    is_discarded: bool = False
     parts: deque[Payload] = field(default_factory=deque)
     parts_bytes: int = 0
 
 
 _scope: ContextVar[_Scope | None] = ContextVar("zmqagents_step", default=None)
-_seen: ContextVar[dict[int, int] | None] = ContextVar("zmqagents_seen_uses", default=None)
-"""A vector clock: by task, the number of its latest use of a name that happened before the current code."""
 
 
 class StepRunner:
     """Also the attempt's ``PartSender``, so that parts are stored with the steps that send them."""
 
-    def __init__(self, attempt: Suspendable, journal: Journal, codec: Codec, parts: PartBuffer, clock: Clock) -> None:
+    def __init__(
+        self, attempt: Suspendable, journal: Journal, codec: Codec, parts: PartBuffer, task: asyncio.Task[Any] | None
+    ) -> None:
+        """``journal`` is loaded, and ``task`` runs the handler."""
         self._attempt = attempt
         self.journal = journal
         self.codec = codec
+        self.control = Control(attempt, journal, task)
+        self._outcomes = OutcomeCodec(codec)
         self._parts = parts
-        self._now_ms = clock.now_ms
-        self._root = _Scope(journal)
-        self._uses = 0
-        self._active = 0
-        """Steps and requests to the store that must finish before the job counts as idle."""
-        self._waits: dict[asyncio.Event, Wait] = {}
-        self._timer: asyncio.TimerHandle | None = None
-        self._running: dict[_Scope, asyncio.Task[Any] | None] = {}
-        """The outermost steps that are running."""
-        self._drained: asyncio.Event | None = None
-        """Created when the handler raises while steps are running."""
-        self._is_closed = False
-        self.suspended_on: list[Wait] = []
+        self._now_ms = journal.now_ms
+        self._root = _Scope(journal, inside=(self.control.order, self.control.identities))
+        self._stored_entries = journal.job.entries
+        self.is_replay = journal.job.entries > 0
+        self._has_finished_step = False
 
     # -- steps -------------------------------------------------------------------------------------------------
 
-    async def step(self, name: str, function: Callable[[], Any]) -> Any:
+    async def step(self, name: str, function: Callable[[], Any], policy: StepPolicy = NO_POLICY) -> Any:
         """See ``zmqagents.step``."""
-        outer = self._current_scope()
-        with self._named(outer, "step", name) as path, self._entered(outer, path) as scope:
-            await self._load()
-            entry, body = self.journal.find("step", path)
-            if entry is not None:
-                return await self._replay(entry, decode_output(body))
-            self._check_capacity(name)
-            if self.journal.has_unwritten_outcome:  # it must hold before the step acts on it
-                await self._flush()
-            entry = Entry("step", path, self._now_ms(), outcome="done")
-            with self._attempt.span(entry.name):
-                result = function()
-                if inspect.isawaitable(result):
-                    result = await result
-            if self._is_closed and not self._attempt.is_interrupted():  # in a task that has outlived the handler
-                return result
-            self._check_running()  # the function may have suppressed a cancellation, so its work may be partial
-            body = encode(StepOutput(self._encode(entry, result), type(result).__module__, list(scope.parts)))
-            self._check_capacity(name, len(body))
-            self.journal.append(replace(entry, ended_ms=self._now_ms()), body)
-            await self._flush()
-            return result
+        scope = self._current_scope()
+        if scope is self._root:
+            name = step_prefix.get()() + name
+        with self._asked(scope):
+            entry, stored = await self._begin(scope, "step", name, function)
+            if stored is not None and stored.has_ended and await self._has_replayed(scope, stored):
+                return self._outcome_of(scope, stored)
+            entry.is_ordered = policy.is_ordered
+            retrying = stored if stored is not None and stored.outcome == "retrying" else None
+            with self._abandonable(scope, entry):
+                return await self._try_until_end(scope, entry, function, policy, retrying)
 
-    def _encode(self, entry: Entry, result: Any) -> Payload:
-        try:
-            return self.codec.encode_own(result)
-        except SerializationError as error:
-            raise SerializationError(f"the result of step {entry.name!r} can't be stored: {error}") from error
-        except MessageTooLargeError as error:
-            error.args = (f"the result of step {entry.name!r} can't be stored: {error}",)
-            raise
-
-    async def _replay(self, entry: Entry, output: StepOutput) -> Any:
-        try:
-            result = self.codec.decode_own(output.result, output.module)
-        except SerializationError as error:
-            raise SerializationError(
-                f"the stored result of step {entry.name!r} can't be read: {error}. Import {output.module} before the"
-                " step, or rename the step to run it again"
-            ) from error
-        for part in output.parts:
-            await self._send_encoded(part)
+    async def _try_until_end(
+        self, scope: _Scope, entry: Entry, function: Callable[[], Any], policy: StepPolicy, retrying: Entry | None
+    ) -> Any:
+        control = self.control
+        while True:
+            if retrying is not None:
+                await self._pause(scope, retrying)
+                entry.tries = retrying.tries
+            await self._admit(scope, entry)
+            result, error, inner = await self._try(scope, entry, function, policy)
+            if control.is_closed and not self._attempt.is_interrupted():  # in a task that has outlived the handler
+                break
+            control.check_running()  # the function may have suppressed a cancellation, so its work may be partial
+            if inner.is_discarded:
+                break
+            if not entry.digest and not self._inside(scope)[0].is_sequential:  # another task has joined meanwhile
+                entry.digest = digest_of(function)
+            pause_ms = None if error is None else policy.pause_ms(error, entry.tries)
+            if error is None or pause_ms is None:
+                await self._end(scope, entry, result, error, inner.parts)
+                break
+            retrying = await self._count_try(entry, error, pause_ms, retrying)
+        if error is not None:
+            raise error
         return result
+
+    async def _admit(self, scope: _Scope, entry: Entry) -> None:
+        """Returns once a step may have its effect."""
+        if max(entry.seen) >= self.journal.job.entries:  # what the handler has seen must hold before it acts on it
+            await self._flush()
+        if scope is self._root:
+            self.control.check_may_begin(asyncio.current_task())
+        await self.control.admit(is_between_steps=scope is self._root and self._has_finished_step)
+        self._check_capacity(entry)
+        self.control.begin_effect()
+
+    async def _try(
+        self, scope: _Scope, entry: Entry, function: Callable[[], Any], policy: StepPolicy
+    ) -> tuple[Any, BaseException | None, _Scope]:
+        """Call the function once. Returns its result or its exception, and the scope that it ran in."""
+        inner = _Scope(self.journal, asyncio.current_task(), scope, entry.path, entry.seen)
+        name = entry.name
+        scope_token = _scope.set(inner)
+        path_token = current_step.set(repr(entry.path))
+        self.control.running_steps += 1
+        try:
+            with self._attempt.span(name):
+                return await policy.call(function, name), None, inner
+        except BaseException as error:
+            if self.control.is_recording:
+                self._release(inner, error)  # for the steps inside it, this is an attempt that fails
+            if is_failure(error):
+                return None, error, inner
+            if inner.is_discarded:  # so that it isn't stored as abandoned either
+                entry.is_ordered = False
+            raise
+        finally:
+            self.control.running_steps -= 1
+            inner.has_ended = True
+            if inner.inside is not None:
+                inner.inside[0].close()
+            if inner.awaited:  # by tasks that it has left behind, so it did not count as active
+                self.control.add_active(1)
+            _scope.reset(scope_token)
+            current_step.reset(path_token)
+
+    async def _end(
+        self, scope: _Scope, entry: Entry, result: Any, error: BaseException | None, parts: Iterable[Payload] = ()
+    ) -> None:
+        """Store the outcome of a step or of another job, and wait for its turn."""
+        body = self._outcomes.encode(entry, result, error, parts)
+        if entry.kind == "step":
+            self._check_capacity(entry, len(body))
+        order, identities = self._inside(scope)
+        identities.reserve_running(entry)
+        ended = replace(entry, ended_ms=self._now_ms(), outcome="done" if error is None else "failed")
+        if error is not None:
+            scope.failures[id(error)] = error, ended
+        if ended.is_ordered:
+            await order.record(ended, body)
+        else:
+            self.journal.append(ended, body)
+            await self._flush()
+        if scope is self._root and self.control.phase is not Phase.RUNNING:
+            await self.control.check_not_cut_off(ended)
+        self._has_finished_step |= entry.kind == "step"
+
+    async def _count_try(self, entry: Entry, error: BaseException, pause_ms: int, earlier: Entry | None) -> Entry:
+        """Store a failed try that is not the last. It takes the place of the previous one."""
+        now_ms = self._now_ms()
+        tries = entry.tries + 1
+        retrying = replace(entry, ended_ms=now_ms, outcome="retrying", tries=tries, deadline_ms=now_ms + pause_ms)
+        body = self._outcomes.encode(entry, None, error, ())
+        if earlier is None:
+            self.journal.append(retrying, body)
+        else:
+            self.journal.overwrite(earlier, retrying, body)
+        await self._flush()
+        return retrying
+
+    async def _pause(self, scope: _Scope, retrying: Entry) -> None:
+        """Wait for a step's next try. Suspending would cut an enclosing step off, and a clean-up can't suspend."""
+        control = self.control
+        await control.admit()
+        pause_ms = retrying.deadline_ms - self._now_ms()
+        if scope is self._root and control.phase is Phase.RUNNING and pause_ms >= MIN_SUSPENDING_PAUSE_MS:
+            control.check_may_begin(asyncio.current_task())
+            with control.activity(-1):
+                await control.waits.until_end(Wait("sleep", retrying.name, retrying.ended_ms, retrying.deadline_ms))
+        elif pause_ms > 0:
+            await asyncio.sleep(pause_ms / 1_000)
+
+    def discard(self) -> None:
+        """See ``discard_step``."""
+        self._current_scope().is_discarded = True
 
     async def send(self, part: Any) -> None:
         """See ``send_part``."""
-        await self._send_encoded(self.codec.encode(part))
+        self._send_encoded(self.codec.encode(part))
+        await asyncio.sleep(0)  # lets readers and cancellation in
 
-    async def _send_encoded(self, part: Payload) -> None:
+    def _send_encoded(self, part: Payload) -> None:
         scope = self._current_scope()
         while scope.outer is not None:
             scope.parts.append(part)
@@ -164,256 +223,285 @@ class StepRunner:
             while scope.parts_bytes > MAX_JOB_BYTES:  # as in the buffer that a replay would fill
                 scope.parts_bytes -= size_of(scope.parts.popleft())
             scope = scope.outer
-        await self._parts.send_encoded(part)
+        self._parts.add(part)
 
     # -- waits -------------------------------------------------------------------------------------------------
 
-    async def wait(self, kind: WaitKind, name: str, timeout_ms: int | None) -> Payload | None:
-        """The value of a signal, or None at the deadline."""
-        if (scope := self._current_scope()) is not self._root:
+    async def wait(self, kind: WaitKind, name: str, deadline_of: Callable[[int], int]) -> Payload | None:
+        """The value of a signal, or None at the deadline. ``deadline_of`` takes the time at which the wait begins."""
+        scope = self._root_for(f"the wait {name!r}")
+        with self._asked(scope):
+            entry, ended = await self._begin(scope, kind, name)
+            if ended is None or not ended.has_ended or not await self._has_replayed(scope, ended):
+                entry = await self._open(entry, ended, deadline_of)
+                with self._abandonable(scope, entry):
+                    end = await self._until_end(kind, name, entry)
+                    outcome: Ending = "timeout" if end.is_timeout and kind == "signal" else "done"
+                    ended = replace(entry, ended_ms=self._now_ms(), outcome=outcome, signal=end.signal)
+                    # A replay would consume the same signal. But one that was on its way must not undo a timeout.
+                    await self.control.order.record(ended, must_write=end.is_timeout)
+                    self.control.check_running()
+                    await self.control.check_not_cut_off(ended)
+        mailbox = self.journal.mailbox
+        return None if ended.signal is None or mailbox is None else mailbox.signals[ended.signal].value
+
+    def _root_for(self, subject: str) -> _Scope:
+        scope = self._current_scope()
+        if enclosing := step_prefix.get()() if scope is self._root else scope.path[-1][0]:
             raise RuntimeError(
-                f"the wait {name!r} is inside step {scope.path[-1][0]!r}, which could not finish while the job is"
-                " suspended: wait between steps"
+                f"{subject} is inside step {enclosing!r}, which could not finish while the job is suspended: wait"
+                " between steps"
             )
-        with self._named(self._root, kind, name) as path, self.activity():
-            await self._load()
-            entry, _ = self.journal.find(kind, path)
-            if entry is None:
-                self._check_capacity(name)
-                now_ms = self._now_ms()
-                deadline_ms = NEVER_MS if timeout_ms is None else now_ms + timeout_ms
-                entry = Entry(kind, path, now_ms, deadline_ms=deadline_ms, epoch=self.journal.job.planned_ms)
-                self.journal.append(entry)
-            elif entry.outcome == "abandoned":
-                await asyncio.sleep(ABANDONED_S)
-            if entry.outcome in ("", "abandoned"):
-                entry = await self._outcome_of(entry, Wait(kind, name, entry.started_ms, entry.deadline_ms))
-            if entry.signal is None:
-                if self.journal.has_unwritten_outcome:  # a signal that was already on its way must not undo it
-                    await self._flush()
-                return None
-            return (await self.journal.read_mailbox(0)).signals[entry.signal].value
+        return scope
 
-    async def _outcome_of(self, entry: Entry, wait: Wait) -> Entry:
-        """A signal needs no write of its own: a replay would consume the same one."""
-        try:
-            ended = await self._poll(entry, wait, 0)
-            if ended is not None:
-                return ended
-            with self.activity(-1), self._waiting(wait) as changed:
-                while ended is None:
-                    pause_s = min((wait.deadline_ms - self._now_ms()) / 1_000, POLL_S)
-                    timer = asyncio.get_running_loop().call_later(pause_s, changed.set)
-                    try:
-                        await changed.wait()
-                    finally:
-                        timer.cancel()
-                    changed.clear()
-                    ended = await self._poll(entry, wait, None)
-        except asyncio.CancelledError:
-            if not self._is_closed and not self._attempt.is_interrupted():
-                self.journal.append(replace(entry, ended_ms=self._now_ms(), outcome="abandoned"))
-            raise
-        return ended
-
-    async def _poll(self, entry: Entry, wait: Wait, not_before_ms: int | None) -> Entry | None:
-        is_due, position = self._now_ms() >= wait.deadline_ms, None
-        if wait.kind == "signal":
-            mailbox = await self.journal.read_mailbox(wait.deadline_ms + 1 if is_due else not_before_ms)
-            position = self.journal.next_signal(mailbox, wait)
-        self._check_running()
-        if position is None and not is_due:
-            return None
-        is_timeout = position is None and wait.kind == "signal"
-        entry = replace(entry, ended_ms=self._now_ms(), outcome="timeout" if is_timeout else "done", signal=position)
+    async def _open(self, entry: Entry, stored: Entry | None, deadline_of: Callable[[int], int]) -> Entry:
+        """The entry of a wait that has no outcome yet. Its deadline counts from the first time that it was reached."""
+        await self.control.admit()
+        if self.control.phase is Phase.CLEANING_UP or self.control.has_handler_ended:
+            raise asyncio.CancelledError
+        if stored is not None and not stored.outcome:
+            return stored
+        if stored is not None and stored.outcome == "abandoned":
+            entry.started_ms = stored.started_ms
+            entry.deadline_ms = stored.deadline_ms
+        else:
+            self._check_capacity(entry)
+            entry.deadline_ms = deadline_of(entry.started_ms)
         self.journal.append(entry)
         return entry
 
-    def check_signals(self) -> None:
-        """A signal has been stored."""
-        for changed in self._waits:
-            changed.set()
+    async def _until_end(self, kind: WaitKind, name: str, entry: Entry) -> WaitEnd:
+        with self.control.activity(-1):
+            end = await self.control.waits.until_end(Wait(kind, name, entry.started_ms, entry.deadline_ms), entry)
+        self.control.check_running()
+        return end
 
-    # -- child jobs --------------------------------------------------------------------------------------------
+    # -- other jobs --------------------------------------------------------------------------------------------
 
-    async def record_child(self, key: str, *, has_finished: bool) -> None:
-        """The handler has submitted a job, or has seen it finish. The first time, that is progress."""
-        with self.activity():
-            await self.journal.load()
-            entry, _ = self.journal.find("job", ((key, 0),))
-            if self._is_closed or (entry is None and len(self.journal) >= MAX_STEPS):
-                return
-            if has_finished and (entry is None or not entry.outcome):
-                entry = entry or Entry("job", ((key, 0),), self._now_ms())
-                self.journal.append(replace(entry, ended_ms=self._now_ms(), outcome="done"))
+    async def submit(self, key: str, request: Callable[[], Awaitable[None]]) -> None:
+        """Submit a child. Its entry is written first, so that no crash hides it from ``cancel(children=True)``."""
+        control, journal = self.control, self.journal
+        with control.activity():
+            if control.is_recording and journal.find("job", ((key, 0),)) is None and len(journal) < MAX_STEPS:
+                if not control.order.is_replaying:  # else it is an earlier child again, under a random id
+                    await control.admit()
+                control.begin_effect()
+                seen = self._current_scope().seen[:1] or (control.order.seen,)
+                journal.append(Entry("job", ((key, 0),), self._now_ms(), seen=seen))
                 await self._flush()
-            elif entry is None:
-                self.journal.append(Entry("job", ((key, 0),), self._now_ms()))
+            control.submitting += 1
+            try:
+                await request()
+            finally:
+                control.submitting -= 1
+
+    async def result(self, key: str, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
+        """Await another job without suspending. What ``fetch`` returns or raises is stored, as for a step."""
+        if self.control.has_handler_ended or not self.control.is_recording:
+            return await fetch()
+        scope = self._current_scope()
+        with self._asked(scope):
+            entry, stored = await self._begin(scope, "result", key)
+            if stored is not None and stored.has_ended and await self._has_replayed(scope, stored):
+                payload: Payload = self._outcome_of(scope, stored)
+                return payload
+            await self.control.admit()
+            with self._abandonable(scope, entry):
+                return await self._fetch(scope, entry, fetch)
+
+    async def wait_for_job(
+        self, key: str, deadline_of: Callable[[int], int], read: Callable[[WaitEnd], Awaitable[Payload]]
+    ) -> Payload:
+        """As ``result``, but the job is suspended until the wait ends. ``read`` then returns or raises the outcome."""
+        scope = self._root_for("wait_for_job")
+        with self._asked(scope):
+            entry, stored = await self._begin(scope, "result", key)
+            if stored is not None and stored.has_ended and await self._has_replayed(scope, stored):
+                payload: Payload = self._outcome_of(scope, stored)
+                return payload
+            if self.control.phase is Phase.CLEANING_UP:  # it can't suspend, so ``read`` has to wait
+                return await self._fetch(scope, entry, partial(read, WaitEnd(0)))
+            entry = await self._open(entry, stored, deadline_of)
+            with self._abandonable(scope, entry):
+                return await self._fetch(scope, entry, partial(read, await self._until_end("job", key, entry)))
+
+    async def _fetch(self, scope: _Scope, entry: Entry, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
+        control, journal = self.control, self.journal
+        # Steps need the rest of the journal. Without an entry, a replay looks the job up again.
+        has_capacity = len(journal) < MAX_STEPS and journal.size_bytes < MAX_JOURNAL_BYTES // 2
+        try:
+            with control.activity(-1), control.awaiting_child(entry.path[-1][0]):
+                payload = await fetch()
+        except BaseException as error:
+            if is_failure(error) and has_capacity and control.is_recording:
+                await self._end(scope, entry, None, error)
+            raise
+        if has_capacity and control.is_recording:
+            await self._end(scope, entry, payload, None)
+        return payload
+
+    def child_finished(self, key: str) -> None:
+        """The handler sees a job finish. The first time, that is progress."""
+        entry = self.journal.find("job", ((key, 0),))
+        if self.control.is_recording and entry is not None and not entry.outcome:
+            self.journal.append(replace(entry, ended_ms=self._now_ms(), outcome="done"))
 
     @contextmanager
-    def awaiting_child(self, key: str) -> Iterator[None]:
-        """Surrounds the wait for another job, which doesn't suspend this one."""
-        with self._awaiting(self._current_scope()), self._waiting(Wait("job", key, self._now_ms())):
+    def reading_child(self, key: str) -> Iterator[None]:
+        """Surrounds a wait for another job's next part."""
+        with self._awaiting(self._current_scope()), self.control.awaiting_child(key):
             yield
 
-    def awaited_children(self) -> list[str]:
-        """The keys of the jobs that the handler awaits, if it does nothing else."""
-        waits = () if self._active else self._waits.values()
-        return [wait.name for wait in waits if wait.kind == "job"]
-
-    # -- identity ----------------------------------------------------------------------------------------------
+    # -- what steps, waits and results have in common ----------------------------------------------------------
 
     def _current_scope(self) -> _Scope:
         scope = _scope.get()
         return scope if scope is not None and scope.journal is self.journal else self._root
 
-    @contextmanager
-    def _named(self, scope: _Scope, kind: EntryKind, name: str) -> Iterator[Path]:
-        """A use that raises counts too, or the next item of a loop would take its place in a replay."""
-        self._check_running()
-        if self._drained is not None and scope is self._root:
-            raise asyncio.CancelledError
-        task, seen, previous = asyncio.current_task(), _seen.get() or {}, scope.uses.get((kind, name))
-        if previous is not None and not _happened_before(previous, seen):
-            raise RuntimeError(
-                f"concurrent tasks use the name {name!r}, so a retry could swap their results: put the item into the"
-                f' name, as in f"{name}-{{item}}"'
-            )
-        self._uses += 1
-        use = scope.uses[kind, name] = _Use(0 if previous is None else previous.count + 1, task, self._uses)
-        _seen.set({**seen, id(task): use.number})
-        try:
-            yield (*scope.path, (name, use.count))
-        finally:
-            use.is_running = False
+    def _inside(self, scope: _Scope) -> tuple[Order, Identities]:
+        if scope.inside is None:
+            order = Order(self.journal, scope.path, scope.owner, self.control.on_lost)
+            scope.inside = order, Identities(self.journal, scope.path)
+        return scope.inside
+
+    @property
+    def is_repeating(self) -> bool:
+        """Whether the calling code is outside all steps, and an earlier attempt has got further."""
+        is_outside = self._current_scope() is self._root and not step_prefix.get()()
+        return is_outside and (self.control.order.is_replaying or self.control.has_unreached_wait())
 
     @contextmanager
-    def _entered(self, outer: _Scope, path: Path) -> Iterator[_Scope]:
-        scope = _Scope(self.journal, outer, path)
-        token, path_token = _scope.set(scope), current_step.set(repr(path))
-        self._add_active(1)
-        if outer is self._root:
-            self._running[scope] = asyncio.current_task()
+    def _asked(self, scope: _Scope) -> Iterator[None]:
+        control, ask = self.control, object()
+        control.check_running()
+        if scope is self._root:
+            control.check_may_begin(task := asyncio.current_task())
+            control.asking[ask] = task
+        control.add_active(1)
         try:
-            with self._awaiting(outer):
-                yield scope
+            if scope is self._root:
+                yield
+            else:
+                with self._awaiting(scope):
+                    yield
         finally:
-            self._running.pop(scope, None)
-            if self._drained is not None and not self._running:
-                self._drained.set()
-            scope.has_ended = True
-            self._add_active(0 if scope.awaited else -1)
-            _scope.reset(token)
-            current_step.reset(path_token)
-
-    # -- idleness ----------------------------------------------------------------------------------------------
-
-    @contextmanager
-    def activity(self, count: int = 1) -> Iterator[None]:
-        """The job is not suspended during this block."""
-        self._add_active(count)
-        try:
-            yield
-        finally:
-            self._add_active(-count)
+            control.asking.pop(ask, None)
+            control.add_active(-1)
 
     @contextmanager
     def _awaiting(self, scope: _Scope) -> Iterator[None]:
         scope.awaited += 1
         if scope.awaited == 1 and scope.outer is not None and not scope.has_ended:
-            self._add_active(-1)
+            self.control.add_active(-1)
         try:
             yield
         finally:
             scope.awaited -= 1
             if not scope.awaited and scope.outer is not None and not scope.has_ended:
-                self._add_active(1)
+                self.control.add_active(1)
+
+    async def _begin(
+        self, scope: _Scope, kind: EntryKind, name: str, function: Callable[[], Any] | None = None
+    ) -> tuple[Entry, Entry | None]:
+        """A new entry with its path, and the stored one that has this path."""
+        order, identities = self._inside(scope)
+        order.enter()
+        now_ms = self._now_ms()
+        entry = Entry(kind, (), now_ms, seen=(*scope.seen, order.seen), elapsed_ms=now_ms - self.journal.job.started_ms)
+        stored = await identities.claim(entry, name, function, is_sequential=order.is_sequential)
+        return entry, stored
+
+    async def _has_replayed(self, scope: _Scope, stored: Entry) -> bool:
+        """Wait for the turn of a stored outcome. Returns False if the handler no longer cancels what it abandoned."""
+        if scope is self._root:
+            await self.control.check_not_cut_off(stored)
+        try:
+            await self._inside(scope)[0].replay(stored)
+        except asyncio.CancelledError as cancelled:
+            if stored.outcome == "abandoned":
+                scope.failures[id(cancelled)] = cancelled, stored
+            raise
+        self.control.check_running()
+        return stored.outcome != "abandoned"
+
+    def _outcome_of(self, scope: _Scope, stored: Entry) -> Any:
+        """Return or raise what is stored."""
+        result, error, parts = self._outcomes.decode(stored, self.journal.body_of(stored))
+        for part in parts:
+            self._send_encoded(part)
+        self._has_finished_step |= stored.kind == "step"
+        if error is not None:
+            scope.failures[id(error)] = error, stored
+            raise error
+        return result
 
     @contextmanager
-    def _waiting(self, wait: Wait) -> Iterator[asyncio.Event]:
-        changed = asyncio.Event()
-        self._waits[changed] = wait
-        self._add_active(0)
+    def _abandonable(self, scope: _Scope, entry: Entry) -> Iterator[None]:
+        """If the handler cancels the step or wait in the block, store that, so that a replay doesn't end it."""
+        control = self.control
+        phase = control.phase
         try:
-            yield changed
-        finally:
-            del self._waits[changed]
-            self._add_active(0)
-
-    def _add_active(self, count: int) -> None:
-        """Any change restarts the timer for idleness."""
-        self._active += count
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        if self._is_closed or self._drained is not None or self._attempt.is_interrupted():
-            return
-        if self.journal.waits:
-            self.journal.waits = ()
-            self.journal.flush()
-        if self._waits and not self._active:
-            self._timer = asyncio.get_running_loop().call_later(SUSPEND_AFTER_S, self._on_idle)
-
-    def _on_idle(self) -> None:
-        if any(wait.kind == "job" for wait in self._waits.values()):
-            self._timer = asyncio.get_running_loop().call_later(IDLE_AFTER_S - SUSPEND_AFTER_S, self._record_idleness)
-        elif not self._attempt.is_interrupted():
-            self.suspended_on = list(self._waits.values())
-            self._attempt.suspend()
-
-    def _record_idleness(self) -> None:
-        self.journal.waits = tuple(self._waits.values())[:MAX_LISTED_WAITS]
-        self.journal.flush()
-
-    # -- the journal -------------------------------------------------------------------------------------------
-
-    async def _load(self) -> None:
-        await self.journal.load()
-        self._check_running()
+            yield
+        except asyncio.CancelledError as cancelled:
+            is_by_handler = control.is_recording and control.phase is phase and not control.has_handler_ended
+            if is_by_handler and entry.is_ordered:
+                now_ms = self._now_ms()
+                elapsed_ms = now_ms - self.journal.job.started_ms
+                abandoned = replace(entry, ended_ms=now_ms, outcome="abandoned", elapsed_ms=elapsed_ms)
+                self.journal.append(abandoned)
+                self.journal.write_soon()
+                self._inside(scope)[0].saw(abandoned)
+                scope.failures[id(cancelled)] = cancelled, abandoned
+            raise
 
     async def _flush(self) -> None:
         await self.journal.flush()
-        if self.journal.is_lost:
-            self._check_running()
+        self.control.check_running()
 
-    def _check_running(self) -> None:
-        """A handler that suppresses its cancellation, or a task that it has left behind, gets no further."""
-        if self.journal.is_lost and not self._is_closed:
-            self._attempt.abandon()
-        if self._is_closed or self._attempt.is_interrupted():
-            raise asyncio.CancelledError
-
-    def _check_capacity(self, name: str, size_bytes: int = 0) -> None:
+    def _check_capacity(self, entry: Entry, size_bytes: int = 0) -> None:
         is_full = not size_bytes and len(self.journal) >= MAX_STEPS
         if is_full or self.journal.size_bytes + size_bytes > MAX_JOURNAL_BYTES:
             raise JobError(
-                f"{name!r} can't be stored: a job can have {MAX_STEPS:,} steps and waits with"
+                f"{entry.path[-1][0]!r} can't be stored: a job can have {MAX_STEPS:,} steps and waits with"
                 f" {MAX_JOURNAL_BYTES >> 20} MiB in all. Continue in another job, or store large results elsewhere"
             )
 
-    async def drain(self) -> None:
-        """The handler has raised. Let the steps in its other tasks finish, or a retry would run them a second time."""
-        if self._running:
-            self._drained = asyncio.Event()
-            self._add_active(0)
-            await self._drained.wait()
+    # -- releasing failures ------------------------------------------------------------------------------------
 
-    def abort_drain(self) -> None:
-        """The attempt was interrupted: cancel the steps that ``drain`` waits for."""
-        if self._drained is not None and not self._drained.is_set():
-            self._drained.set()
-            for task in filter(None, self._running.values()):
-                task.cancel()
+    def release(self, error: BaseException, *, is_outage: bool = False) -> None:
+        """The attempt has failed. After an outage, only the request that it has interrupted runs again."""
+        self._release(self._root, error, only_raised=is_outage)
 
-    def close(self) -> None:
-        """The handler has ended. Waits in tasks that it has left behind are cancelled."""
-        self._is_closed = True
-        self._root.uses.clear()
-        self._add_active(0)
-        self.check_signals()
+    def _release(self, scope: _Scope, error: BaseException, *, only_raised: bool = False) -> None:
+        entries = list(self.journal.within(scope.path))
+        raised = [scope.failures[id(one)][1] for one in raised_from(error) if id(one) in scope.failures]
+        # A task group cancels the siblings of a step that fails. Nothing would cancel them once it succeeds.
+        first = min((entry.index for entry in raised if entry.outcome == "failed"), default=NEVER_MS)
+        siblings = [
+            one for one in entries if one.outcome == "abandoned" and one.seen and one.seen[-1] < first < one.index
+        ]
+        self.journal.release([*raised, *siblings, *(() if only_raised else unused_failures(entries))])
 
+    # -- for the adapters of agent frameworks ------------------------------------------------------------------
 
-def _happened_before(use: _Use, seen: dict[int, int]) -> bool:
-    """Whether this task, or one that started it, made that use earlier; or else, whether its task has ended."""
-    is_ordered = use.task is None or use.task.done() or seen.get(id(use.task), 0) >= use.number
-    return is_ordered and not use.is_running
+    def release_steps(self, paths: Iterable[tuple[str, ...]]) -> None:
+        """See ``release_steps``."""
+        found = (self.journal.find("step", tuple((name, 0) for name in names)) for names in paths)
+        self.journal.release(entry for entry in found if entry is not None and entry.has_ended)
+
+    def add_note(self, note: Any) -> None:
+        """See ``add_note``."""
+        if not self.control.is_closed:
+            body = self._outcomes.encode_note(note, MAX_JOURNAL_BYTES - self.journal.size_bytes)
+            count = len(self.journal.names_in(()).get(("note", ""), ()))
+            self.journal.append(Entry("note", (("", count),), self._now_ms()), body)
+
+    def notes(self) -> list[Any]:
+        """See ``notes``."""
+        entries = self.journal.names_in(()).get(("note", ""), {}).values()
+        earlier = (entry for entry in entries if entry.index < self._stored_entries)
+        return [self._outcomes.decode_note(self.journal.body_of(entry)) for entry in earlier]
+
+    def has_stored_steps(self) -> bool:
+        """Whether an earlier attempt has stored a step."""
+        return any(entry.kind == "step" and entry.index < self._stored_entries for entry in self.journal.within(()))

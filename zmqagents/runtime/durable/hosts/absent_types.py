@@ -163,6 +163,15 @@ class Announcements:
         """Whether a process hosts the type, or has done so within the retention time. Raises StoreError."""
         return self._view.is_hosted(agent_type) or await self._is_announced((agent_type, THE_TYPE))
 
+    async def absent_until_ms(self, agent_type: str) -> int:
+        """When a type without a host stops being known; 0 if it has a host, or no record. Raises StoreError."""
+        if self._store is None or self._view.is_hosted(agent_type):
+            return 0
+        if (agent_type, THE_TYPE) in self._unsaved:
+            return self._clock.now_ms() + self.retention_ms
+        [record] = await self._store.store.get_records([ANNOUNCEMENT.prefix + _name_of((agent_type, THE_TYPE))])
+        return 0 if record is None else record.due_ms
+
     def member_changed(self, record: Record) -> None:
         """A member's record has arrived, or is gone."""
         for name in _classes_of([record]):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from autogen_core import AgentId, CancellationToken, MessageContext
@@ -116,6 +117,7 @@ SILENT_HOME_S = 3.0  # then another process cancels a job, or reports on it
 _WITHOUT_HOME = frozenset({Operation.CANCEL_JOB, Operation.JOB_STATUS})
 _UNREADABLE_RECORD = "its record is damaged"  # what release 0.2.0 says to a repeated submission of a job with steps
 _NEED_STEPS = (Operation.SIGNAL_JOB, Operation.LIST_JOBS, Operation.JOB_MESSAGE, Operation.JOB_STEPS)
+_NEED_REPLAY = {Operation.RESUME_JOB: "resume()", Operation.JOB_CHILDREN: "cancel(children=True)"}
 
 
 class JobClient:
@@ -155,9 +157,9 @@ class JobClient:
             if steps is None:
                 await self._submit(message, recipient, job_id, sender, options, None)
                 return
-            with steps.activity():
-                await self._submit(message, recipient, job_id, sender, options, steps.journal.job.reference)
-                await steps.record_child(key_of(str(recipient), Kind.JOB, job_id), has_finished=False)
+            parent = steps.journal.job.reference
+            request = partial(self._submit, message, recipient, job_id, sender, options, parent)
+            await steps.submit(key_of(str(recipient), Kind.JOB, job_id), request)
 
     async def _submit(
         self,
@@ -280,6 +282,8 @@ class JobClient:
         while True:
             home = await self._home_of(agent)
             try:
+                if operation.code in _NEED_REPLAY and self.view.lacks_replay(home):
+                    home = self._newer_host(home, agent, _NEED_REPLAY[operation.code])
                 if self.view.lacks_steps(home):
                     return await self._ask_older_home(home, agent, operation, request)
                 return await self._send(home, operation, request)
@@ -288,6 +292,14 @@ class JobClient:
                 if losses == MAX_LOST_HOMES:
                     raise
             await asyncio.sleep(POLL_S)
+
+    def _newer_host(self, home: NodeId, agent: AgentKey, feature: str) -> NodeId:
+        """A process with the store, to stand in for a home of release 0.3.0 or earlier."""
+        hosts = (host for host in self.view.hosts(agent_type_of(agent)) if not self.view.lacks_replay(host))
+        newer = self._node.node_id if self._has_store else next(hosts, None)
+        if newer is None:
+            raise self._too_old(home, agent, feature, "0.4.0")
+        return newer
 
     async def _ask_older_home(
         self, home: NodeId, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT
@@ -312,9 +324,9 @@ class JobClient:
         is_long = isinstance(request, JobRequest) and request.wait
         return await (self.long_polls if is_long else self.operations).ask(node_id, operation, request)
 
-    def _too_old(self, node_id: NodeId, agent: AgentKey, feature: str) -> StateError:
+    def _too_old(self, node_id: NodeId, agent: AgentKey, feature: str, release: str = "0.3.0") -> StateError:
         label = self._node.label(node_id)
-        return StateError(f"{label} hosts {agent!r} but lacks {feature}: upgrade it to zmqagents 0.3.0", peer=label)
+        return StateError(f"{label} hosts {agent!r} but lacks {feature}: upgrade it to zmqagents {release}", peer=label)
 
     async def _home_of(self, agent: AgentKey) -> NodeId:
         home = self.view.known_home(agent)

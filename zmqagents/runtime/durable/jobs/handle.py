@@ -8,25 +8,36 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
+from functools import partial
 from typing import Any, Literal, TypeVar, get_args, overload
 
 from autogen_core import AgentId, UnknownPayload
 
 from zmqagents._text import check_text
-from zmqagents.errors import CallTimeoutError, JobCancelledError, JobFailedError, StateStoreError, StoreError
+from zmqagents.errors import (
+    CallTimeoutError,
+    JobCancelledError,
+    JobFailedError,
+    JobNotFoundError,
+    StateStoreError,
+    StoreError,
+)
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import current_deadline_s, running_handler
 from zmqagents.runtime.durable.execution.attempt import current_attempt, current_steps
 from zmqagents.runtime.durable.execution.parts import JOB_PARTS, NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
+from zmqagents.runtime.durable.execution.waits import WaitEnd
 from zmqagents.runtime.durable.hosts.absent_types import as_final
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.server import (
     CANCEL_JOB,
+    JOB_CHILDREN,
     JOB_MESSAGE,
     JOB_STATUS,
     JOB_STEPS,
     LIST_JOBS,
     POLL_S,
+    RESUME_JOB,
     RETRY_JOB,
     SIGNAL_JOB,
     DetailsRequest,
@@ -35,8 +46,9 @@ from zmqagents.runtime.durable.jobs.server import (
     ListRequest,
     SignalRequest,
     rank_of,
+    report_of,
 )
-from zmqagents.runtime.durable.jobs.steps import check_name
+from zmqagents.runtime.durable.jobs.steps import check_name, deadline_after
 from zmqagents.runtime.durable.store.journal_records import Signal
 from zmqagents.runtime.durable.store.message import NEVER_MS, DurableMessage, JobState, Kind, Payload, Wait, WaitKind
 from zmqagents.runtime.durable.store.schema import key_of, split_key
@@ -147,11 +159,12 @@ def time_of(stored_ms: int) -> datetime:
 
 # -- handle --------------------------------------------------------------------------------------------------------
 
-__all__ = ["Job", "JobPart", "JobStatus", "list_jobs"]
+__all__ = ["Job", "JobPart", "JobStatus", "list_jobs", "wait_for_job"]
 
 
 FIRST_POLL_S = 0.005  # of a reader of parts, until the job runs
 LOOKUP_S = 2.0  # to fetch the outcome of a finished job, however short the timeout is
+CANCELLED_AT_ONCE = 64  # descendants
 FIRST_LISTED = 100  # each request for a listing reads all headers of the agent, so later ones ask for more
 
 
@@ -235,16 +248,62 @@ class Job:
             SIGNAL_JOB, SignalRequest(self._key, self.id, Signal(name, signal_id, client.codec.encode(value)))
         )
 
-    async def cancel(self) -> bool:
-        """Cancel the job, and its handler if that runs. Returns False if the job has succeeded or failed already."""
-        return await self._ask(CANCEL_JOB)
+    async def cancel(self, *, children: bool = False) -> bool:
+        """Cancel the job. Its handler gets ``CancelledError``, and may run steps to clean up.
+
+        Args:
+            children: Also cancel the jobs that it has submitted, and theirs, even if it has finished itself.
+
+        Returns:
+            False if the job has succeeded or failed already.
+        """
+        validation.check("children", children, bool, "True or False")
+        if not children:
+            return await self._ask(CANCEL_JOB)
+        await self._children()  # raises before anything is cancelled if no host can list them
+        is_cancelled = await self._ask(CANCEL_JOB)
+        # A parent is cancelled before its children are listed, so that it submits no more.
+        pending = await self._children()
+        while pending:
+            batch, pending = pending[:CANCELLED_AT_ONCE], pending[CANCELLED_AT_ONCE:]
+            for found in await asyncio.gather(*map(Job._cancel_as_child, batch)):
+                pending += found
+        return is_cancelled
+
+    async def _cancel_as_child(self) -> list[Job]:
+        try:
+            await self._ask(CANCEL_JOB)
+            return await self._children()
+        except JobNotFoundError:  # it has expired meanwhile
+            return []
+
+    async def _children(self) -> list[Job]:
+        client, has_more = await self._connect(), True
+        keys: list[str] = []
+        while has_more:
+            listing = await client.ask(JOB_CHILDREN, DetailsRequest(self._key, self.id, skip=len(keys)))
+            keys += listing.items
+            has_more = listing.has_more
+        return [Job(self._connect, agent_id(agent), job_id) for agent, _, job_id in map(split_key, keys)]
 
     async def retry(self) -> bool:
         """Queue a failed or cancelled job again, with all of its retries. Returns False for any other job.
 
-        Its signals, the outcomes of its waits, and the steps after the first of those are cleared.
+        Its signals, the outcomes of its waits, and the steps after the first of those are cleared. A cancelled job
+        first finishes its clean-up, and if that has run steps, all of its steps are cleared.
         """
         return await self._ask(RETRY_JOB)
+
+    async def resume(self) -> bool:
+        """Continue a failed job or a dead letter where it failed, with its steps, signals and waits.
+
+        Returns:
+            False for any other job.
+
+        Raises:
+            JobError: Later steps have acted on the failure, as a compensation does. The message names them.
+        """
+        return await self._ask(RESUME_JOB)
 
     async def result(self, timeout_s: float | None = None) -> Any:
         """Wait for the job, across restarts of its hosts and of the store.
@@ -263,11 +322,16 @@ class Job:
             CallTimeoutError: ``timeout_s`` has passed. The job continues.
         """
         client = await self._connect()
-        now_s = asyncio.get_running_loop().time()
-        deadline_s = current_deadline_s(timeout_s, None, now_s)
+        deadline_s = current_deadline_s(timeout_s, None, asyncio.get_running_loop().time())
+        fetch = partial(self._fetch, client, deadline_s, is_poll=timeout_s is not None and timeout_s < LOOKUP_S)
+        steps = current_steps()
+        return self._decode(client, await (fetch() if steps is None else steps.result(self._record_key, fetch)))
+
+    async def _fetch(self, client: JobClient, deadline_s: float | None = None, *, is_poll: bool = False) -> Payload:
+        """The job's result as it is stored. Raises as ``result`` does."""
         try:
-            if timeout_s is not None and timeout_s < LOOKUP_S:
-                lookup_deadline_s = current_deadline_s(LOOKUP_S, None, now_s)
+            if is_poll:
+                lookup_deadline_s = current_deadline_s(LOOKUP_S, None, asyncio.get_running_loop().time())
                 request = JobRequest(self._key, self.id, nested=running_handler() is not None)
                 if not (await _until(lookup_deadline_s, client.follow(request))).job.is_pending:
                     deadline_s = lookup_deadline_s
@@ -275,15 +339,47 @@ class Job:
         except asyncio.TimeoutError:
             text = f"timed out waiting for job {self.id!r} of {self._key!r}; if it is unfinished, it goes on"
             raise CallTimeoutError(text) from None
+        return self._result_in(client, report)
+
+    def _result_in(self, client: JobClient, report: JobReport) -> Payload:
         if (steps := current_steps()) is not None:
-            await steps.record_child(report.job.key, has_finished=True)
+            steps.child_finished(self._record_key)
         if report.job.state == "cancelled":
             raise JobCancelledError(f"{report.job.label} was cancelled")
         if report.result is not None:
-            return self._decode(client, report.result)
+            return report.result
         if report.exception is not None:
             raise as_final(client.codec.decode_error(report.exception))
         raise JobFailedError(f"{report.job.label} is a dead letter: {report.job.error}")
+
+    async def _wait_suspended(self, timeout_s: float | None) -> Any:
+        """See ``wait_for_job``."""
+        client = await self._connect()
+        timeout = TimeoutError(f"job {self.id!r} of {self._key!r} did not finish within timeout_s={timeout_s}")
+
+        async def read(end: WaitEnd) -> Payload:
+            if end.is_timeout:
+                raise timeout
+            if end.job is not None:
+                return self._result_in(client, report_of(end.job))
+            # The caller can't suspend, or its store doesn't have the job.
+            deadline_s = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
+            try:
+                return await self._fetch(client, deadline_s, is_poll=timeout_s is not None)
+            except CallTimeoutError:
+                if (await self._ask(JOB_STATUS)).job.is_pending:  # else it is the job's own exception
+                    raise timeout from None
+                return await self._fetch(client)
+
+        deadline_of = deadline_after("timeout_s", timeout_s)
+        if (steps := current_steps()) is None:
+            deadline_of(0)  # checks the argument
+            return self._decode(client, await read(WaitEnd(0)))
+        return self._decode(client, await steps.wait_for_job(self._record_key, deadline_of, read))
+
+    @property
+    def _record_key(self) -> str:
+        return key_of(self._key, Kind.JOB, self.id)
 
     @overload
     def parts(self, after: int = 0, *, with_status: Literal[False] = False) -> AsyncIterator[JobPart]: ...
@@ -307,7 +403,9 @@ class Job:
         client = await self._connect()
         runner, reported_starts = b"", 0 if with_status else None
         while True:
-            runner, batch = await self._as_child(client, self._next_parts, runner, after, reported_starts)
+            steps = current_steps()
+            with nullcontext() if steps is None else steps.reading_child(self._record_key):
+                runner, batch = await self._as_child(client, self._next_parts, runner, after, reported_starts)
             if isinstance(batch, DurableMessage):
                 reported_starts = batch.starts
                 yield status_of(batch)
@@ -341,7 +439,7 @@ class Job:
             if batch.parts or (job is not None and job.state == "succeeded"):
                 return runner, batch
             if job is not None and not job.is_pending:
-                await self.result()
+                await self._fetch(client)  # raises its exception
             if (
                 job is not None
                 and job.state == "queued"
@@ -365,13 +463,28 @@ class Job:
             return await wait(client, *arguments)
         if (parent := current_attempt.get()) is not None:
             parent.leave_quarantine()
-        steps = current_steps()
         async with client.turns.awaiting_job(job_marker(self._key, self.id)):
-            with nullcontext() if steps is None else steps.awaiting_child(key_of(self._key, Kind.JOB, self.id)):
-                return await wait(client, *arguments)
+            return await wait(client, *arguments)
 
     async def _ask(self, operation: OperationSpec[JobRequest, T]) -> T:
         return await (await self._connect()).ask(operation, JobRequest(self._key, self.id))
+
+
+async def wait_for_job(job: Job, timeout_s: float | None = None) -> Any:
+    """As ``job.result()``, but the calling job is suspended meanwhile, and then runs from the top.
+
+    Outside a job, it only waits.
+
+    Args:
+        job: Usually a child. Submit it with a fixed ``job_id``, so that a replay finds the same one.
+        timeout_s: Counts from when the calling job first reached this wait. The other job is not cancelled.
+
+    Raises:
+        TimeoutError: The job did not finish in time.
+        RuntimeError: It was called inside a step.
+    """
+    validation.check("job", job, Job, "what `await runtime.submit(...)` or `runtime.job(...)` returns")
+    return await job._wait_suspended(timeout_s)  # noqa: SLF001
 
 
 async def list_jobs(

@@ -17,7 +17,14 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.durable.execution.executor import CANCEL_S, CHECK_SIGNALS, INTERRUPT_JOB
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
 from zmqagents.runtime.durable.scheduler.scheduler import DUE_MESSAGES, MESSAGE_STORED, Scheduler
-from zmqagents.runtime.durable.store.journal_records import Signal, not_found, read_history, store_signal
+from zmqagents.runtime.durable.store.journal_records import (
+    Signal,
+    check_resumable,
+    not_found,
+    read_children,
+    read_history,
+    store_signal,
+)
 from zmqagents.runtime.durable.store.message import (
     Body,
     DurableMessage,
@@ -52,12 +59,12 @@ class SignalRequest(Struct):
 
 
 class DetailsRequest(Struct, omit_defaults=True):
-    """The argument of JOB_MESSAGE and JOB_STEPS."""
+    """The argument of JOB_MESSAGE, JOB_STEPS and JOB_CHILDREN."""
 
     agent: AgentKey
     id: str
     skip: int = 0
-    """How many steps the caller has."""
+    """How many items the caller has."""
 
 
 class ListRequest(Struct, omit_defaults=True):
@@ -98,6 +105,11 @@ LIST_JOBS = OperationSpec[ListRequest, Listing[DurableMessage]](
 )
 
 
+JOB_CHILDREN = OperationSpec[DetailsRequest, Listing[str]](
+    Operation.JOB_CHILDREN, DetailsRequest, Listing[str], background=True
+)
+
+
 class JobQueries:
     """Serves these operations, as ``JobServer`` does the others."""
 
@@ -113,6 +125,7 @@ class JobQueries:
             SIGNAL_JOB.served_by(self._signal),
             JOB_MESSAGE.served_by(self._message),
             JOB_STEPS.served_by(self._steps),
+            JOB_CHILDREN.served_by(self._children),
             LIST_JOBS.served_by(self._list),
         ]
 
@@ -141,10 +154,14 @@ class JobQueries:
         steps = [
             StepReport(entry.name, entry.started_ms, entry.ended_ms, result)
             for entry, result in history.entries
-            if entry.kind == "step" and result is not None
+            if entry.kind == "step" and entry.outcome == "done" and not entry.released and result is not None
         ]
         steps.sort(key=lambda one: one.ended_ms)  # so that steps which finish between two requests come last
         return self._fitting(steps[request.skip :], MAX_LISTED)
+
+    async def _children(self, request: DetailsRequest) -> Listing[str]:
+        keys = await read_children(self._records.store, await self._get(request))
+        return self._fitting(sorted(keys)[request.skip :], MAX_LISTED)
 
     async def _list(self, request: ListRequest) -> Listing[DurableMessage]:
         """Reads the headers of all of the agent's jobs: an index by time would cost every job another write."""
@@ -153,7 +170,7 @@ class JobQueries:
         start = MESSAGE.of(request.agent)[:-1] if request.prefix else key_of(request.agent, Kind.JOB, "")
         async for page in self._records.with_prefix(start):
             newest += (
-                job
+                job.reported()
                 for job in page
                 if job.kind is Kind.JOB
                 and (states is None or job.status in states)
@@ -229,6 +246,15 @@ SUBMIT_JOB = OperationSpec[Submission, None](Operation.SUBMIT_JOB, Submission, N
 JOB_STATUS = OperationSpec[JobRequest, JobReport](Operation.JOB_STATUS, JobRequest, JobReport, background=True)
 CANCEL_JOB = OperationSpec[JobRequest, bool](Operation.CANCEL_JOB, JobRequest, bool, background=True)
 RETRY_JOB = OperationSpec[JobRequest, bool](Operation.RETRY_JOB, JobRequest, bool, background=True)
+RESUME_JOB = OperationSpec[JobRequest, bool](Operation.RESUME_JOB, JobRequest, bool, background=True)
+
+
+def report_of(job: DurableMessage) -> JobReport:
+    """With its result or exception, if it has one. The job must have its body."""
+    if job.is_pending or job.dead:
+        return JobReport(job.reported())
+    body = decode_body(job.body or b"")
+    return JobReport(job.header(), body.result, body.exception)
 
 
 class JobServer:
@@ -257,6 +283,7 @@ class JobServer:
             JOB_STATUS.served_by(self._status),
             CANCEL_JOB.served_by(self._cancel),
             RETRY_JOB.served_by(self._retry),
+            RESUME_JOB.served_by(self._resume),
             MESSAGE_STORED.served_by(self._stored_elsewhere),
             *self._queries.handlers(),
         ]
@@ -314,11 +341,8 @@ class JobServer:
     async def _status(self, request: JobRequest) -> JobReport:
         job = await (self._wait(request) if request.wait else self._get(request))
         if request.seen is not None:
-            return JobReport(job.header(), host=self._scheduler.host_of(request.key))
-        if not request.wait or job.is_pending or job.dead:
-            return JobReport(job.header())
-        body = decode_body(job.body or b"")
-        return JobReport(job.header(), body.result, body.exception)
+            return JobReport(job.reported(), host=self._scheduler.host_of(request.key))
+        return report_of(job) if request.wait else JobReport(job.reported())
 
     async def _wait(self, request: JobRequest) -> DurableMessage:
         scheduler, key = self._scheduler, request.key
@@ -329,18 +353,21 @@ class JobServer:
             if request.seen is not None or not queue.is_delivering(key):
                 job = await self._get(request)
                 has_news = request.seen is not None and (job.version != request.seen or scheduler.host_of(key))
-                if has_news or not job.is_pending:
+                if has_news or job.has_outcome:
                     return job
             latest = await ended
         return latest if latest is not None and latest.body is not None else await self._get(request)
 
     async def _cancel(self, request: JobRequest) -> bool:
-        while (job := await self._get(request)).is_pending:
+        job = await self._get(request)
+        while not job.has_outcome:
             await self._interrupt(job)
-            applied, latest = await self._records.swap(job, job.cancelled(self._records.clock.now_ms()))
-            if applied and latest is not None:
-                await self._scheduler.announce(latest)
-        return job.state == "cancelled"
+            # This fails if the attempt has stored the cancellation itself, or has finished.
+            _, latest = await self._records.swap(job, job.cancel_requested(self._records.clock.now_ms()))
+            job = latest or await self._get(request)
+            if job.status == "cancelled":
+                await self._scheduler.announce(job)
+        return job.status == "cancelled"
 
     async def _interrupt(self, job: DurableMessage) -> None:
         if job.state == "running":
@@ -348,10 +375,21 @@ class JobServer:
             await self._operations.try_ask(job.runner, INTERRUPT_JOB, job.key, timeout_s=CANCEL_S + 1)
 
     async def _retry(self, request: JobRequest) -> bool:
-        job = await self._get(request)
+        while (job := await self._get(request)).cleanup is not None:  # noqa: ASYNC110 - it may end in any process
+            await asyncio.sleep(POLL_S / 5)
         if job.state not in ("failed", "cancelled"):
             return False
-        applied, latest = await self._records.swap(job, job.requeued(self._records.clock.now_ms()))
+        return await self._queue_again(job, job.requeued(self._records.clock.now_ms()))
+
+    async def _resume(self, request: JobRequest) -> bool:
+        job = await self._get(request)
+        if job.state != "failed":
+            return False
+        await check_resumable(self._records.store, job)
+        return await self._queue_again(job, job.resumed(self._records.clock.now_ms()))
+
+    async def _queue_again(self, job: DurableMessage, queued: DurableMessage) -> bool:
+        applied, latest = await self._records.swap(job, queued)
         if latest is not None:
             await self._scheduler.announce(latest)
         return applied
@@ -371,8 +409,9 @@ def refuse_jobs(instance_id: str) -> list[Handler]:
             " zmqagents.state.RecordStore"
         )
 
-    on_jobs = SUBMIT_JOB, JOB_STATUS, CANCEL_JOB, RETRY_JOB, SIGNAL_JOB, JOB_MESSAGE, JOB_STEPS, LIST_JOBS
-    return [Handler(spec, refuse) for spec in (*on_jobs, MESSAGE_STORED, DUE_MESSAGES)]
+    changes = SUBMIT_JOB, CANCEL_JOB, RETRY_JOB, RESUME_JOB, SIGNAL_JOB
+    queries = JOB_STATUS, JOB_MESSAGE, JOB_STEPS, JOB_CHILDREN, LIST_JOBS
+    return [Handler(spec, refuse) for spec in (*changes, *queries, MESSAGE_STORED, DUE_MESSAGES)]
 
 
 def _is_resubmitted(first: JobReference | None, parent: JobReference | None) -> bool:

@@ -2,34 +2,54 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-from collections.abc import Awaitable, Callable
+import itertools
+import math
+from collections.abc import Awaitable, Callable, Iterable
+from datetime import datetime, timedelta, timezone
 from functools import partial
-from typing import Any, ParamSpec, TypeVar, cast, overload
+from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 
 from zmqagents.runtime import validation
 from zmqagents.runtime.durable.execution.attempt import current_attempt, current_steps
+from zmqagents.runtime.durable.execution.control import Phase
+from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, StepPolicy
 from zmqagents.runtime.durable.execution.steps import StepRunner
+from zmqagents.runtime.durable.jobs.client import Retry, policy_of
+from zmqagents.runtime.durable.store.message import NEVER_MS
+from zmqagents.runtime.serialization.failures import is_failure
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 MAX_NAME_CHARS = 256
+_EPOCH = datetime.fromtimestamp(0, timezone.utc)
 
 
-@overload
-async def step(name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
-@overload
-async def step(name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
-async def step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Call a function and store its result, so that later attempts of this job get that result instead.
+class StepCall(Protocol):
+    """The signature of ``step``."""
 
-    Outside a job, it only calls the function. A step that raises is not stored.
+    @overload
+    async def __call__(self, name: str, function: Callable[P, Awaitable[T]], /, *a: P.args, **k: P.kwargs) -> T: ...
+    @overload
+    async def __call__(self, name: str, function: Callable[P, T], /, *a: P.args, **k: P.kwargs) -> T: ...
+
+
+class _Step(StepCall, Protocol):
+    def options(self, *, retry: Retry | None = None, timeout_s: float | None = None) -> StepCall: ...
+
+
+async def _step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call a function and store its result or exception, so that later attempts of this job get that instead.
+
+    ``step.options(retry=Retry(...), timeout_s=...)`` returns the same function with retries and a timeout for each try.
+    Outside a job, nothing is stored.
 
     Args:
-        name: Identifies the step, with the count of equal names before it. Concurrent tasks need different names.
+        name: Identifies the step, with the count of equal names before it.
         function: A sync or async function. A sync one runs in the event loop.
-        *args: Its arguments, which are not stored or compared.
+        *args: Its arguments, which are not stored.
         **kwargs: Its keyword arguments.
 
     Returns:
@@ -37,19 +57,45 @@ async def step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs:
         an agent's state can hold.
 
     Raises:
+        Exception: What the function raised, now or in an earlier attempt.
         SerializationError: The result can't be stored.
         MessageTooLargeError: The result is over half of ``max_message_bytes``.
         JobError: The job has reached its limit of steps.
-        RuntimeError: Concurrent tasks use the same name.
     """
-    if inspect.iscoroutine(given := cast("object", function)):
-        given.close()  # else a second warning would follow the error
-    validation.check("function", function, Callable, "a function and then its arguments, as in step('ask', ask, text)")
+    return await _run_step(NO_POLICY, name, function, *args, **kwargs)
+
+
+def _options(*, retry: Retry | None = None, timeout_s: float | None = None) -> StepCall:
+    """Return ``step`` with these options. Raises TypeError or ValueError for an invalid one."""
+    if timeout_s is not None and not validation.as_milliseconds("timeout_s", timeout_s):
+        raise ValueError(f"timeout_s={timeout_s}: write more than 0 seconds, or leave it out")
+    policy = StepPolicy(None if retry is None else policy_of(retry), None if timeout_s is None else float(timeout_s))
+    return cast("StepCall", partial(_run_step, policy))
+
+
+# It stays a plain coroutine function, which is how programs may have inspected it.
+_step.__name__ = _step.__qualname__ = "step"
+vars(_step)["options"] = _options
+step = cast("_Step", _step)
+
+
+async def _run_step(policy: StepPolicy, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    if not callable(given := cast("object", function)):
+        if inspect.iscoroutine(given):
+            given.close()  # else a second warning would follow the error
+        raise validation.wrong("function", given, "a function and then its arguments, as in step('ask', ask, text)")
     check_name(name)
+    call = partial(function, *args, **kwargs)
     if (steps := current_steps()) is not None:
-        return await steps.step(name, partial(function, *args, **kwargs))
-    result = function(*args, **kwargs)
-    return await result if inspect.isawaitable(result) else result
+        return await steps.step(name, call, policy)
+    for tries in itertools.count():
+        try:
+            return await policy.call(call, name)
+        except BaseException as error:
+            if not is_failure(error) or (pause_ms := policy.pause_ms(error, tries)) is None:
+                raise
+        await asyncio.sleep(pause_ms / 1_000)
+    return None
 
 
 async def wait_for_signal(name: str, timeout_s: float | None = None) -> Any:
@@ -57,18 +103,18 @@ async def wait_for_signal(name: str, timeout_s: float | None = None) -> Any:
 
     Args:
         name: The name that is passed to ``Job.signal``.
-        timeout_s: Counts from when the job first reached this wait. By default there is no limit.
+        timeout_s: Counts from when the job first reached this wait; a negative one is 0. By default there is no limit.
 
     Returns:
         The signal's value.
 
     Raises:
         TimeoutError: No signal came in time.
-        RuntimeError: It was called outside a job or inside a step, or concurrent tasks use the same name.
+        RuntimeError: It was called outside a job, or inside a step.
     """
-    timeout_ms = None if timeout_s is None else validation.as_milliseconds("timeout_s", timeout_s)
-    steps = _steps_for("wait_for_signal", check_name(name))
-    value = await steps.wait("signal", name, timeout_ms)
+    deadline_of = deadline_after("timeout_s", timeout_s)
+    steps = _steps_for("wait_for_signal", name, deadline_of)
+    value = await steps.wait("signal", name, deadline_of)
     if value is None:
         raise TimeoutError(f"the signal {name!r} did not come within timeout_s={timeout_s}")
     return steps.codec.decode(value, response=True)
@@ -79,19 +125,44 @@ async def durable_sleep(name: str, duration_s: float) -> None:
 
     Args:
         name: Identifies the sleep, as with ``step``.
-        duration_s: Counts from when the job first reached this sleep.
+        duration_s: Counts from when the job first reached this sleep; a negative one is 0.
 
     Raises:
-        RuntimeError: It was called outside a job or inside a step, or concurrent tasks use the same name.
+        RuntimeError: It was called outside a job, or inside a step.
     """
-    duration_ms = validation.as_milliseconds("duration_s", duration_s)
-    await _steps_for("durable_sleep", check_name(name)).wait("sleep", name, duration_ms)
+    deadline_of = partial(_deadline_after, "duration_s", duration_s)
+    await _steps_for("durable_sleep", name, deadline_of).wait("sleep", name, deadline_of)
 
 
-def is_recording() -> bool:
-    """Whether ``step`` stores its result here, and every host of the agent's type could continue the job then."""
-    attempt = current_attempt.get()
-    return attempt is not None and attempt.runs_this_code() and attempt.all_hosts_run_steps()
+async def sleep_until(name: str, when: datetime) -> None:
+    """As ``durable_sleep``, until a time.
+
+    Args:
+        name: Identifies the sleep, as with ``step``.
+        when: An aware datetime; one in the past means now. The value that the job first gave stands.
+
+    Raises:
+        ValueError: ``when`` has no time zone.
+        RuntimeError: It was called outside a job, or inside a step.
+    """
+
+    def deadline_of(now_ms: int) -> int:
+        validation.check("when", when, datetime, "a datetime, such as datetime.now(timezone.utc) + timedelta(days=1)")
+        if when.utcoffset() is None:
+            raise ValueError(f"when={when} has no time zone: add one, as in when.replace(tzinfo=timezone.utc)")
+        return min(max(math.ceil((when - _EPOCH) / timedelta(milliseconds=1)), now_ms), NEVER_MS)
+
+    await _steps_for("sleep_until", name, deadline_of).wait("sleep", name, deadline_of)
+
+
+def deadline_after(argument: str, timeout_s: float | None) -> Callable[[int], int]:
+    """A function of the present time. It checks the argument only when it is called, which a replay doesn't do."""
+    return (lambda _: NEVER_MS) if timeout_s is None else partial(_deadline_after, argument, timeout_s)
+
+
+def _deadline_after(argument: str, duration_s: float, now_ms: int) -> int:
+    has_passed = hasattr(duration_s, "__float__") and -math.inf < duration_s < 0
+    return now_ms if has_passed else now_ms + validation.as_milliseconds(argument, duration_s)
 
 
 def check_name(name: str) -> str:
@@ -102,10 +173,74 @@ def check_name(name: str) -> str:
     return name
 
 
-def _steps_for(function: str, name: str) -> StepRunner:
+def _steps_for(function: str, name: str, deadline_of: Callable[[int], int]) -> StepRunner:
+    check_name(name)
     if (steps := current_steps()) is None:
+        deadline_of(0)  # a bad argument is the first thing to mend
         raise RuntimeError(
             f"{function}({name!r}) was called outside the handler of a job, and only a job can wait: send the message"
             " with runtime.submit"
         )
     return steps
+
+
+def warn_if_repeated(what: str) -> None:
+    """The caller is about to have an effect. Log that if it is a replay that has had it before."""
+    if (attempt := current_attempt.get()) is not None:
+        attempt.warn_if_repeated(what)
+
+
+# -- for the host of conversations and its adapters ----------------------------------------------------------------
+
+
+def is_recording() -> bool:
+    """Whether ``step`` stores its result here, and every host of the agent's type could continue the job then."""
+    attempt = current_attempt.get()
+    return attempt is not None and attempt.runs_this_code() and attempt.all_hosts_run_steps()
+
+
+def all_hosts_read_notes() -> bool:
+    """Whether this is a job, and no host of its agent's type is of release 0.3.0, which ignores notes and failures."""
+    attempt = current_attempt.get()
+    return attempt is not None and attempt.runs_this_code() and attempt.all_hosts_replay()
+
+
+def is_cancelled() -> bool:
+    """Whether the job is cancelled, and runs only to clean up."""
+    steps = current_steps()
+    return steps is not None and steps.control.phase is not Phase.RUNNING
+
+
+async def unordered_step(name: str, function: Callable[[], Any]) -> Any:
+    """As ``step``, for one that a replay may never ask for. Nothing waits for it, and no cancellation is stored."""
+    return await _run_step(StepPolicy(is_ordered=False), name, function)
+
+
+def discard_step() -> None:
+    """Store neither the result nor the exception of the running step. The steps inside it stay."""
+    if (steps := current_steps()) is not None:
+        steps.discard()
+
+
+def release_steps(paths: Iterable[tuple[str, ...]]) -> None:
+    """Make these steps run again in the next attempt. Each is given by the names of its enclosing steps and its own."""
+    if (steps := current_steps()) is not None:
+        steps.release_steps(paths)
+
+
+def add_note(note: Any) -> None:
+    """Store JSON data with the journal's next write. Raises MessageTooLargeError."""
+    if (steps := current_steps()) is not None:
+        steps.add_note(note)
+
+
+def notes() -> list[Any]:
+    """The notes of earlier attempts, in order."""
+    steps = current_steps()
+    return [] if steps is None else steps.notes()
+
+
+def has_stored_steps() -> bool:
+    """Whether an earlier attempt has stored a step."""
+    steps = current_steps()
+    return steps is not None and steps.has_stored_steps()

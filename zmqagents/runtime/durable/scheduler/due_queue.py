@@ -140,6 +140,8 @@ class DueQueue:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = 0
         self._waiting: set[str] = set()
+        self._excused: dict[str, int] = {}
+        """By key: the weights that ``_excuse`` has taken from their agents."""
         self._in_flight: dict[str, bool] = {}
         """By key: whether the message was written by someone else since it was started."""
         self._weight = 0
@@ -159,6 +161,8 @@ class DueQueue:
         """A message has been written, or deleted."""
         if key in self._in_flight:  # its task reads it again when the attempt has ended
             self._in_flight[key] = True
+            if message is not None and message.state == "running" and message.waits:
+                self._excuse(message)
             return
         self._headers.pop(key, None)  # its entries in the heaps become stale, and are skipped
         self._waiting.discard(key)
@@ -171,6 +175,15 @@ class DueQueue:
         else:
             self.offer(message)
             self.release()
+
+    def _excuse(self, job: DurableMessage) -> None:
+        """A running job only waits, as for a child, so it leaves its agent's share. It still takes memory."""
+        agent = self._agents.get(job.agent)
+        if agent is not None and job.key not in self._excused:
+            self._excused[job.key] = self._weight_of(job)
+            agent.weight -= self._excused[job.key]
+            self._requeue(agent)
+            self._ramp_up()
 
     def can_start(self, message: DurableMessage) -> bool:
         """Whether a message of ours would start at once: it is due, nothing precedes it, and there is capacity."""
@@ -557,6 +570,7 @@ class DueQueue:
                 message = await self._owner.deliver(self.storage, key, None)
         finally:
             del self._in_flight[key]
+            agent.weight += self._excused.pop(key, 0)
             self._account(agent, -1, -weight)
         self._start_next()
         self._ramp_up()

@@ -29,10 +29,18 @@ from zmqagents.runtime.calls.client import Failure, RpcClient
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.blocked import BlockedWork
 from zmqagents.runtime.durable.execution.attempt import Dispatch
-from zmqagents.runtime.durable.execution.executor import INTERRUPT_JOB, RUN_MESSAGE, DispatchOrder, Executor, RunRequest
+from zmqagents.runtime.durable.execution.executor import (
+    CHECK_SIGNALS,
+    INTERRUPT_JOB,
+    RUN_MESSAGE,
+    DispatchOrder,
+    Executor,
+    RunRequest,
+)
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, DueBatch, SchedulerLimits
+from zmqagents.runtime.durable.store.journal_records import wake_parent
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
@@ -237,6 +245,22 @@ DUE_MESSAGES = OperationSpec[DueBatch, None](
 )
 
 
+def _notify(operations: Operations, tasks: Tasks, node_id: NodeId, spec: OperationSpec[T, None], argument: T) -> None:
+    """Send a notice that may be lost."""
+
+    async def send() -> None:
+        await operations.try_ask(node_id, spec, argument, timeout_s=NOTICE_S)
+
+    tasks.spawn(send(), tasks.context)
+
+
+def notify_home(view: ClusterView, operations: Operations, tasks: Tasks, message: DurableMessage) -> None:
+    """Have the message's home read its record, which a running attempt has changed."""
+    home = view.home(message.agent)
+    if home is not None and not view.lacks_replay(home):
+        _notify(operations, tasks, home, MESSAGE_STORED, message.key)
+
+
 class EventDeliverer(Protocol):
     """Delivers stored events; see ``EventRelay``."""
 
@@ -373,12 +397,7 @@ class Scheduler:
             queue.reader.receive(batch)
 
     def _notify_peer(self, node_id: NodeId, operation: OperationSpec[T, None], argument: T) -> None:
-        """Send a notice that may be lost."""
-
-        async def send() -> None:
-            await self._operations.try_ask(node_id, operation, argument, timeout_s=NOTICE_S)
-
-        self._tasks.spawn(send(), self._tasks.context)
+        _notify(self._operations, self._tasks, node_id, operation, argument)
 
     # -- writes other than those of attempts --------------------------------------------------------------------
 
@@ -417,8 +436,21 @@ class Scheduler:
         self.queue(agent_type_of(message.agent)).changed(key, message)
         if message.state == "cancelled":
             self._withdraw(message)
-        if not message.is_pending:
+        if message.has_outcome:
             self.watchers.notify(key, message)
+            self._notify_parent(message)
+
+    def _notify_parent(self, child: DurableMessage) -> None:
+        if child.parent is not None:
+            self._tasks.spawn(self._wake_parent(child), self._tasks.context)
+
+    async def _wake_parent(self, child: DurableMessage) -> None:
+        with suppress(StoreError):  # a waiting parent also checks its children now and then
+            parent = await wake_parent(self.storage, child)
+            if parent is not None and parent.state == "running":
+                self._notify_peer(parent.runner, CHECK_SIGNALS, parent.key)
+            elif parent is not None:
+                await self.announce(parent)
 
     def _withdraw(self, message: DurableMessage) -> None:
         """An attempt that still waits for its turn would find out only then that its job has ended."""
@@ -464,6 +496,8 @@ class Scheduler:
             with suppress(StoreError):
                 message = await storage.get(key)
         self.watchers.notify(key, message)
+        if message is not None and message.has_outcome:
+            self._notify_parent(message)
         return message
 
     async def _run_while_due(
@@ -498,6 +532,8 @@ class Scheduler:
         """Have the agent's process make an attempt, or wait for the one that is under way."""
         if message.kind is Kind.EVENT and self._relay is not None:
             return await self._relay.deliver(message)
+        if message.cleanup is not None:  # so that its callers read its state, rather than wait for this attempt
+            self.queue(agent_type_of(message.agent)).changed(message.key, message)
         await self._order.wait(message)
         try:
             latest = await self._dispatch(storage, message)
@@ -540,6 +576,9 @@ class Scheduler:
             if message.kind is not Kind.REMINDER:
                 raise self._view.unsupported(host.node_id, message.agent)
             return await self._executor.run(storage, message, self._send_as_call)
+        if message.cleanup is not None and self._view.lacks_replay(host.node_id):  # it would carry on with the job
+            reason = f"{self._node.label(host.node_id)} needs zmqagents 0.4.0 for it"
+            return (await storage.swap(message, message.dead_lettered(reason, storage.clock.now_ms()))).latest
         request = self._request(storage, message)
         result = await self._operations.send(
             host, RUN_MESSAGE, request, agent=message.agent, type_name=message.type_name

@@ -1,8 +1,9 @@
 """The stored form of a job's journal and signals (SPEC.md section 8.4.7). Functions raise StoreError.
 
-The *journal* is a sequence of records that only grows; the job's header has its length. A later entry replaces an
-earlier one with the same kind and path. The *mailbox* is one record with all of the job's signals. It also stands for
-the journal in the queue ``OWNED``, so that a waiting job has one record to check for expiry, however many steps it has.
+The *journal* is a sequence of records; the job's header has its length. A later entry replaces an earlier one with the
+same kind and path, so the entries that have an outcome stand in the order in which the handler saw them end. The
+*mailbox* is one record with all of the job's signals. It also stands for the journal in the queue ``OWNED``, so that a
+waiting job has one record to check for expiry, however many steps it has.
 
 A signal doesn't write the record of a running job, whose attempt must be able to commit. Instead, suspending rewrites
 the mailbox, so of a signal and a suspension that race, one fails its condition and sees the other.
@@ -10,6 +11,8 @@ the mailbox, so of a signal and a suspension that race, one fails its condition 
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Iterable
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -17,33 +20,63 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmqagents.errors import JobError, JobFinishedError, JobNotFoundError
-from zmqagents.runtime.durable.store.message import NEVER_MS, DurableMessage, JobReference, Payload, encode
+from zmqagents.runtime.durable.store.message import (
+    MAX_LISTED_WAITS,
+    NEVER_MS,
+    DurableMessage,
+    JobReference,
+    Payload,
+    encode,
+)
 from zmqagents.runtime.durable.store.schema import ENTRIES, MAILBOX, OWNED, journal_of, split_key
 from zmqagents.runtime.durable.store.storage import PAGE, MessageStore, message_of, new_version, replacement
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
 
+FAILURE = "@failure"
+CLOSING_POLL_S = 0.005
+MAX_CLOSING_S = 2.0  # for a job to commit after its last look at the mailbox; then a signal makes that commit fail
 MAX_SIGNALS = 1_000  # of one job
 MAX_SIGNAL_BYTES = 16 << 20  # of all of them together: each signal rewrites the mailbox
 
-EntryKind: TypeAlias = Literal["step", "signal", "sleep", "job"]
+EntryKind: TypeAlias = Literal["step", "signal", "sleep", "job", "result", "cancel", "note"]
+Ending: TypeAlias = Literal["", "done", "timeout", "abandoned", "failed", "retrying"]
 Path: TypeAlias = tuple[tuple[str, int], ...]
 """From the outermost step inwards: a name, and how often it was used before. A child job has its key as its name."""
 
 
-class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
-    """A finished step, a wait, or a child job."""
+class Entry(Struct, omit_defaults=True, gc=False):
+    """A step, a wait, a child job, a look at another job's result, the job's cancellation, or an adapter's note."""
 
     kind: EntryKind
     path: Path
     started_ms: int
     ended_ms: int = 0
-    outcome: Literal["", "done", "timeout", "abandoned"] = ""
-    """Empty while a wait or a child is unfinished. A wait is abandoned if the handler has cancelled it."""
+    outcome: Ending = ""
+    """Empty while it is unfinished. It is abandoned if the handler has cancelled it."""
     deadline_ms: int = NEVER_MS
+    """That of a wait; for a step that is retrying, the time of its next try."""
     signal: int | None = None
     """The position in the mailbox of the signal that a wait has consumed."""
     epoch: int = 0
-    """The job's ``planned_ms`` when a wait started."""
+    """The job's ``planned_ms`` at the time."""
+    index: int = 0
+    """Its position in the journal."""
+    seen: tuple[int, ...] = ()
+    """For each level of the path: the index of the latest outcome that its code had seen there when it began."""
+    tries: int = 0
+    """The failed tries of a step that has a retry policy."""
+    released: int = 0
+    """If its outcome no longer stands, so that it runs again: the length of the journal when that was decided."""
+    digest: bytes = b""
+    """The digest of a step's arguments, if other tasks were at work."""
+    is_shared: bool = False
+    """Whether another task that was alive at the time had used its name."""
+    is_ordered: bool = True
+    """The remaining fields are explained in ``execution/replay.py``."""
+    is_sequential: bool = False
+    batch: int | None = None
+    elapsed_ms: int = 0
+    overtakes: bool = False
 
     @property
     def is_wait(self) -> bool:
@@ -51,15 +84,43 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
         return self.kind in ("signal", "sleep")
 
     @property
+    def has_ended(self) -> bool:
+        """Whether it has an outcome that a replay must reproduce."""
+        return self.outcome not in ("", "retrying") and not self.released
+
+    @property
+    def is_failure(self) -> bool:
+        """Whether it has ended without a result, in a way that a retry of the job may undo."""
+        return self.outcome in ("failed", "abandoned") and not self.released
+
+    @property
     def name(self) -> str:
         """The path as text, such as ``plan/model#2``."""
         return "/".join(f"{name}#{count + 1}" if count else name for name, count in self.path)
 
+    def follows(self, failure: Entry) -> bool:
+        """Whether it is a finished step or a child job that began after its code had seen the failure."""
+        level = len(failure.path) - 1
+        is_effect = self.kind == "job" or (self.kind == "step" and self.outcome == "done")
+        is_beside = self.path[:level] == failure.path[:level] and self.path[: level + 1] != failure.path
+        return is_effect and is_beside and level < len(self.seen) and self.seen[level] >= failure.index
+
+
+class _Envelope(Struct, gc=False):
+    """Hides an entry from release 0.3.0, which can't decode it, but skips a wait of another epoch."""
+
+    entry: Entry | None = None
+    kind: str = "sleep"
+    path: Path = ()
+    started_ms: int = 0
+    epoch: int = -1
+
 
 class StepOutput(Struct, omit_defaults=True, gc=False):
-    """The body of a step's entry."""
+    """The body of the entry of a step or a result."""
 
     result: Payload
+    """For a failure, the exception under the type name ``FAILURE``."""
     module: str
     """That of the result's class."""
     parts: list[Payload] = []
@@ -91,18 +152,23 @@ class JobHistory(NamedTuple):
     """What the store holds about a job besides its record, which has its attempts."""
 
     entries: list[tuple[Entry, Payload | None]]
-    """In the order of their start, each with a step's result or the value that a wait has received."""
+    """In the order of their start, each with a step's result or exception, or the value that a wait has received."""
     signals: list[Signal]
 
 
 decode_output = msgspec.msgpack.Decoder(StepOutput).decode
 _decode_entry = msgspec.msgpack.Decoder(Entry).decode
+_decode_envelope = msgspec.msgpack.Decoder(_Envelope).decode
 _decode_mailbox = msgspec.msgpack.Decoder(tuple[int, int, list[Signal]]).decode
 
 
-def entry_write(key: str, entry: Entry, body: bytes) -> Write:
-    """Unconditional: it shares a transaction with the job's record."""
-    return Write(key, None, StoredRecord(key, 1, ENTRIES.name, 0, encode(entry), body))
+def entry_write(prefix: str, entry: Entry, body: bytes | None) -> Write:
+    """Unconditional: it shares a transaction with the job's record. Without ``body``, only the entry is rewritten."""
+    is_plain_step = entry.kind == "step" and entry.outcome == "done"
+    is_known_to_0_3_0 = (is_plain_step or entry.is_wait or entry.kind == "job") and not entry.released
+    key = f"{prefix}{entry.index}"
+    header = encode(entry if is_known_to_0_3_0 else _Envelope(entry))
+    return Write(key, None, StoredRecord(key, 1, ENTRIES.name, 0, header, body))
 
 
 def owned_write(key: str, job: DurableMessage, now_ms: int, expected: int | None, body: bytes | None = None) -> Write:
@@ -127,11 +193,83 @@ async def read_journal(store: RecordStore, job: DurableMessage) -> tuple[list[tu
     for start in range(0, len(keys), PAGE):
         records += await store.get_records(keys[start : start + PAGE])
     latest: dict[tuple[str, Path], tuple[Entry, bytes]] = {}
-    for record in filter(None, records[1:]):
+    for index, record in enumerate(records[1:]):
+        if record is None:
+            continue
         entry = _decode_entry(record.header)
-        if not entry.is_wait or entry.epoch == job.planned_ms:
+        if not entry.path:
+            entry = _decode_envelope(record.header).entry or entry
+        entry.index = index  # release 0.3.0 doesn't store it
+        if entry.epoch == job.planned_ms or _outlasts_requeueing(entry):
+            latest.pop((entry.kind, entry.path), None)
             latest[entry.kind, entry.path] = entry, record.body or b""
     return list(latest.values()), mailbox_of(job, records[0])
+
+
+def _outlasts_requeueing(entry: Entry) -> bool:
+    """``retry()`` starts waits and the tries of steps anew, and ends a cancellation."""
+    if entry.kind in ("step", "result"):
+        return entry.outcome in ("done", "failed", "abandoned")
+    return entry.kind in ("job", "note")
+
+
+def unused_failures(entries: Iterable[Entry]) -> list[Entry]:
+    """The failures that nothing ``follows``. The job has not acted on them, so their steps may run again."""
+    failures: list[Entry] = []
+    latest: dict[tuple[Path, int], Entry] = {}
+    for entry in entries:
+        if entry.is_failure:
+            failures.append(entry)
+        elif entry.kind == "job" or (entry.kind == "step" and entry.outcome == "done"):
+            # Per enclosing step, the one that has seen most follows whatever any other follows.
+            for level, seen in enumerate(entry.seen[: len(entry.path)]):
+                place = entry.path[:level], level
+                if place not in latest or latest[place].seen[level] < seen:
+                    latest[place] = entry
+    followers = (latest.get((failure.path[:-1], len(failure.path) - 1)) for failure in failures)
+    return [one for one, after in zip(failures, followers, strict=True) if after is None or not after.follows(one)]
+
+
+async def check_resumable(store: RecordStore, job: DurableMessage) -> None:
+    """Raises JobError if steps have acted on the failure that ``resume()`` would undo."""
+    entries = [entry for entry, _ in (await read_journal(store, job))[0]]
+    replayed = {entry.path for entry in entries if entry.kind == "step" and entry.has_ended}
+    for failure in entries:
+        is_inside_replayed_step = any(failure.path[:level] in replayed for level in range(1, len(failure.path)))
+        if not failure.released or failure.outcome == "done" or is_inside_replayed_step:
+            continue
+        if later := [one for one in entries if one.index < failure.released and one.follows(failure)]:
+            names = ", ".join(map(label_of, later[:10])) + (", ..." if len(later) > 10 else "")
+            raise JobError(
+                f"{job.label} can't be resumed: {label_of(failure)} would run again, but {names} acted on its failure."
+                " Submit a new job, or use retry() if that is harmless"
+            )
+
+
+def label_of(entry: Entry) -> str:
+    """Names an entry in logs and errors."""
+    if entry.kind in ("job", "result"):
+        agent, _, job_id = split_key(entry.path[-1][0])
+        return f"job {job_id!r} of {agent}"
+    return f"{'step' if entry.kind == 'step' else 'wait'} {entry.name!r}"
+
+
+async def read_children(store: RecordStore, job: DurableMessage) -> list[str]:
+    """The keys of the jobs that this one has submitted, except those that its clean-up has."""
+    entries = [entry for entry, _ in (await read_journal(store, job))[0]]
+    cancelled_at = min((entry.index for entry in entries if entry.kind == "cancel"), default=job.entries)
+    keys = [one.path[0][0] for one in entries if one.kind == "job" and max(one.seen[:1], default=-1) < cancelled_at]
+    children = await read_jobs(store, keys)
+    # The journal also lists jobs that it has only awaited, or found submitted by someone else.
+    return [child.key for child in children if child is not None and job.reference.matches(child.parent)]
+
+
+async def read_jobs(store: RecordStore, keys: list[str]) -> list[DurableMessage | None]:
+    """The jobs with these keys, with their bodies."""
+    jobs: list[DurableMessage | None] = []
+    for start in range(0, len(keys), PAGE):
+        jobs += (record and message_of(record) for record in await store.get_records(keys[start : start + PAGE]))
+    return jobs
 
 
 async def read_history(store: RecordStore, job: DurableMessage) -> JobHistory:
@@ -143,6 +281,7 @@ async def read_history(store: RecordStore, job: DurableMessage) -> JobHistory:
             return signals[entry.signal].value
         return decode_output(body).result if body else None
 
+    entries = [one for one in entries if one[0].kind != "note"]
     entries.sort(key=lambda one: one[0].started_ms)
     return JobHistory([(entry, value_of(entry, body)) for entry, body in entries], signals)
 
@@ -159,6 +298,8 @@ async def store_signal(records: MessageStore, key: str, signal: Signal) -> Durab
     Raises JobNotFoundError, JobFinishedError, or JobError if the mailbox is full.
     """
     mailbox_key = journal_of(key) + MAILBOX
+    loop = asyncio.get_running_loop()
+    patient_until_s = loop.time() + MAX_CLOSING_S
     while True:
         # In this order, a suspension that the job's record doesn't show yet fails the condition on the mailbox.
         mailbox, record = await records.store.get_records([mailbox_key, key])
@@ -168,20 +309,52 @@ async def store_signal(records: MessageStore, key: str, signal: Signal) -> Durab
         if any(earlier.id == signal.id for earlier in signals):
             return job
         _check_accepted(job, [*signals, signal])
+        # The job has looked at its mailbox for the last time. Its commit decides whether the signal is too late.
+        if job.is_closing and loop.time() < patient_until_s:
+            await asyncio.sleep(CLOSING_POLL_S)
+            continue
         now_ms = records.clock.now_ms()
         body = encode((job.created_us, job.planned_ms, [*signals, replace(signal, sent_ms=now_ms)]))
         writes, after = [owned_write(mailbox_key, job, now_ms, version, body)], None
-        if job.waits_for_signal(signal.name):
+        if job.is_closing or job.is_waiting_for("signal", signal.name):
             write, after = replacement(job, job.woken(now_ms))
             writes.append(write)
         if all(await records.store.transact([Transaction(writes)])):
             return after or job
 
 
+async def rechecked(store: RecordStore, job: DurableMessage, now_ms: int) -> DurableMessage | None:
+    """The waiting job with a later due time, if it is due only for a look at other jobs, and those are unfinished."""
+    if job.status != "waiting" or min(wait.deadline_ms for wait in job.waits) <= now_ms:
+        return None
+    keys = [wait.name for wait in job.waits if wait.kind == "job"]
+    if len(job.waits) == MAX_LISTED_WAITS:
+        entries, _ = await read_journal(store, job)
+        keys = [entry.path[0][0] for entry, _ in entries if entry.kind == "result" and not entry.outcome]
+    awaited = [one for one in await read_jobs(store, keys) if one is not None and not one.has_outcome]
+    if not keys or len(awaited) < len(keys):
+        return None
+    return job.rechecked(now_ms, is_parent=all(job.reference.matches(one.parent) for one in awaited))
+
+
+async def wake_parent(records: MessageStore, child: DurableMessage) -> DurableMessage | None:
+    """Make the parent of a finished job due if it waits for that. Returns the parent if it is due or running."""
+    while child.parent is not None:
+        parent = await records.get(child.parent.key)
+        if parent is None or not child.parent.matches(parent):
+            break
+        if not parent.is_waiting_for("job", child.key):
+            return parent if parent.state == "running" and parent.has_steps else None
+        applied, latest = await records.swap(parent, parent.woken(records.clock.now_ms()))
+        if applied:
+            return latest
+    return None
+
+
 def _check_accepted(job: DurableMessage, signals: list[Signal]) -> None:
     refusal = f"the signal {signals[-1].name!r} was not stored"
-    if not job.is_pending:
-        raise JobFinishedError(f"{refusal}: {job.label} has finished ({job.state})")
+    if job.has_outcome:
+        raise JobFinishedError(f"{refusal}: {job.label} has finished ({job.status})")
     if len(signals) > MAX_SIGNALS or sum(len(signal.value[2]) for signal in signals) > MAX_SIGNAL_BYTES:
         raise JobError(
             f"{refusal}: a job can receive {MAX_SIGNALS:,} signals with {MAX_SIGNAL_BYTES >> 20} MiB in all, and"

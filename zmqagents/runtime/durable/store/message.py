@@ -10,7 +10,8 @@ Each transition is a compare-and-set in the store, so two processes can't both f
 before its handler runs: a message that is running in a process that is gone has seen a crash.
 
 A *waiting* job is stored as a queued one that is due at its deadline, so it needs nothing from the scheduler, and
-callers of release 0.2.0 can decode its status.
+callers of release 0.2.0 can decode its status. A cancelled job that is *cleaning up* is likewise queued or running for
+the scheduler, but cancelled for everyone else.
 
 A message counts its failures here, and ``dispatch/failures.py`` decides what follows. *Progress* is a step or a child
 job that finishes for the first time. Requeueing resets every counter except ``starts`` and ``attempts``.
@@ -57,6 +58,9 @@ from zmqagents.runtime.durable.store.schema import DEAD, FINISHED, OWNED, blocke
 
 MAX_HISTORY = 10  # ended attempts in the header
 MAX_LISTED_WAITS = 16
+MIN_RECHECK_MS = 2_000  # of the jobs that a suspended job waits for; that doesn't run its handler
+MAX_RECHECK_MS = 15_000
+MAX_PARENT_RECHECK_MS = 3_600_000
 MAX_OUTCOME_CHARS = 120
 MAX_ERROR_CHARS = 500  # in the header, which every scan reads; the body has the whole exception
 DAY_MS = 86_400_000
@@ -97,6 +101,8 @@ class Blocked(Struct, frozen=True, array_like=True, gc=False):
     """Its place in its type's queue."""
     state_version: int = 0
     """The version of the agent's state, if that is the obstacle."""
+    needs: str = ""
+    """The agent type that its handler calls, if the obstacle is that this has no host."""
 
 
 class EventHeader(Struct, frozen=True, array_like=True, gc=False):
@@ -210,6 +216,10 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     """Whether the journal has steps or waits."""
     blocked: Blocked | None = None
     """It outlasts ``is_blocked`` until an attempt starts, so that a release doesn't extend the wait."""
+    cleanup: State | None = None
+    """Set while a cancelled job cleans up. In the stored header it holds the state; see ``encode_header``."""
+    is_closing: bool = False
+    """Whether it has emptied its mailbox, and is about to commit. Signals wait for that."""
     version: int = 0
     """The version of its record; 0 before it is stored."""
     body: bytes | None = None
@@ -239,16 +249,23 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     @property
     def status(self) -> JobState:
         """The state as applications see it."""
+        if self.cleanup is not None:
+            return "cancelled"
         return "waiting" if self.waits and self.state == "queued" else self.state
+
+    @property
+    def has_outcome(self) -> bool:
+        """Whether it has finished as applications see it. A cancelled job may still be cleaning up."""
+        return self.cleanup is not None or not self.is_pending
 
     @property
     def reference(self) -> JobReference:
         """Identifies it in the records that it owns."""
         return JobReference(self.key, self.created_us, self.starts)
 
-    def waits_for_signal(self, name: str) -> bool:
-        """Whether it is waiting, and this signal may end that."""
-        is_named = any(wait.kind == "signal" and wait.name == name for wait in self.waits)
+    def is_waiting_for(self, kind: WaitKind, name: str) -> bool:
+        """Whether it is waiting, and this signal, or the end of the job with this key, may end that."""
+        is_named = any(wait.kind == kind and wait.name == name for wait in self.waits)
         return self.status == "waiting" and (is_named or len(self.waits) == MAX_LISTED_WAITS)
 
     @property
@@ -301,6 +318,12 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         """This message without its body."""
         return replace(self, body=None)
 
+    def reported(self) -> DurableMessage:
+        """Its header for callers, which may be of a release that knows no clean-up."""
+        if self.cleanup is None:
+            return self.header()
+        return replace(self, body=None, state="cancelled", cleanup=None, waits=())
+
     def started(self, runner: NodeId, host: str = "", now_ms: int = 0) -> DurableMessage:
         """An attempt starts."""
         return replace(
@@ -326,6 +349,11 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         text = abridged(f"blocked: {reason}", MAX_ERROR_CHARS)
         return replace(self.released(now_ms, "blocked"), blocked=blocked, due_ms=until_ms, error=text)
 
+    def awaiting_host(self, agent_type: str, until_ms: int) -> DurableMessage:
+        """Blocked after an outage, until the agent type that its handler needs has a host, or is no longer known."""
+        text = abridged(f"blocked: until agent type {agent_type!r} has a host: {self.error}", MAX_ERROR_CHARS)
+        return replace(self, blocked=Blocked(until_ms, self.due_ms, needs=agent_type), due_ms=until_ms, error=text)
+
     def unblocked(self) -> DurableMessage:
         """Back at its place in its type's queue."""
         return replace(self, due_ms=self.blocked.due_ms, error=None) if self.blocked and self.is_blocked else self
@@ -345,12 +373,21 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     def suspended(self, waits: Sequence[Wait], now_ms: int) -> DurableMessage:
         """The job waits without running, until the first deadline or until it is ``woken``."""
-        due_ms = min(wait.deadline_ms for wait in waits)
-        return replace(self.released(now_ms, _SUSPENDED), waits=tuple(waits[:MAX_LISTED_WAITS]), due_ms=due_ms)
+        listed = tuple(sorted(waits, key=lambda wait: wait.deadline_ms)[:MAX_LISTED_WAITS])
+        due_ms = listed[0].deadline_ms
+        if any(wait.kind == "job" for wait in waits):
+            due_ms = min(due_ms, now_ms + MIN_RECHECK_MS)
+        return replace(self.released(now_ms, _SUSPENDED), waits=listed, due_ms=due_ms)
+
+    def rechecked(self, now_ms: int, *, is_parent: bool) -> DurableMessage:
+        """The jobs that it waits for are unfinished. Children wake their parent, unless a crash loses that notice."""
+        waited_ms = now_ms - self.changed_ms
+        pause_ms = min(max(waited_ms // 4, MIN_RECHECK_MS), MAX_PARENT_RECHECK_MS if is_parent else MAX_RECHECK_MS)
+        return replace(self, due_ms=min(self.waits[0].deadline_ms, now_ms + pause_ms))
 
     def woken(self, now_ms: int) -> DurableMessage:
-        """A signal that the job waits for has arrived."""
-        return replace(self, waits=(), due_ms=min(self.due_ms, now_ms), changed_ms=now_ms)
+        """A signal that the job waits for has arrived, or a job that it waits for has finished."""
+        return replace(self, waits=(), is_closing=False, due_ms=min(self.due_ms, now_ms), changed_ms=now_ms)
 
     def crashed(self, now_ms: int, survivor: NodeId) -> DurableMessage:
         """The process was lost during the attempt, as ``survivor`` sees it.
@@ -390,6 +427,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
             return replace(after, due_ms=now_ms + round(decision.pause_ms * (1 + jitter / 4)))
         if self.every_ms and self.is_own_failure(cause):  # only this period of the reminder has failed
             return self._next_period(now_ms)
+        if self.cleanup is not None:
+            return after.dead_lettered(error, now_ms)
         if decision.action is Action.FAIL:
             return replace(after, state="failed", due_ms=now_ms + self.retention_ms)
         return after.dead_lettered(f"{decision.reason}: {error}" if decision.reason else error, now_ms)
@@ -420,27 +459,41 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
             return self._next_period(now_ms)
         if not self.retention_ms:
             return None
-        return replace(self, state="succeeded", due_ms=now_ms + self.retention_ms, changed_ms=now_ms, waits=())
+        due_ms = now_ms + self.retention_ms
+        return replace(self, state="succeeded", due_ms=due_ms, changed_ms=now_ms, waits=(), is_closing=False)
+
+    def cancel_requested(self, now_ms: int) -> DurableMessage:
+        """It is cancelled from outside its attempt. If it has steps, it is replayed so that it can clean up."""
+        if self.cleanup is not None:
+            return self
+        if not self.has_steps:
+            return self.cancelled(now_ms)
+        after = self.cancelled(now_ms).progressed()
+        return replace(after, state="queued", cleanup="queued", due_ms=now_ms, blocked=None)
 
     def cancelled(self, now_ms: int) -> DurableMessage:
         """It will not run again."""
         after = self._ended("cancelled", now_ms)
         error = None if self.is_blocked else self.error
-        return replace(after, state="cancelled", error=error, due_ms=now_ms + self.retention_ms)
+        return replace(after, state="cancelled", cleanup=None, error=error, due_ms=now_ms + self.retention_ms)
 
     def dead_lettered(self, error: str, now_ms: int) -> DurableMessage:
         """It will not run again until an operator retries it."""
         after = self._ended(error, now_ms)
+        if self.cleanup is not None:  # callers have seen it cancelled
+            return replace(after.cancelled(now_ms), error=abridged(f"its clean-up failed: {error}", MAX_ERROR_CHARS))
         due_ms = now_ms + max(DEAD_LETTER_RETENTION_MS, self.retention_ms)
         return replace(after, state="failed", dead=True, error=abridged(error, MAX_ERROR_CHARS), due_ms=due_ms)
 
-    def requeued(self, due_ms: int) -> DurableMessage:
-        """Queued again, with all of its retries. A job loses its signals, and its journal from the first wait on."""
-        entries = self.entries if self.first_outcome is None else self.first_outcome
+    def resumed(self, due_ms: int) -> DurableMessage:
+        """Queued again, with all of its retries, its journal and its signals."""
         fresh = replace(self.progressed(), failures=0, lost_commits=0, losses=0, raised_outages=0)
-        fresh = replace(fresh, entries=entries, first_outcome=None)
-        fresh = replace(fresh, state="queued", dead=False, blocked=None)
-        return replace(fresh, due_ms=due_ms, planned_ms=due_ms, changed_ms=due_ms)
+        return replace(fresh, state="queued", dead=False, blocked=None, due_ms=due_ms, changed_ms=due_ms)
+
+    def requeued(self, due_ms: int) -> DurableMessage:
+        """As ``resumed``, but a job loses its signals, and its journal from the first wait on."""
+        entries = self.entries if self.first_outcome is None else self.first_outcome
+        return replace(self.resumed(due_ms), entries=entries, first_outcome=None, planned_ms=due_ms)
 
     def _ended(self, outcome: str, now_ms: int) -> DurableMessage:
         """Queued, with the running attempt of a job in its history."""
@@ -449,7 +502,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         if self.state == "running" and self.kind is Kind.JOB:
             attempt = EndedAttempt(self.started_ms, now_ms, self.host, abridged(outcome, MAX_OUTCOME_CHARS))
             history = (*history, attempt)[-MAX_HISTORY:]
-        return replace(self, state="queued", waits=(), changed_ms=now_ms, history=history)
+        return replace(self, state="queued", waits=(), changed_ms=now_ms, history=history, is_closing=False)
 
     def _next_period(self, now_ms: int) -> DurableMessage:
         """Periods that were missed are skipped."""
@@ -465,11 +518,15 @@ _WRAPPER = b"\x91"  # a msgpack array of one item
 
 
 def encode_header(message: DurableMessage) -> bytes:
-    """Release 0.2.0 would run a job's steps again, so it gets a header that it can't decode, and skips."""
+    """The stored header, in a form that keeps earlier releases from running what they would get wrong."""
+    if message.cleanup is not None:  # release 0.3.0 would run it as if nobody had cancelled it
+        return encode(replace(message, body=None, state="cancelled", cleanup=message.state))
     header = encode(message.header())
+    # Release 0.2.0 would run a job's steps again, so it gets a header that it can't decode, and skips.
     return _WRAPPER + header if message.has_steps and message.is_pending else header
 
 
 def decode_header(header: bytes) -> DurableMessage:
     """Raises msgspec.DecodeError."""
-    return _decode_plain(header.removeprefix(_WRAPPER))
+    message = _decode_plain(header.removeprefix(_WRAPPER))
+    return message if message.cleanup is None else replace(message, state=message.cleanup)

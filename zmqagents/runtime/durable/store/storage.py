@@ -20,9 +20,10 @@ from zmqagents.runtime.durable.store.message import DurableMessage, Payload, dec
 from zmqagents.runtime.durable.store.schema import NOTICE, NOTICES, queue_of
 from zmqagents.runtime.operations.flow_control import limit_bytes
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
-from zmqagents.runtime.serialization.names import loaded_class
+from zmqagents.runtime.serialization.names import is_current, is_message_class, loaded_class, may_have_moved, subclasses
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.state import decode_state, encode_state
+from zmqagents.runtime.serialization.values import VALUE_NAMES
 from zmqagents.state.clock import host_now_us
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
@@ -257,6 +258,8 @@ def messages_in(records: list[StoredRecord]) -> list[DurableMessage]:
 
 STATE_VALUE = "@value"
 """The type name of a step's result that is no message. It is encoded as the member ``value`` of an agent's state."""
+ITEM_VALUE = "@item"
+"""The same for one that a state can't hold either. It is encoded as the only item of a list."""
 
 
 class Codec:
@@ -286,9 +289,18 @@ class Codec:
             try:
                 payload = STATE_VALUE, "application/json", encode_state({"value": value})
             except SerializationError:
-                raise error from None
+                payload = self._encode_as_item(value, error)
             _check_size(len(payload[2]), self.max_bytes)
         return payload
+
+    def _encode_as_item(self, value: Any, error: SerializationError) -> Payload:
+        """A named tuple or a set that holds messages is neither a message nor a state, but a list can hold it."""
+        try:
+            payload = self.encode([value])
+            self.decode(payload)
+        except SerializationError:
+            raise error from None
+        return ITEM_VALUE, *payload[1:]
 
     def decode(self, payload: Payload, *, response: bool = False) -> Any:
         """The message in a payload. Raises SerializationError, also if its class is unknown."""
@@ -304,15 +316,28 @@ class Codec:
         """The inverse of ``encode_own``. No handler need name the class, if its module is loaded."""
         if payload[0] == STATE_VALUE:
             return decode_state(payload[2])["value"]
-        if (cls := loaded_class(payload[0], [module])) is not None:
+        if payload[0] == ITEM_VALUE:
+            return self.decode(("list", *payload[1:]))[0]
+        if (cls := loaded_class(payload[0], [module]) or self._moved_class(payload[0], module)) is not None:
             with suppress(SerializationError):  # another class has its name by now
                 self._payloads.add_class(cls)
         return self.decode(payload, response=True)
+
+    def _moved_class(self, name: str, module: str) -> type[Any] | None:
+        """The class that a deploy has moved to a module in which the registry doesn't look."""
+        if name in VALUE_NAMES.values() or name in self._payloads.readable():
+            return None
+        namesakes = [cls for cls in subclasses(object) if cls.__name__ == name and is_message_class(cls)]
+        moved = [cls for cls in namesakes if is_current(cls) and may_have_moved(cls, module)]
+        return moved[0] if len(moved) == 1 else None
 
     def decode_or_unknown(self, payload: Payload) -> Any:
         """As ``decode``, for a process that only displays it: an unknown class gives an ``UnknownPayload``."""
         if payload[0] == STATE_VALUE:
             return decode_state(payload[2], lenient=True)["value"]
+        if payload[0] == ITEM_VALUE:
+            with suppress(SerializationError):
+                return self.decode_own(payload, "")
         return self._payloads.decode_response(*payload)
 
     def are_equal(self, one: Payload, other: Payload) -> bool:

@@ -5,14 +5,14 @@ import pytest
 from tests.internals import registry_of
 from tests.twins.records import RecordData
 from tests.unit.runtime.durable.steps.scripts import Actor, Soloist, calls
-from zmqagents.runtime.durable.execution import steps
+from zmqagents.runtime.durable.execution import control
 
 
 @pytest.fixture(autouse=True)
 def _suspend_quickly(monkeypatch):
     calls.clear()
-    monkeypatch.setattr(steps, "SUSPEND_AFTER_S", 0.02)
-    monkeypatch.setattr(steps, "IDLE_AFTER_S", 0.04)
+    monkeypatch.setattr(control, "SUSPEND_AFTER_S", 0.02)
+    monkeypatch.setattr(control, "IDLE_AFTER_S", 0.04)
 
 
 @pytest.fixture

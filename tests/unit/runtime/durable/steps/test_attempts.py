@@ -146,7 +146,8 @@ async def test_outage_of_the_store_costs_no_attempt_and_keeps_the_order(host, da
     await eventually(lambda: calls["first"])
     gates["start"].set()
     assert [await job.result() for job in jobs] == ["None", "['first']"]
-    assert ((await jobs[0].status()).attempts, calls["first"]) == (1, 2)
+    runs = 1 if needs == "child" else 2  # its entry in the journal waits out the outage
+    assert ((await jobs[0].status()).attempts, calls["first"]) == (1, runs)
 
 
 async def test_row_that_the_store_rejects_is_no_outage(host, monkeypatch):

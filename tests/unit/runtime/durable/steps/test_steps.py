@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from decimal import Decimal
@@ -155,23 +154,6 @@ async def test_names_are_counted_within_the_enclosing_step(host):
     assert await run(host, nested) == repr(["x 1", "y 1", "z 1"])
 
 
-async def test_step_that_raised_runs_again_and_keeps_its_place(host):
-    async def item(name):
-        if name == "a" and calls["items"] == 1:
-            raise ValueError(name)
-        return await paid(name)
-
-    async def items(_):
-        results = {}
-        for name in "ab":
-            with suppress(ValueError):
-                results[name] = await step("item", item, name)
-        fail_once()
-        return results
-
-    assert await run(host, items) == repr({"a": "a 1", "b": "b 1"})
-
-
 async def test_parallel_steps_share_writes(host, data):
     async def fan_out(_):
         results = await asyncio.gather(*(step(f"item-{n}", paid, f"item {n}", n) for n in range(300)))
@@ -180,30 +162,6 @@ async def test_parallel_steps_share_writes(host, data):
 
     assert await run(host, fan_out) == repr(sum(range(300)))
     assert {calls[f"item {n}"] for n in range(300)} == {1}
-
-
-@pytest.mark.parametrize("overlaps", [True, False])
-async def test_equal_names_from_concurrent_tasks_are_an_error(host, overlaps):
-    async def first():
-        await step("ask", paid, "a")
-        gates["first"].set()
-        await gates["never"].wait()
-
-    async def second():
-        if not overlaps:
-            await gates["first"].wait()
-        await step("ask", paid, "b")
-
-    async def racing(_):
-        task = asyncio.ensure_future(first())
-        try:
-            await asyncio.ensure_future(second())
-        finally:
-            task.cancel()
-
-    with pytest.raises(RuntimeError, match="put the item into the name"):
-        await run(host, racing)
-    assert not calls["b"]
 
 
 async def test_equal_names_from_consecutive_tasks_are_counted(host):
@@ -234,7 +192,6 @@ async def test_step_only_calls_its_function_outside_a_job(host, data):
         (("", int), ValueError, "name=''"),
         ((int, int), TypeError, "name="),
         (("a", 3), TypeError, "function=3"),
-        (("a", wait_for_signal, "go"), RuntimeError, "inside step 'a'"),
     ],
 )
 async def test_bad_step_raises_and_stores_nothing(start_host, data, arguments, error, text):

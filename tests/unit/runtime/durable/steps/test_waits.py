@@ -25,7 +25,7 @@ from zmqagents import (
     step,
     wait_for_signal,
 )
-from zmqagents.runtime.durable.execution import steps
+from zmqagents.runtime.durable.execution import waits
 from zmqagents.runtime.durable.execution.attempt import Attempt
 from zmqagents.runtime.durable.store import journal_records
 
@@ -54,7 +54,7 @@ async def test_waiting_job_holds_no_turn_and_costs_no_attempt(host, caller):
 
 
 async def test_waiting_jobs_hold_no_memory(host, monkeypatch):
-    monkeypatch.setattr(steps, "POLL_S", 0.03)  # a cancelled timer stays in the loop until its time
+    monkeypatch.setattr(waits, "POLL_S", 0.03)  # a cancelled timer stays in the loop until its time
     for job in [await host.submit(script(approval), AgentId("actor", f"idle {n}")) for n in range(50)]:
         await reach(job, "waiting")
 
@@ -172,13 +172,13 @@ async def test_handler_that_swallows_the_suspension_gets_no_further(host):
 
 async def test_wait_that_lost_a_race_loses_it_in_a_replay(host):
     async def race(_):
-        waits = {asyncio.ensure_future(wait_for_signal(name)): name for name in ("reject", "approve")}
-        done, pending = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        names = {asyncio.ensure_future(wait_for_signal(name)): name for name in ("reject", "approve")}
+        done, pending = await asyncio.wait(names, return_when=asyncio.FIRST_COMPLETED)
         for loser in pending:
             loser.cancel()
         calls["decided"] += 1
         await wait_for_signal("end")
-        return [waits[one] for one in done]
+        return [names[one] for one in done]
 
     job = await host.submit(script(race), ACTOR)
     await reach(job, "waiting")
@@ -237,7 +237,7 @@ async def test_bad_signal_raises_and_stores_nothing(caller, data, monkeypatch):
 async def test_wait_is_refused_outside_a_job_or_with_an_absurd_time(wait):
     with pytest.raises(RuntimeError, match=r"runtime\.submit"):
         await wait("go", 1)
-    for time_s in -1, float("nan"), float("inf"), "1":
+    for time_s in float("-inf"), float("nan"), float("inf"), "1":
         with pytest.raises((TypeError, ValueError), match="number of seconds"):
             await wait("go", time_s)
 

@@ -1,0 +1,318 @@
+"""Decides when a job's handler may go on, and when it is suspended, handed over or cancelled.
+
+A job that only waits is suspended by cancelling its attempt. *Rejected:* raising from the wait, because agent
+frameworks swallow an ``Exception`` from a tool, and hang on anything else.
+
+The cancellation of a job is an outcome like those of its steps. It reaches the handler after the ones that precede it
+in the journal, so the handler cleans up exactly what it has done, and a replay of the clean-up sees the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from enum import Enum, auto
+from typing import Any, NoReturn, Protocol
+
+from zmqagents._tasks import create_task
+from zmqagents.runtime.durable.execution.journal import Journal
+from zmqagents.runtime.durable.execution.replay import PAUSE_S, SETTLE_TICKS, Identities, Order
+from zmqagents.runtime.durable.execution.waits import Waits
+from zmqagents.runtime.durable.store.journal_records import MAX_CLOSING_S, Entry, Path
+from zmqagents.runtime.durable.store.message import MAX_LISTED_WAITS, Wait
+
+SUSPEND_AFTER_S = 0.1  # bridges the gap between two steps of a task that runs beside a wait
+IDLE_AFTER_S = 1.0  # then the header says that the job only waits, although it is not suspended
+_CANCELLATION: Path = (("cancel", 0),)
+
+
+class Suspendable(Protocol):
+    """The attempt, as its steps see it."""
+
+    def is_interrupted(self) -> bool:
+        """Whether it has been asked to end at once."""
+
+    def suspend(self) -> bool:
+        """Cancel the handler, so that the job waits in the store. Returns False if that would lose a change."""
+
+    def should_hand_over(self) -> bool:
+        """Whether this process is stopping, and another host can continue the job."""
+
+    def hand_over(self) -> None:
+        """Cancel the handler, so that another host continues the job."""
+
+    def abandon(self) -> None:
+        """Cancel the handler, since its record is no longer this attempt's."""
+
+    def cancel_handler(self) -> None:
+        """Cancel the handler's task and token. It may go on to clean up."""
+
+    def report_idle(self) -> None:
+        """The job's header now says that it only waits."""
+
+    def span(self, step: str) -> AbstractContextManager[object]:
+        """Surrounds a step that runs."""
+
+
+class Phase(Enum):
+    """How far the cancellation of a job has got."""
+
+    RUNNING = auto()
+    CANCELLING = auto()
+    """The job is cancelled, but the handler has yet to learn of it. Nothing new begins."""
+    CLEANING_UP = auto()
+
+
+class Control:
+    """The state of one attempt's handler, as far as its steps and waits show it."""
+
+    def __init__(self, attempt: Suspendable, journal: Journal, handler_task: asyncio.Task[Any] | None) -> None:
+        self._attempt = attempt
+        self._journal = journal
+        self._handler_task = handler_task
+        self.order = Order(journal, (), handler_task, self.on_lost)
+        self.identities = Identities(journal, ())
+        """These two are for the code outside all steps."""
+        self.waits = Waits(journal, self.order, self._on_change, self.on_lost)
+        self.phase = Phase.RUNNING
+        self.is_closed = self.has_handler_ended = False
+        self.running_steps = self.submitting = 0
+        self.asking: dict[object, asyncio.Task[Any] | None] = {}
+        """The tasks that are in a step or a wait outside all steps."""
+        self.suspended_on: list[Wait] = []
+        self.has_begun_cleanup = asyncio.Event()
+        self._active = 0
+        """Steps and requests to the store that must finish before the job counts as idle."""
+        self._children: list[Wait] = []
+        """The jobs that the handler awaits without suspending."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_drained = asyncio.Event()
+        self._is_handing_over = False
+        self._parked: set[asyncio.Future[None]] = set()
+        self._has_parked = asyncio.Event()
+        self._cancelling: asyncio.Task[None] | None = None
+        self._cancellation: Entry | None = None
+        self._bystanders: set[asyncio.Task[Any]] = set()
+        """The tasks that were between two steps when the handler was cancelled."""
+        if journal.job.is_closing:  # senders must not wait for a slow replay
+            asyncio.get_running_loop().call_later(MAX_CLOSING_S / 2, self._reopen_mailbox)
+
+    def _reopen_mailbox(self) -> None:
+        if self.is_recording:
+            self._journal.reopen_mailbox()
+
+    # -- what may begin ----------------------------------------------------------------------------------------
+
+    @property
+    def is_recording(self) -> bool:
+        """Whether what happens now is the handler's doing, rather than the end of its attempt."""
+        return not self.is_closed and not self._attempt.is_interrupted()
+
+    def check_running(self) -> None:
+        """A handler that suppresses its cancellation, or a task that it has left behind, gets no further."""
+        if self._journal.is_lost:
+            self.on_lost()
+        if not self.is_recording:
+            raise asyncio.CancelledError
+
+    def on_lost(self) -> None:
+        """A write has failed for good."""
+        self._journal.is_lost = True
+        if not self.is_closed:
+            self._attempt.abandon()
+
+    def check_may_begin(self, task: asyncio.Task[Any] | None) -> None:
+        """Raises CancelledError unless this task may begin a step or a wait outside all steps."""
+        if self.phase is not Phase.CLEANING_UP:
+            may_begin = not self.has_handler_ended
+        else:  # a task that nobody has cancelled would carry on with the job's work
+            may_begin = task not in self._bystanders or _is_cancelling(task, default=True)
+        if not may_begin:
+            raise asyncio.CancelledError
+
+    async def admit(self, *, is_between_steps: bool = False) -> None:
+        """Something new is about to run. This never returns if the handler is about to be cancelled instead."""
+        if self.phase is Phase.CANCELLING:
+            await self._park()
+        if is_between_steps and not self.has_handler_ended and self._attempt.should_hand_over():
+            self._is_handing_over = True
+            await self._park()
+
+    def begin_effect(self) -> None:
+        """A step runs, or a child is submitted."""
+        self._journal.reopen_mailbox()
+        if self.phase is Phase.CLEANING_UP:
+            self._journal.has_cleaned_up = True
+            self.has_begun_cleanup.set()
+
+    async def check_not_cut_off(self, ended: Entry) -> None:
+        """The handler never sees the end of what was running when its job was cancelled."""
+        cancellation = self._cancellation
+        if cancellation is not None and ended.seen and ended.seen[0] < cancellation.index < ended.index:
+            await self.admit()
+            raise asyncio.CancelledError
+
+    async def _park(self) -> NoReturn:
+        never: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._parked.add(never)
+        self._has_parked.set()
+        try:
+            with self.activity(-1):
+                await never
+        finally:
+            self._parked.discard(never)
+        raise asyncio.CancelledError
+
+    # -- cancellation ------------------------------------------------------------------------------------------
+
+    def cancel(self, *, is_replay: bool) -> None:
+        """The job is cancelled. In a replay, the handler first gets as far as the journal takes it."""
+        if self.phase is Phase.RUNNING:
+            is_replay = is_replay or self.order.is_replaying or self.has_unreached_wait()
+            self.phase = Phase.CANCELLING
+            self._journal.is_cancelled = True
+            self._cancellation = self._journal.find("cancel", _CANCELLATION)
+            self._cancelling = create_task(self._deliver_cancellation(is_replay=is_replay))
+
+    async def _deliver_cancellation(self, *, is_replay: bool) -> None:
+        if is_replay:
+            await self._until_first_unfinished()
+        if self._cancellation is None:
+            now_ms = self._journal.now_ms()
+            self._cancellation = Entry("cancel", _CANCELLATION, now_ms, now_ms, "done")
+            await self.order.record(self._cancellation)
+        else:
+            await self.order.replay(self._cancellation)
+        while self.submitting:  # noqa: ASYNC110 - rare, and brief: a child must be stored before it can be cancelled
+            await asyncio.sleep(SUSPEND_AFTER_S / 10)
+        unfinished = dict(self.asking)
+        self._bystanders = set(self.identities.tasks()) - {self._handler_task, *unfinished.values()}
+        self.phase = Phase.CLEANING_UP
+        self._attempt.cancel_handler()
+        # The handler passes that on to the tasks that it awaits. A second cancellation would hit their clean-up.
+        for _ in range(SETTLE_TICKS):
+            await asyncio.sleep(0)
+        for ask, task in unfinished.items():
+            if ask in self.asking and task is not None and not _is_cancelling(task, default=False):
+                task.cancel()
+
+    async def _until_first_unfinished(self) -> None:
+        """Or until the handler has had all stored outcomes for a while: it was cancelled in code outside steps."""
+        is_behind = True
+        while is_behind and not self._has_parked.is_set():
+            is_behind = self.order.is_before(self._cancellation) or self.has_unreached_wait()
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._has_parked.wait(), PAUSE_S)
+
+    def has_unreached_wait(self) -> bool:
+        """Whether an earlier attempt has begun a wait that this one has not."""
+        names = self._journal.names_in(())
+        begun = (entry for counts in names.values() for entry in counts.values() if not entry.outcome)
+        return any(one.kind not in ("step", "job", "note") and not self.identities.is_claimed(one) for one in begun)
+
+    # -- idleness ----------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def activity(self, count: int = 1) -> Iterator[None]:
+        """The job is not suspended during this block. With -1, an enclosing block doesn't count meanwhile."""
+        self.add_active(count)
+        try:
+            yield
+        finally:
+            self.add_active(-count)
+
+    def add_active(self, count: int) -> None:
+        """As ``activity``, for one end of the block."""
+        self._active += count
+        self._on_change()
+
+    @contextmanager
+    def awaiting_child(self, key: str) -> Iterator[None]:
+        """Surrounds a wait for another job that doesn't suspend this one."""
+        wait = Wait("job", key, self._journal.now_ms())
+        self._children.append(wait)
+        self._on_change()
+        try:
+            yield
+        finally:
+            self._children.remove(wait)
+            self._on_change()
+
+    def position(self) -> int | None:
+        """Changes whenever the handler's own code runs; None while that may be at any time."""
+        return self.order.seen if self.asking else None
+
+    def awaited_children(self) -> list[str]:
+        """The keys of the jobs that the handler awaits, if it does nothing else."""
+        return [] if self._active else [wait.name for wait in self._children]
+
+    def _on_change(self) -> None:
+        """Any change restarts the timer for idleness."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._journal.waits and self.is_recording:
+            self._journal.waits = ()
+            self._journal.write_soon()
+        if self._active:
+            return
+        is_waiting = self.has_handler_ended or self._is_handing_over or self._children or self.waits
+        if is_waiting and self.waits.are_idle and self.is_recording:
+            self._timer = asyncio.get_running_loop().call_later(SUSPEND_AFTER_S, self._on_idle)
+
+    def _on_idle(self) -> None:
+        if not self.is_recording:
+            return
+        if self.has_handler_ended:
+            if not self.running_steps:  # which may be awaiting children
+                self._is_drained.set()
+        elif self._is_handing_over:
+            self._attempt.hand_over()
+        elif self.phase is Phase.RUNNING:
+            self.suspended_on = self.waits.open
+            if self._children or not self._attempt.suspend():
+                pause_s = IDLE_AFTER_S - SUSPEND_AFTER_S
+                self._timer = asyncio.get_running_loop().call_later(pause_s, self._record_idleness)
+
+    def _record_idleness(self) -> None:
+        if not self._journal.waits:
+            self._journal.waits = (*self._children, *self.waits.open)[:MAX_LISTED_WAITS]
+            self._journal.write_soon(self._attempt.report_idle)
+        if not self._children:  # the obstacle to suspending may have passed
+            self._on_idle()
+
+    # -- the end of the attempt --------------------------------------------------------------------------------
+
+    async def drain(self) -> None:
+        """The handler has ended early. Let the steps in its other tasks finish, or a retry would run them again."""
+        self.has_handler_ended = True
+        self.waits.close()
+        if self.phase is not Phase.CLEANING_UP:  # nothing new will begin, so the order no longer matters
+            self.order.close()
+        if self.running_steps or (self.asking and self.phase is Phase.CLEANING_UP):
+            self._on_change()
+            await self._is_drained.wait()
+
+    def abort_drain(self) -> None:
+        """The attempt was interrupted: cancel the steps that ``drain`` waits for."""
+        if self.has_handler_ended and not self._is_drained.is_set():
+            self._is_drained.set()
+            for task in filter(None, self.asking.values()):
+                task.cancel()
+
+    def close(self) -> None:
+        """The handler has ended. Waits in tasks that it has left behind are cancelled."""
+        self.is_closed = True
+        self.waits.close()
+        self.order.close()
+        self.identities.clear()
+        for unfinished in (*self._parked, self._cancelling):
+            if unfinished is not None:
+                unfinished.cancel()
+        self._on_change()
+
+
+def _is_cancelling(task: asyncio.Task[Any] | None, *, default: bool) -> bool:
+    """Whether the task has been cancelled. Python 3.10 can't tell."""
+    return bool(getattr(task, "cancelling", lambda: default)())

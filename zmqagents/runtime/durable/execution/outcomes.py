@@ -1,0 +1,127 @@
+"""How a step's function is called, and how its result or exception is stored."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import random
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+from zmqagents._tasks import catch_exit, create_task, result_or_exit
+from zmqagents.errors import MessageTooLargeError, SerializationError
+from zmqagents.runtime.dispatch.failures import Action, Cause, History, Policy, Work, decide
+from zmqagents.runtime.durable.store.journal_records import FAILURE, Entry, StepOutput, decode_output
+from zmqagents.runtime.durable.store.message import Payload, RetryPolicy, encode
+from zmqagents.runtime.durable.store.storage import Codec
+from zmqagents.runtime.serialization import json_text
+from zmqagents.runtime.serialization.content_types import JSON
+from zmqagents.runtime.serialization.exceptions import ancestry_of
+from zmqagents.runtime.serialization.failures import dump_failure, load_failure, members_of
+
+_jitter = random.SystemRandom().random
+
+
+class StepPolicy(NamedTuple):
+    """The validated options of a step."""
+
+    retry: RetryPolicy | None = None
+    timeout_s: float | None = None
+    is_ordered: bool = True
+
+    async def call(self, function: Callable[[], Any], name: str) -> Any:
+        """Make one try."""
+        result = function()
+        if not inspect.isawaitable(result):
+            return result
+        if self.timeout_s is None:
+            return await result
+        task = create_task(catch_exit(result))
+        is_late = False
+        try:
+            await asyncio.wait([task], timeout=self.timeout_s)
+            is_late = not task.done()
+        finally:
+            # It must have ended before the next try begins, or the handler moves on.
+            if task.cancel():
+                await asyncio.wait([task])
+        if is_late and task.cancelled():
+            raise TimeoutError(f"step {name!r} was cancelled after timeout_s={self.timeout_s:g}")
+        return result_or_exit(task.result())
+
+    def pause_ms(self, error: BaseException, earlier_tries: int) -> int | None:
+        """The time until the next try; None if there is none. The rule is that of a job's retries."""
+        retry = self.retry
+        if retry is None or ancestry_of(error, retry.on).isdisjoint(retry.on):
+            return None
+        policy = Policy(retry.attempts, retry.backoff_ms, retry.max_backoff_ms)
+        decision = decide(Work.JOB, Cause.RAISED, History(earlier_tries, policy=policy))
+        if decision.action is not Action.RETRY:
+            return None
+        return round((decision.pause_ms or 0) * (1 + _jitter() / 4))
+
+
+NO_POLICY = StepPolicy()
+
+
+class OutcomeCodec:
+    """Converts outcomes to the bodies of journal entries, and back."""
+
+    def __init__(self, codec: Codec) -> None:
+        self._codec = codec
+
+    def encode(self, entry: Entry, result: Any, error: BaseException | None, parts: Iterable[Payload]) -> bytes:
+        """Raises SerializationError or MessageTooLargeError for a step's result; any exception can be stored."""
+        if error is not None:
+            return encode(StepOutput((FAILURE, JSON, json_text.encode(dump_failure(error))), "", list(parts)))
+        if entry.kind == "result":  # the other job's result, as that has stored it
+            return encode(StepOutput(result, ""))
+        try:
+            return encode(StepOutput(self._codec.encode_own(result), type(result).__module__, list(parts)))
+        except SerializationError as unfit:
+            raise SerializationError(f"the result of step {entry.name!r} can't be stored: {unfit}") from unfit
+        except MessageTooLargeError as too_large:
+            too_large.args = (f"the result of step {entry.name!r} can't be stored: {too_large}",)
+            raise
+
+    def decode(self, entry: Entry, body: bytes) -> tuple[Any, BaseException | None, list[Payload]]:
+        """The result, the exception and the parts. Raises SerializationError."""
+        output = decode_output(body)
+        if entry.outcome == "failed":
+            return None, load_failure(json_text.decode(output.result[2])), output.parts
+        if entry.kind == "result":
+            return output.result, None, []
+        try:
+            return self._codec.decode_own(output.result, output.module), None, output.parts
+        except SerializationError as error:
+            raise SerializationError(
+                f"the stored result of step {entry.name!r} can't be read: {error}. Import its class before the step"
+                f" (it was in {output.module}), or rename the step to run it again"
+            ) from error
+
+    def encode_note(self, note: Any, free_bytes: int) -> bytes:
+        """Raises MessageTooLargeError."""
+        body = json_text.encode(note)
+        max_bytes = min(self._codec.max_bytes, free_bytes)
+        if len(body) > max_bytes:
+            raise MessageTooLargeError(len(body), max_bytes)
+        return body
+
+    def decode_note(self, body: bytes) -> Any:
+        """The inverse of ``encode_note``."""
+        return json_text.decode(body)
+
+
+def raised_from(error: BaseException) -> Iterator[BaseException]:
+    """The exception, those that it was explicitly raised from, and the members of groups."""
+    pending, seen = [error], set[int]()
+    while pending:
+        if id(one := pending.pop()) in seen:
+            continue
+        seen.add(id(one))
+        yield one
+        pending += members_of(one)
+        # Python 3.10 gives the awaiter of a cancelled task a new exception, with the task's own as its context.
+        origin = one.__context__ if isinstance(one, asyncio.CancelledError) else one.__cause__
+        if origin is not None:
+            pending.append(origin)
