@@ -68,6 +68,16 @@ class ClusterView:
         """A number that changes whenever hosts or subscriptions do."""
         return self._directory.version
 
+    @property
+    def members_version(self) -> int:
+        """A number that changes whenever a member's record does."""
+        return self._membership.changes
+
+    @property
+    def size(self) -> int:
+        """The number of live members, with this process."""
+        return self._membership.live_count
+
     def members(self) -> list[Record]:
         """The records of all live members."""
         return list(self._membership.live())

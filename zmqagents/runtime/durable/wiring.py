@@ -106,7 +106,7 @@ class _Wiring:
         self._announcements = Announcements(core.view, core.operations, self._records, retention_ms)
         self._subscribers = Subscribers(core.view, clock, retention_ms)
         identity = None if self._records is None else states.store_identity
-        self._events = EventRecords(node, core.operations, clock, identity, config.max_message_bytes)
+        self._events = EventRecords(core.view, core.operations, clock, identity, config.max_message_bytes)
         self._event_writes = Tasks(core.driver.changed)  # they continue while this process leaves
         self._outbox = Outbox(node.node_id, self._events, states, self._event_writes)
 
@@ -172,7 +172,7 @@ class _Wiring:
 
     def _durable_events(self, upkeep: EventUpkeep | None) -> DurableEvents:
         return DurableEvents(
-            self._core.view.node,
+            self._core.view,
             self._core.operations,
             self._events,
             self._outbox,
@@ -214,6 +214,7 @@ class _Wiring:
             core.catalog.states.store_identity,
             core.record,
             core.operations,
+            view=core.view,
             executor=self._executor,
             tasks=core.background,
         )
@@ -225,7 +226,14 @@ class _Wiring:
     def _record_work(self, services: SchedulerServices, records: MessageStore) -> RecordWork:
         core = self._core
         relay = EventRelay(
-            core.driver, records, self._events, self._outbox, core.payloads, core.dead_letters, liveness=self._liveness
+            core.driver,
+            records,
+            self._events,
+            self._outbox,
+            core.payloads,
+            core.dead_letters,
+            view=core.view,
+            liveness=self._liveness,
         )
         scheduler = Scheduler(services, records, relay)
         job_server = JobServer(core.operations, scheduler, self._codec, announcements=self._announcements)

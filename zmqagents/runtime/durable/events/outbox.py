@@ -23,11 +23,11 @@ from zmqagents.driver import Driver
 from zmqagents.errors import MessageTooLargeError, SerializationError, StateError, StoreError, ZmqAgentsError
 from zmqagents.protocol.agents.event_order import MAX_CRASHES, MAX_REPORTED_LOSSES, POISON
 from zmqagents.protocol.causality.ancestry import DETACHED
-from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Event, Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import STORES_EVENTS, Phase, Record
 from zmqagents.runtime.activations.state_manager import StateManager
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.inbox import base_of, is_stored
 from zmqagents.runtime.dispatch.ordering import Lanes
 from zmqagents.runtime.durable.hosts.absent_types import Subscribers
@@ -76,9 +76,9 @@ class EventRecords:
     """``identity`` is that of this process's store; None if it has none with records."""
 
     def __init__(
-        self, node: Node, operations: Operations, clock: Clock, identity: str | None, max_message_bytes: int
+        self, view: ClusterView, operations: Operations, clock: Clock, identity: str | None, max_message_bytes: int
     ) -> None:
-        self._node = node
+        self._view = view
         self._operations = operations
         self._clock = clock
         self._offset_us = 0
@@ -97,28 +97,26 @@ class EventRecords:
 
     def members(self) -> set[NodeId]:
         """The active members that have our store."""
-        membership = self._node.membership
-        if self._members_version != membership.changes:
-            self._members_version = membership.changes
-            active = (record for record in membership.live() if record.phase is Phase.ACTIVE)
+        if self._members_version != self._view.members_version:
+            self._members_version = self._view.members_version
+            active = (record for record in self._view.members() if record.phase is Phase.ACTIVE)
             self._members = {record.node_id for record in active if self.has_our_store(record)}
         return self._members
 
     def has_host(self, agent: AgentKey) -> bool:
         """Whether an active process can have the agent."""
-        directory = self._node.directory
-        return bool(directory.hosts(agent_type_of(agent)) or directory.pinned_at(agent))
+        return bool(self._view.hosts(agent_type_of(agent)) or self._view.pinned_at(agent))
 
     def scheduler_of(self, agent: AgentKey) -> NodeId | None:
         """Who delivers the agent's stored events: its home, or a stand-in if that lacks the store."""
-        home = self._node.directory.home(agent)
+        home = self._view.home(agent)
         members = self.members()
         return home if home in members else min(members, default=None)
 
     def any_store(self, agent: AgentKey = "/") -> NodeId:
         """A process that has the store. Raises StateError if there is none."""
-        own = self._node.node_id if self.has_store else None
-        is_reachable = self.has_store and self.has_our_store(self._node.record)  # not while it has withdrawn
+        own = self._view.own if self.has_store else None
+        is_reachable = self.has_store and self.has_our_store(self._view.node.record)  # not while it has withdrawn
         node_id = own if is_reachable else self.scheduler_of(agent) or own
         if node_id is None:
             raise StateError(
@@ -132,11 +130,11 @@ class EventRecords:
     async def ask(self, agent: AgentKey, request: EventRequest, at: NodeId | None = None) -> bool:
         """Perform the request. Raises one of ``UNAVAILABLE``."""
         node_id = at or self.any_store(agent)
-        limit = limit_bytes(self._max_message_bytes, self._node.membership.get(node_id)) // 2  # it travels in JSON
+        limit = limit_bytes(self._max_message_bytes, self._view.member(node_id)) // 2  # it travels in JSON
         if request.put is not None and request.put.size_bytes > limit:
             if not self.has_store:
                 raise MessageTooLargeError(request.put.size_bytes, limit)
-            node_id = self._node.node_id
+            node_id = self._view.own
         return await self._operations.ask(node_id, STORE_EVENT, request)
 
     async def sync_clock(self) -> None:
@@ -382,10 +380,11 @@ class EventRelay:
         payloads: PayloadRegistry,
         dead_letters: DeadLetters,
         *,
+        view: ClusterView,
         liveness: Liveness,
     ) -> None:
         self._driver = driver
-        self._node = driver.node
+        self._view = view
         self._store = store
         self._liveness = liveness
         self._records = records
@@ -396,16 +395,16 @@ class EventRelay:
 
     def is_held(self, message: DurableMessage) -> bool:
         """Whether a live process is delivering it."""
-        if message.runner == self._node.node_id:
+        if message.runner == self._view.own:
             return message.key in self._outbox.keys
-        return message.runner in self._node.membership
+        return self._view.is_member(message.runner)
 
     def is_ours(self, message: DurableMessage) -> bool:
         """Whether this process is to deliver it."""
         agent = message.agent
         records = self._records
         is_free = not self.is_held(message) and records.has_host(agent)
-        return is_free and records.scheduler_of(agent) == self._node.node_id
+        return is_free and records.scheduler_of(agent) == self._view.own
 
     async def deliver(self, message: DurableMessage) -> DurableMessage | None:
         """Returns what the store holds once the event is finished, released, or taken by another process."""
@@ -417,7 +416,7 @@ class EventRelay:
                 event = self._readable(event_of(latest))
                 await is_first.wait()
                 held = self._outbox.hold(event.token or "", latest, None)
-                self._node.deliver(event, self._driver.now_s)
+                self._driver.node.deliver(event, self._driver.now_s)
                 self._driver.perform()
             await held.ended.wait()
         if held.is_finished and held.message.key != latest.key:  # a second record of the same event
@@ -431,7 +430,7 @@ class EventRelay:
                 latest = await self._store.get(message.key)
                 if latest is None or not latest.is_pending or not self.is_ours(latest):
                     return Swap(applied=False, latest=latest)
-                is_foreign = latest.runner not in (b"", self._node.node_id)
+                is_foreign = latest.runner not in (b"", self._view.own)
                 is_held = is_foreign and await self._liveness.status_of(latest) is RunnerStatus.ALIVE  # beyond a split
                 if is_held or not await reservation.enter_async_context(self._liveness.reserve(latest.agent)):
                     return Swap(applied=False, latest=latest)
@@ -443,12 +442,12 @@ class EventRelay:
             event = event_of(message)
         except (ValueError, DecodeError) as error:
             return await self.dead_letter(message, f"its record can't be read: {error}")
-        is_orphan = message.runner not in (b"", self._node.node_id)
+        is_orphan = message.runner not in (b"", self._view.own)
         if message.crashes >= MAX_CRASHES or message.failures >= MAX_REPORTED_LOSSES:
             [receipt] = await self._store.store.get_records([RECEIPT.of(message.agent) + base_of(event.token or "")])
             return await (self.dead_letter(message, POISON) if receipt is None else self._store.swap(message, None))
         counted = replace(message, crashes=max(message.crashes, int(is_orphan)), failures=message.failures + is_orphan)
-        return await self._store.swap(message, replace(counted, runner=self._node.node_id, starts=message.starts + 1))
+        return await self._store.swap(message, replace(counted, runner=self._view.own, starts=message.starts + 1))
 
     async def dead_letter(self, message: DurableMessage, reason: str) -> Swap:
         """Make a stored event, which has its body, a dead letter. Raises StoreError."""
@@ -463,7 +462,7 @@ class EventRelay:
 
     def _readable(self, event: Event) -> Event:
         """The event in a content type that its recipient's host reads, which was not known when it was stored."""
-        host = self._node.membership.get(self._node.directory.home(event.recipients[0]) or b"")
+        host = self._view.member(self._view.home(event.recipients[0]) or b"")
         if host is None or event.content_type in (read_as(host.readable, event.type_name) or [event.content_type]):
             return event
         try:

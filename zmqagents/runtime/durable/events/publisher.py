@@ -23,10 +23,10 @@ from zmqagents._text import abridged
 from zmqagents.errors import MessageTooLargeError, StateError, StateVersionError, StoreError
 from zmqagents.protocol.agents.event_order import POISON
 from zmqagents.protocol.members.membership import MemberChange, MemberEvent
-from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import Phase
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.failures import Action, Cause, History, Work, decide
 from zmqagents.runtime.dispatch.inbox import base_of
 from zmqagents.runtime.durable.events.outbox import (
@@ -72,7 +72,7 @@ class DurableEvents:
 
     def __init__(
         self,
-        node: Node,
+        view: ClusterView,
         operations: Operations,
         records: EventRecords,
         outbox: Outbox,
@@ -83,7 +83,7 @@ class DurableEvents:
         dead_letters: DeadLetters,
         tasks: Tasks,
     ) -> None:
-        self._node = node
+        self._view = view
         self._operations = operations
         self._records = records
         self._outbox = outbox
@@ -156,7 +156,7 @@ class DurableEvents:
     async def _absent_types(self, topic_type: str) -> list[str]:
         if self._records.has_store:
             return self._subscribers.stored(topic_type)
-        version = self._node.directory.version
+        version = self._view.version
         if version != self._absent_version or len(self._absent) >= MAX_PARKED_AGENTS:
             self._absent_version = version
             self._absent = {}
@@ -176,7 +176,7 @@ class DurableEvents:
 
     async def _must_park(self, agent: AgentKey) -> bool:
         if not self._records.has_host(agent):
-            return self._node.agents.event_target(agent) is None  # a process that stops still serves itself
+            return self._view.node.agents.event_target(agent) is None  # a process that stops still serves itself
         last = self._last_parked.get(agent)
         if last is None:
             return False

@@ -22,6 +22,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import REACHES_STORE, WITHDRAWN, Phase
 from zmqagents.runtime.cluster.presence import MemberRecord, StoreAccess
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.execution.executor import Executor
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
@@ -75,11 +76,13 @@ class Withdrawal:
         record: MemberRecord,
         operations: Operations,
         *,
+        view: ClusterView,
         executor: Executor,
         tasks: Tasks,
     ) -> None:
         self._driver = driver
         self._node = driver.node
+        self._view = view
         self._store = store
         self._feature = REACHES_STORE + identity
         self._record = record
@@ -108,7 +111,7 @@ class Withdrawal:
         while True:
             await asyncio.sleep(TICK_S)
             has_failed = self._observe()
-            is_cut_off = has_failed and self._health.is_lost and self._node.record.phase is Phase.ACTIVE
+            is_cut_off = has_failed and self._health.is_lost and self._view.is_active
             if is_cut_off and confirmed:
                 self._withdraw(confirmed)
             elif self._is_withdrawn and not self._health.is_lost:
@@ -120,7 +123,7 @@ class Withdrawal:
             if confirmed:  # only a failure from now on counts: the store may have just come back for everyone
                 self._counts = self._store.responses, self._store.failures
             is_due = has_failed or self._health.is_lost or self._idle_ticks >= PROBE_TICKS
-            if is_due and not self._store.is_busy and self._node.membership.live_count > 1:
+            if is_due and not self._store.is_busy and self._view.size > 1:
                 self._tasks.spawn(self._probe(), self._tasks.context)
 
     def _observe(self) -> bool:
@@ -144,13 +147,12 @@ class Withdrawal:
 
     def _peers(self, agent_type: str | None) -> list[NodeId]:
         """The other hosts of a type, or all active members, that announce that they reach our store."""
-        membership = self._node.membership
-        hosts = self._node.directory.hosts
-        records = membership.live() if agent_type is None else filter(None, map(membership.get, hosts(agent_type)))
+        view = self._view
+        records = view.members() if agent_type is None else filter(None, map(view.member, view.hosts(agent_type)))
         return [
             record.node_id
             for record in records
-            if self._feature in record.features and record.phase is Phase.ACTIVE and record is not membership.own
+            if self._feature in record.features and record.phase is Phase.ACTIVE and record.node_id != view.own
         ]
 
     async def _confirm_peers(self) -> set[NodeId]:
@@ -192,7 +194,6 @@ class Withdrawal:
 
     def _needs_standby(self, agent_type: str) -> bool:
         """Whether hosts of weight 0 must announce 1, to outrank the ones that have withdrawn."""
-        hosts = self._node.directory.hosts(agent_type)
-        records = filter(None, map(self._node.membership.get, hosts))
-        has_withdrawn = any(WITHDRAWN + agent_type in record.features for record in records)
+        hosts = self._view.hosts(agent_type)
+        has_withdrawn = any(self._view.supports(host, WITHDRAWN + agent_type) for host in hosts)
         return has_withdrawn and all(how.weight <= 1 for how in hosts.values())

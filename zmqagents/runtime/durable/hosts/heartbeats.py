@@ -213,8 +213,8 @@ class Liveness:
 
     @property
     def _is_split(self) -> bool:
-        membership = self._node.membership
-        return any(other.is_alive and node_id not in membership for node_id, other in self._non_members.items())
+        is_member = self._view.is_member
+        return any(other.is_alive and not is_member(node_id) for node_id, other in self._non_members.items())
 
     async def _rival(self, agent: AgentKey) -> StoreHeartbeat | None:
         """The heartbeat of a live process beyond the split that has durable work of the agent in progress."""
@@ -235,7 +235,7 @@ class Liveness:
 
     async def _run(self) -> None:
         while self._store is not None:
-            interval_s = max(SCAN_S, SCAN_PER_MEMBER_S * self._node.membership.live_count)
+            interval_s = max(SCAN_S, SCAN_PER_MEMBER_S * self._view.size)
             with suppress(StoreError):  # whatever needs the store reports it
                 await self._scan(max_age_s=0 if self._non_members else interval_s)
                 await self._write(max_age_s=BEAT_S / 2)
@@ -336,7 +336,7 @@ class Liveness:
             known.add(node_id)
             if heartbeat.stopping:
                 stopping.add(node_id)
-            if record.due_ms < expired_ms or node_id in self._node.membership:
+            if record.due_ms < expired_ms or self._view.is_member(node_id):
                 continue
             other = non_members[node_id] = self._non_members.get(node_id) or _NonMember(heartbeat, self._now_s())
             other.update(heartbeat)
