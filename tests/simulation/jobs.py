@@ -7,6 +7,11 @@ Invariants:
 3. A finished job never changes.
 4. A handler runs only after the store has counted its attempt.
 5. A job that kills its process does so at most three times, and no job is given up before its third crash.
+6. An agent's jobs take effect in the order of their submission (``BacklogRun``).
+7. A step or a wait that has returned gives every later attempt the same value, without running again (``StepRun``).
+8. A conversation takes each turn once and in order, and an approval outlives its host (``ConversationRun``).
+
+The seed also chooses how many records the scheduler reads at a time.
 """
 
 from __future__ import annotations
@@ -19,7 +24,7 @@ import selectors
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from itertools import islice
+from itertools import count, islice
 from types import MappingProxyType, SimpleNamespace
 from unittest import mock
 
@@ -28,11 +33,12 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from autogen_core.exceptions import UndeliverableException
 
 from tests.integration.clusters import Cluster, node_of
+from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.internals import limit_scheduler
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.twins.transport import MemoryHub
-from zmqagents import JobError, Retry, ZmqAgentsError, concurrency
-from zmqagents.errors import StoreError
+from zmqagents import JobError, Retry, ZmqAgentsError, concurrency, conversations, durable_sleep, step, wait_for_signal
+from zmqagents.errors import DeliveryError, StoreError
 from zmqagents.protocol.agents.event_order import MAX_CRASHES
 from zmqagents.runtime.durable.store.message import Kind, decode_header
 from zmqagents.runtime.durable.store.schema import MESSAGE, key_of
@@ -47,6 +53,15 @@ PAGE_SIZES = (8, 2, 256, 16, 3)
 
 def now_s():
     return asyncio.get_running_loop().time()
+
+
+async def persevere(request, *arguments, **options):
+    """Repeat an idempotent request until the cluster responds."""
+    for _ in range(400):
+        with suppress(DeliveryError, StoreError, UndeliverableException):
+            return await request(*arguments, **options)
+        await asyncio.sleep(0.5)
+    return await request(*arguments, **options)
 
 
 class SkippingSelector(selectors.DefaultSelector):
@@ -137,6 +152,7 @@ class AuditedStore(MemoryRecordStore):
 class Run:
     has_store, has_lasting_fault = True, False
     max_fault_s = 8
+    users = JOBS
     scheduler_limits = MappingProxyType({})
 
     def __init__(self, seed, faults):
@@ -152,6 +168,10 @@ class Run:
             self.violations.append(violation)
 
     def audit(self):
+        self.audit_jobs()
+        self.audit_effects()
+
+    def audit_jobs(self):
         for job in (
             decode_header(one.header) for key, one in self.data.records.items() if key.startswith(MESSAGE.prefix)
         ):
@@ -159,6 +179,8 @@ class Run:
             self.check(before.is_pending or before == job, f"{job.id} changed after it had finished")
             self.check(job.state != "failed" or job.crashes == MAX_CRASHES, f"{job.id} was given up: {job.error}")
             self.jobs[job.id] = job
+
+    def audit_effects(self):
         effects = [one for row in self.data.rows.values() if row.value for one in json.loads(row.value)["ids"]]
         succeeded = [job.id for job in self.jobs.values() if job.state == "succeeded"]
         self.check(sorted(effects) == sorted(succeeded), "effects differ from outcomes")
@@ -223,18 +245,12 @@ class Run:
     def lost_response(self, _):
         self.data.lost_answers += 3
 
-    async def submit(self, caller, message, agent, **options):
-        while True:
-            with suppress(ZmqAgentsError, UndeliverableException):
-                return await caller.submit(message, agent, **options)
-            await asyncio.sleep(0.5)
-
     async def use(self, caller, number):
         draw, job_id = self.random, f"job-{number}"
         entry = Entry(draw.uniform(0, 2), draw.choice(["plain", "flaky", "parent"]) if number else "poison")
         agent = AgentId("ledger", str(draw.randrange(12)))
         await asyncio.sleep(draw.uniform(0, 10))
-        job = await self.submit(caller, entry, agent, job_id=job_id, retry=RETRY)
+        job = await persevere(caller.submit, entry, agent, job_id=job_id, retry=RETRY)
         await asyncio.sleep(0.5)
         if number % 10 == 9:
             with suppress(ZmqAgentsError, UndeliverableException):
@@ -246,7 +262,7 @@ class Run:
     async def play(self):
         caller = await self.cluster.host()
         supervisor = asyncio.create_task(self.supervise())
-        users = asyncio.gather(*(self.use(caller, number) for number in range(JOBS)))
+        users = asyncio.gather(*(self.use(caller, number) for number in range(self.users)))
         try:
             for _ in range(8 if self.faults else 0):
                 await asyncio.sleep(self.random.uniform(0, 4))
@@ -269,6 +285,7 @@ class BacklogRun(Run):
     They come in bursts, many in one millisecond. The store orders those by their ids, which are shuffled.
     """
 
+    users = 1
     jobs_in_backlog = 150
     scheduler_limits = MappingProxyType({"max_waiting_per_agent": 16, "max_in_flight_per_agent": 8})
 
@@ -283,14 +300,12 @@ class BacklogRun(Run):
         self.check(self.ids == self.submitted[: len(self.ids)], "jobs ran out of order")
 
     async def use(self, caller, number):
-        if number:
-            return
         delay_s = self.data.delay_s
         remaining = iter(self.submitted)
         while burst := list(islice(remaining, self.random.choice([1, 5, 40]))):
             self.data.delay_s = 0
             for job_id in burst:
-                await self.submit(caller, Entry(0.15), AgentId("ledger", "backlog"), job_id=job_id)
+                await persevere(caller.submit, Entry(0.15), AgentId("ledger", "backlog"), job_id=job_id)
             self.data.delay_s = delay_s
             await asyncio.sleep(0.02 * len(burst))
 
@@ -300,6 +315,106 @@ class BacklogRun(Run):
                 return
             await asyncio.sleep(1)
         self.violations.append(f"only {len(self.ids)} jobs finished")
+
+
+class Recorder:
+    """Checks invariant 7 for one attempt."""
+
+    def __init__(self, run, job_id):
+        self.run = run
+        self.job_id = job_id
+        self.returned = run.returned.setdefault(job_id, {})
+        self.returned_before = set(self.returned)
+
+    async def work(self, name):
+        """The function of a step. Each call has another result."""
+        self.run.check(name not in self.returned_before, f"{name} of {self.job_id} ran again after it had returned")
+        await asyncio.sleep(self.run.random.uniform(0, 1))
+        return next(self.run.results)
+
+    async def value_of(self, name, awaitable):
+        value = await awaitable
+        self.run.check(self.returned.setdefault(name, value) == value, f"{name} of {self.job_id} changed in a replay")
+        return value
+
+    def step(self, name):
+        return self.value_of(name, step(name, self.work, name))
+
+
+@concurrency(per_agent=1)
+class Workflow(Ledger):
+    @rpc
+    async def on_entry(self, message: Entry, ctx: MessageContext) -> list:
+        run, job_id = self.run, ctx.message_id
+        recorder = Recorder(run, job_id)
+        self.ids.append(job_id)
+        await recorder.step("first")
+        await asyncio.gather(recorder.step("left"), recorder.step("right"))
+        signals = [await recorder.value_of(f"signal {number}", wait_for_signal("go")) for number in range(2)]
+        await durable_sleep("pause", message.takes_s)
+        await recorder.step("last")
+        run.handled[job_id] += 1
+        if message.kind == "flaky" and run.handled[job_id] == 1:
+            raise ConnectionError
+        return signals
+
+
+class StepRun(Run):
+    """Jobs with steps, a sleep, and two signals that come before, during or after their waits."""
+
+    users = 12
+
+    def __init__(self, seed, faults):
+        super().__init__(seed, faults)
+        self.returned = {}
+        self.results = count()
+
+    async def register(self, runtime):
+        await Workflow.register(runtime, "ledger", lambda: Workflow(self))
+
+    async def use(self, caller, number):
+        draw, job_id = self.random, f"job-{number}"
+        entry = Entry(draw.choice([0.05, 2]), draw.choice(["plain", "flaky"]))
+        await asyncio.sleep(draw.uniform(0, 8))
+        job = await persevere(caller.submit, entry, AgentId("ledger", str(number % 4)), job_id=job_id, retry=RETRY)
+        signals = [f"{job_id} {index}" for index in range(2)]
+        for signal in signals:
+            await asyncio.sleep(draw.choice([0, 1, 5]))
+            await persevere(job.signal, "go", signal, signal_id=signal)
+        self.check(await job.result(timeout_s=200) == signals, f"{job_id} got other signals")
+
+
+class ConversationRun(StepRun):
+    """Each user queues several turns at once, of which the last asks for an approval."""
+
+    users = 5
+
+    def audit_effects(self):
+        """Each response shows its conversation's state."""
+
+    async def register(self, runtime):
+        await conversations.host(runtime, PlainAgent(self.respond), adapter=PlainAdapter)
+
+    async def respond(self, turn):
+        recorder = Recorder(self, turn.identity.id)
+        await recorder.value_of("model", turn.step("model", lambda: recorder.work("model")))
+        if turn.input.text == "refund":
+            return conversations.TurnResponse(requests=(conversations.InputRequest("1", "approval", tool="refund"),))
+        return " ".join([*(turn.state or []), turn.input.text or str([*turn.input.answers.values()])])
+
+    async def use(self, caller, number):
+        chat = conversations.Conversation(caller, "plain", str(number))
+        texts = ["a", "b", "c", "refund"]
+        await asyncio.sleep(self.random.uniform(0, 15))
+        turns = [await persevere(chat.submit, text, turn_id=f"{number}{text}", retry=RETRY) for text in texts]
+        *responses, paused = [await turn.result(timeout_s=200) for turn in turns]
+        await asyncio.sleep(self.random.uniform(0, 5))
+        answer = await persevere(chat.answer, {paused.requests[0].id: True}, turn_id=f"{number}!", retry=RETRY)
+        responses.append(await answer.result(timeout_s=200))
+        seen = [response.text for response in responses]
+        self.check(seen == ["a", "a b", "a b c", "a b c refund [True]"], f"conversation {number} went {seen}")
+        history = [entry.turn_id for entry in await persevere(chat.history) if entry.role == "user"]
+        self.check(history == [f"{number}{text}" for text in (*texts, "!")], f"conversation {number} has {history}")
 
 
 def simulate(seed, faults=FAULTS, make_run=Run):

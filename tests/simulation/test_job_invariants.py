@@ -3,7 +3,7 @@
 import pytest
 
 from tests.effort import soak
-from tests.simulation.jobs import BacklogRun, simulate
+from tests.simulation.jobs import BacklogRun, ConversationRun, StepRun, simulate
 from zmqagents.runtime.durable.execution.attempt import Attempt
 
 
@@ -22,6 +22,21 @@ def test_poison_job_is_the_only_dead_letter(seed):
 @pytest.mark.parametrize("seed", [1, 4, 5, *soak(0, 2, 3, *range(6, 40))])
 def test_backlog_runs_in_order_through_kills_and_restarts(seed):
     assert simulate(seed, ("kill", "stop", "stop"), BacklogRun).violations == []
+
+
+@pytest.mark.parametrize("seed", [0, 1, *soak(*range(2, 40))])
+def test_steps_and_signals_are_replayed_under_all_faults(seed):
+    assert simulate(seed, make_run=StepRun).violations == []
+
+
+@pytest.mark.parametrize("seed", [0, 1, *soak(*range(2, 40))])
+def test_conversation_takes_each_turn_once_under_all_faults(seed):
+    assert simulate(seed, make_run=ConversationRun).violations == []
+
+
+def test_step_that_is_not_stored_is_noticed(monkeypatch):
+    monkeypatch.setattr("tests.simulation.jobs.step", lambda _, function, *arguments: function(*arguments))
+    assert "first of job-0 changed in a replay" in simulate(0, (), StepRun).violations
 
 
 def test_missing_rollback_is_noticed(monkeypatch):
