@@ -29,7 +29,7 @@ def test_steps_and_signals_are_replayed_under_all_faults(seed):
     assert simulate(seed, make_run=StepRun).violations == []
 
 
-@pytest.mark.parametrize("seed", [0, 1, *soak(*range(2, 40))])
+@pytest.mark.parametrize("seed", [0, 9, *soak(*range(1, 9), *range(10, 40))])
 def test_conversation_takes_each_turn_once_under_all_faults(seed):
     assert simulate(seed, make_run=ConversationRun).violations == []
 

@@ -16,6 +16,7 @@ from tests.timeouts import NEVER_S
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
 from zmqagents import JobCancelledError, JobNotFoundError, concurrency
+from zmqagents.errors import StoreError
 from zmqagents.runtime.durable.scheduler import reader, scheduler
 from zmqagents.runtime.durable.store import storage
 from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, Wait, encode
@@ -165,6 +166,34 @@ async def test_woken_job_does_not_overtake_its_agents_backlog(data, start_host):
     await start_host()
     await eventually(lambda: len(started) == 40)
     assert started == NAMES[:40]
+
+
+@pytest.mark.parametrize("is_agent_busy", [False, True])
+@pytest.mark.parametrize("was_stored", [False, True])
+async def test_job_that_is_submitted_again_after_a_store_error_is_not_overtaken(
+    host, monkeypatch, is_agent_busy, was_stored
+):
+    await host.send_message(Work("activates"), SERIAL)
+    if is_agent_busy:
+        call = asyncio.ensure_future(host.send_message(Work("call", gate="g"), SERIAL))
+        await eventually(lambda: "call" in started)
+    insert = storage.MessageStore.insert
+
+    async def fail(self, *arguments):
+        if was_stored:
+            await insert(self, *arguments)
+        raise StoreError("the connection was lost")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(storage.MessageStore, "insert", fail)
+        with pytest.raises(StoreError):
+            await host.submit(Work("a"), SERIAL, job_id="a")
+    jobs = [await host.submit(Work(name), SERIAL, job_id=name) for name in "abc"]
+    gates["g"].set()
+    await results(jobs)
+    if is_agent_busy:
+        await call
+    assert started[-3:] == ["a", "b", "c"]
 
 
 async def test_jobs_stored_without_a_host_are_moved_to_a_backlog(wired, data, start_host):

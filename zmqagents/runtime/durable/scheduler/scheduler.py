@@ -166,6 +166,9 @@ class Insertion(MessageStore):
 
     If the attempt gets to its first write in the first step of its task, that write inserts the job. Otherwise it has
     to wait for something, and the submission inserts the job as queued.
+
+    If the insertion fails, the attempt ends at once. The job may be submitted again, and would otherwise start only
+    after this attempt, behind later ones. If it was stored all the same, that submission or a sweep finds it.
     """
 
     def __init__(self, records: MessageStore, job: DurableMessage) -> None:
@@ -175,6 +178,11 @@ class Insertion(MessageStore):
         self._is_inserting = False
         self._result: Swap | StoreError | None = None
         self._waiters: list[asyncio.Future[None]] = []
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the submitter has got an error."""
+        return isinstance(self._result, StoreError)
 
     async def stored(self) -> Swap:
         """The submission's outcome; to be awaited right after creating the attempt's task. Raises StoreError."""
@@ -192,12 +200,12 @@ class Insertion(MessageStore):
         """See ``MessageStore``."""
         if old.version:
             return await self._records.swap(old, new)
-        if not self._is_inserting and new is not None:
-            return await self._insert_once(new)
         try:
+            if not self._is_inserting and new is not None:
+                return await self._insert_once(new)
             is_new, queued = await self._insert_once(self._job)
-        except StoreError:  # the submitter gets the error; the store decides whether the job exists
-            return Swap(False, await self._records.get(old.key))
+        except StoreError:  # the submitter gets the error
+            return Swap(False, None)
         return await self._records.swap(queued, new) if is_new and queued is not None else Swap(False, queued)
 
     async def _insert_once(self, job: DurableMessage) -> Swap:
@@ -408,7 +416,11 @@ class Scheduler:
         if self._is_here(job.agent) and queue.can_start(job):
             insertion = Insertion(records, job)
             queue.start_new(job, insertion)
-            swap = await insertion.stored()
+            try:
+                swap = await insertion.stored()
+            except StoreError:
+                self._executor.cancel_outdated(job)  # the attempt may be waiting for its turn
+                raise
             # During the write, the home may have changed, or the attempt may have ended without running the job.
             if swap.applied and self.is_home(job.agent) and queue.is_delivering(job.key):
                 return swap
@@ -521,6 +533,8 @@ class Scheduler:
                 self._warn(error)
                 self._order.remove(key)  # it may be the only one that fails
                 message = None
+            if isinstance(storage, Insertion) and storage.has_failed:
+                return None
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
         return message
