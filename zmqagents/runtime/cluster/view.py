@@ -109,6 +109,10 @@ class ClusterView:
         records = (self.node.record, *self._membership.live())
         return {name for one in records for name in (*one.types, *map(agent_type_of, one.pinned))}
 
+    def has_mixed_releases(self, agent_type: str) -> bool:
+        """Whether the type's hosts differ in their message classes or state versions."""
+        return agent_type in self._directory.mixed
+
     def pinned_at(self, agent: AgentKey) -> NodeId | None:
         """The process that has registered the agent as an instance."""
         return self._directory.pinned_at(agent)

@@ -286,7 +286,7 @@ class Executor:
         while True:
             status = await liveness.status_of(message) if message.state == "running" else None
             # If this process is the runner, the store applied its start, but the response was lost.
-            if status is RunnerStatus.WITHDRAWN or (status and message.runner == self._view.node.node_id):
+            if status is RunnerStatus.WITHDRAWN or (status and message.runner == self._view.own):
                 applied, latest = await storage.swap(message, message.released(storage.clock.now_ms()))
                 if not applied or latest is None:
                     return Swap(applied=False, latest=latest)
@@ -378,16 +378,12 @@ class Executor:
                 self._view.node.agents.retire(agent)
 
     def _is_misplaced(self, agent: AgentKey) -> bool:
-        node = self._view.node
+        view = self._view
         catalog = self._catalog
         if agent in catalog.instances or agent in catalog.arrived or catalog.is_activating(agent):
             return False
-        is_routed_here = agent_type_of(agent) in node.directory.mixed  # it may need this host's release
-        return (
-            node.agents.is_active(agent)
-            and not is_routed_here
-            and node.directory.home(agent) not in (node.node_id, None)
-        )
+        is_routed_here = view.has_mixed_releases(agent_type_of(agent))  # it may need this host's release
+        return view.node.agents.is_active(agent) and not is_routed_here and view.home(agent) not in (view.own, None)
 
     def close(self) -> None:
         """Start no more attempts, and leave those that wait for their turn to the next home."""
@@ -414,8 +410,7 @@ class Executor:
             suspects = stalled
 
     def _is_stuck_here(self, agent: AgentKey, parent: AgentKey) -> bool:
-        node = self._view.node
-        return agent == parent or all(host == node.node_id for host in node.directory.hosts(agent_type_of(agent)))
+        return agent == parent or all(host == self._view.own for host in self._view.hosts(agent_type_of(agent)))
 
     async def interrupt_all(self) -> None:
         """Cancel the handlers that still run, and queue their messages again."""
