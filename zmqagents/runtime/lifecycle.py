@@ -20,7 +20,7 @@ from zmqagents.runtime.context import caller_of, until
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.inspection.statistics import StatsCollector
 from zmqagents.runtime.operations.flow_control import StartupQueue
-from zmqagents.runtime.telemetry.prometheus import PrometheusPage
+from zmqagents.runtime.telemetry.metrics import PrometheusPage
 from zmqagents.runtime.telemetry.tracing import outside_of_spans
 from zmqagents.runtime.validation import check_signals
 from zmqagents.runtime.wiring import Registry, Services

@@ -6,23 +6,26 @@ import logging
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 from autogen_core import AgentRuntime, InterventionHandler
 from opentelemetry.trace import TracerProvider
 
 from zmqagents.config import RuntimeConfig
 from zmqagents.errors import LocalProtocolError
+from zmqagents.protocol.link.events import Receipt
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.node import Node
-from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
-from zmqagents.protocol.wire.records import LEAVING
+from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import IN_MEMORY, LEAVING, Record
 from zmqagents.runtime.activations.catalog import Catalog, Factories
 from zmqagents.runtime.activations.migration import Handoff
 from zmqagents.runtime.activations.placement import ConflictLog, ReleaseMonitor
 from zmqagents.runtime.calls.agent_operations import AgentOperations
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.calls.server import RpcServer
-from zmqagents.runtime.calls.streaming import PartTransmitter
-from zmqagents.runtime.cluster.application import RuntimeApplication
+from zmqagents.runtime.calls.streaming import PartTransmitter, StreamedResponse
 from zmqagents.runtime.cluster.membership import Cluster
 from zmqagents.runtime.cluster.presence import MemberRecord, has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
@@ -36,6 +39,7 @@ from zmqagents.runtime.events.dead_letters import DeadLetter, DeadLetters
 from zmqagents.runtime.events.delivery import EventDelivery, Suspects
 from zmqagents.runtime.events.publisher import Publisher
 from zmqagents.runtime.events.recipients import RecipientFinder
+from zmqagents.runtime.events.storage import EventStorage
 from zmqagents.runtime.events.subscriptions import SubscriptionHandoff, Subscriptions
 from zmqagents.runtime.inspection.inspector import INSPECT, Inspector
 from zmqagents.runtime.inspection.statistics import STATS, StatsCollector
@@ -44,7 +48,7 @@ from zmqagents.runtime.limits.cluster_limits import RateLimiter, SlotLeases
 from zmqagents.runtime.limits.concurrency import TypeLimits
 from zmqagents.runtime.limits.turns import DeadlockDetector, Turns
 from zmqagents.runtime.operations.flow_control import StartupQueue
-from zmqagents.runtime.operations.requests import LongPolls, Operations
+from zmqagents.runtime.operations.requests import CallResult, LongPolls, Operations
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.tasks import Tasks
@@ -377,3 +381,105 @@ class Services:
             and not self.node.unfinished_events
             and len(self.node.pending) <= self.operations.detached_calls
         )
+
+
+# -- the protocol's effects ----------------------------------------------------------------------------------------
+
+
+class RuntimeApplication:
+    """Routes the protocol's effects to the parts that act on them. ``Application`` documents these methods."""
+
+    # ruff: noqa: D102
+
+    def __init__(
+        self,
+        node: Node,
+        server: RpcServer,
+        events: EventDelivery,
+        storage: EventStorage,
+        handoff: Handoff,
+        *,
+        on_cluster_changed: Callable[[], None],
+        on_tick: Callable[[float], None],
+    ) -> None:
+        self._node = node
+        self._server = server
+        self._events = events
+        self._storage = storage
+        self._handoff = handoff
+        self._has_warned_of_lost_states = False
+        self._on_cluster_changed = on_cluster_changed
+        self._on_tick = on_tick
+
+    def on_cluster_changed(self) -> None:
+        self._on_cluster_changed()
+
+    def on_tick(self, late_s: float) -> None:
+        self._on_tick(late_s)
+
+    def on_incoming(
+        self, peer: NodeId, receipt: Receipt | None, frame: f.Request | f.Event | f.Agent | f.Cancel
+    ) -> None:
+        if isinstance(frame, f.Request):
+            self._server.serve(peer, frame)
+        elif isinstance(frame, f.Event):
+            self._events.deliver(peer, receipt, frame)
+        elif isinstance(frame, f.Cancel):
+            self._server.cancel(peer, frame)
+        elif frame.operation == f.Operation.ADOPT:
+            self._handoff.adopt(frame.agent, frame.payload)
+            self._server.respond(peer, f.Reply(frame.call_id, "", "application/json", b""))
+        else:
+            self._server.operate(peer, frame)
+
+    def on_call_ended(self, token: Any, peer: NodeId, outcome: CallResult) -> None:
+        if not token.done():  # the future that the caller awaits
+            token.set_result(outcome)
+
+    def on_part(self, token: Any, frame: f.AnswerPart) -> None:
+        response: StreamedResponse = token
+        response.parts.add(frame)
+
+    def on_parts_wanted(self, token: Any) -> None:
+        self._server.credit_granted(token)
+
+    def on_serving_ended(self, tokens: list[Any]) -> None:
+        self._server.callers_lost(tokens)
+
+    def on_events_abandoned(self, peer: NodeId, events: int) -> None:
+        text = "%d events were unfinished at %s, which is gone: they are sent to their agents' next home"
+        logger.warning(text, events, self._node.label(peer))
+
+    def on_event_finished(self, event: f.Event) -> None:
+        for key in event.recipients:
+            self._storage.finished(event.token or "", key)
+
+    def on_event_dead(self, event: f.Event, reason: str, may_wait: bool) -> None:  # noqa: FBT001
+        self._storage.give_up(event, reason, may_wait=may_wait)
+
+    def on_pack(self, key: AgentKey) -> None:
+        self._handoff.pack(key)
+
+    def on_evicted(self, key: AgentKey, to: NodeId | None, lost: str) -> None:
+        if lost:
+            place = "nowhere" if to is None else f"to {self._node.label(to)}"
+            logger.error("the state of %s, which moved %s, is lost: %s", key, place, lost)
+        self._handoff.drop(key)
+
+    def on_member_changed(self, change: MemberChange) -> None:
+        self._storage.member_changed(change)
+        if change.change is not MemberEvent.UPDATED:
+            record = change.record
+            logger.info("%s (%s) %s", record.instance_id, record.node_id[:4].hex(), change.change.name.lower())
+        if change.change is MemberEvent.DIED:
+            self._warn_of_lost_states(change.record)
+
+    def _warn_of_lost_states(self, record: Record) -> None:
+        volatile = [agent_type for agent_type, hosted in record.types.items() if hosted.store == IN_MEMORY]
+        if volatile and not self._has_warned_of_lost_states:
+            self._has_warned_of_lost_states = True
+            logger.warning(
+                "%s was lost, and with it the state of its agents of type %s: set `state` to persist it",
+                self._node.label(record.node_id),
+                ", ".join(volatile[:3]),
+            )

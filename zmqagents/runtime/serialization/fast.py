@@ -13,7 +13,7 @@ from pydantic_core import from_json
 
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization.annotations import admits_none, field_annotations, initvars
-from zmqagents.runtime.serialization.long_text import LongText
+from zmqagents.runtime.serialization.json_text import LongText
 
 # -- dataclasses that msgspec can read and write by itself ---------------------------------------------------------
 # msgspec is several times faster than shapes, so it handles all flat dataclasses and most nested ones. It can't be used
@@ -96,7 +96,7 @@ def _children(node: Any) -> Iterator[Any]:
 
 # -- long strings, which msgspec processes byte by byte ------------------------------------------------------------
 # **Writing.** orjson writes a long text of the message itself, and msgspec all else. From ``LONG`` on, the text isn't
-# written at once, but as it is sent (``long_text``).
+# written at once, but as it is sent (``LongText``).
 #
 # **Reading.** ``pydantic_core.from_json`` reads the JSON, and msgspec checks and builds the message. That is faster for
 # ASCII, but slower for other strings, so a sample of the payload decides. It is only used for classes whose annotations

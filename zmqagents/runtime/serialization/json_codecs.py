@@ -23,7 +23,7 @@ from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization import content_types, fast, names
 from zmqagents.runtime.serialization.annotations import children, mentions
 from zmqagents.runtime.serialization.fast import msgspec_reads
-from zmqagents.runtime.serialization.long_text import LongText
+from zmqagents.runtime.serialization.json_text import LongText
 from zmqagents.runtime.serialization.pydantic_models import (
     MASK,
     REPLACED_SURROGATE,

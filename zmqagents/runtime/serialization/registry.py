@@ -48,7 +48,7 @@ from zmqagents.runtime.autogen_compat import (
 from zmqagents.runtime.serialization import content_types, json_text
 from zmqagents.runtime.serialization.fast import LARGE, TextReader
 from zmqagents.runtime.serialization.json_codecs import JsonSerializer, StructuredSerializer, TaggedJsonSerializer
-from zmqagents.runtime.serialization.long_text import LongText, TextAssembler
+from zmqagents.runtime.serialization.json_text import LongText, TextAssembler
 from zmqagents.runtime.serialization.names import (
     autogen_class,
     class_key,

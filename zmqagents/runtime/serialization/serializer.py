@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import MessagePayload, Part
 from zmqagents.runtime.serialization.annotations import find
-from zmqagents.runtime.serialization.long_text import LongText
+from zmqagents.runtime.serialization.json_text import LongText
 from zmqagents.runtime.serialization.names import describe
 from zmqagents.runtime.serialization.shape import bounded
 

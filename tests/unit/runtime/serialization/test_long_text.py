@@ -11,7 +11,7 @@ from autogen_core import UnknownPayload
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import MessagePayload, Reply
 from zmqagents.runtime.serialization.fast import LONG
-from zmqagents.runtime.serialization.long_text import LongText
+from zmqagents.runtime.serialization.json_text import LongText
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
 FRAGMENT_BYTES = 99_991  # a prime, so that texts are cut everywhere

@@ -27,7 +27,6 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.calls.client import Failure, RpcClient
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.blocked import BlockedWork
 from zmqagents.runtime.durable.execution.attempt import Dispatch
 from zmqagents.runtime.durable.execution.executor import (
     CHECK_SIGNALS,
@@ -39,7 +38,7 @@ from zmqagents.runtime.durable.execution.executor import (
 )
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
-from zmqagents.runtime.durable.scheduler.reader import Backlogs, DueBatch, SchedulerLimits
+from zmqagents.runtime.durable.scheduler.reader import Backlogs, BlockedWork, DueBatch, SchedulerLimits
 from zmqagents.runtime.durable.store.journal_records import wake_parent
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap

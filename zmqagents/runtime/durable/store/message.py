@@ -93,7 +93,7 @@ class RetryPolicy(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Blocked(Struct, frozen=True, array_like=True, gc=False):
-    """The wait of a message that no live host can handle; see ``blocked.py``."""
+    """The wait of a message that no live host can handle; see ``BlockedWork``."""
 
     until_ms: int
     """When it becomes a dead letter."""
