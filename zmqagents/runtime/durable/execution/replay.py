@@ -289,7 +289,8 @@ class Order:
                 self.saw(slot.entry)
         self._cursor = batch[-1].position + 1
         is_alone = self.is_sequential and batch[0].entry.is_sequential
-        if not is_alone:
+        is_next_asked = self._cursor < len(self._slots) and self._slots[self._cursor].turn is not None
+        if not is_alone or is_next_asked:
             self._settle()
 
     def _time_to_reach_s(self, entry: Entry) -> float:

@@ -113,7 +113,9 @@ class Waits:
                 self._changed.clear()
                 waits = list(self._open)
                 await self._refresh(waits)
-                if not self._end_first(waits):
+                if self._end_first(waits):
+                    await asyncio.sleep(0)  # for its outcome to take its place in the order, ahead of the next barrier
+                else:
                     await self._sleep(waits)
         except StoreError:
             self._on_lost()
