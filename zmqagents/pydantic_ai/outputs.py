@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, get_args
 
 from pydantic_ai import DeferredToolRequests, RunContext, TextOutput
-from pydantic_ai.capabilities import AbstractCapability, Hooks, WrapperCapability
+from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls, Hooks, WrapperCapability
 
 from zmqagents.pydantic_ai.compat import has_output_validators, judges_responses, registered_hooks
 
@@ -53,15 +53,29 @@ def may_reject_text(ctx: RunContext[Any], output_type: Any) -> bool:
     return has_text_function or any(map(_is_guard, capabilities_of(ctx.root_capability)))
 
 
+def handles_deferred_calls(capability: AbstractCapability[Any]) -> bool:
+    """Whether it may answer requests within the run."""
+    is_built_in = isinstance(_unwrapped(capability), HandleDeferredToolCalls)
+    return is_built_in or "handle_deferred_tool_calls" in _own_hooks(capability)
+
+
 def _is_guard(capability: AbstractCapability[Any]) -> bool:
-    cls = type(capability)
-    own = [base for base in cls.__mro__ if not base.__module__.startswith(("pydantic_ai.", "zmqagents."))]
-    if any(vars(base).keys() & _GUARDS for base in own):
+    name = type(_unwrapped(capability)).__name__  # older versions lack these classes
+    if name in ("ModelFallback", "RetryOnModelErrors") and judges_responses(_unwrapped(capability)):
         return True
+    return name == "RaiseContentFilterError" or not _GUARDS.isdisjoint(_own_hooks(capability))
+
+
+def _own_hooks(capability: AbstractCapability[Any]) -> set[str]:
+    """The methods that the application has given it."""
+    own = [cls for cls in type(capability).__mro__ if not cls.__module__.startswith(("pydantic_ai.", "zmqagents."))]
+    names = {name for cls in own for name in vars(cls)}
     if isinstance(capability, WrapperCapability):
-        return _is_guard(capability.wrapped)
+        names |= _own_hooks(capability.wrapped)
     if isinstance(capability, Hooks):
-        return not _GUARDS.isdisjoint(registered_hooks(capability))
-    if cls.__name__ in ("ModelFallback", "RetryOnModelErrors"):
-        return judges_responses(capability)
-    return cls.__name__ == "RaiseContentFilterError"
+        names.update(registered_hooks(capability))
+    return names
+
+
+def _unwrapped(capability: AbstractCapability[Any]) -> AbstractCapability[Any]:
+    return _unwrapped(capability.wrapped) if isinstance(capability, WrapperCapability) else capability

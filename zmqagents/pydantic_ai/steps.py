@@ -31,7 +31,7 @@ from zmqagents.pydantic_ai import effects
 from zmqagents.pydantic_ai.approvals import ask_for
 from zmqagents.pydantic_ai.deps import DepsWatcher
 from zmqagents.pydantic_ai.models import ModelCalls, RecordedModel
-from zmqagents.pydantic_ai.outputs import can_defer, capabilities_of, may_reject_text
+from zmqagents.pydantic_ai.outputs import can_defer, capabilities_of, handles_deferred_calls, may_reject_text
 from zmqagents.pydantic_ai.records import SIGNALS, Outcome, dump_outcome, load_outcome
 from zmqagents.pydantic_ai.values import fields_of, pack, unpack
 
@@ -193,17 +193,15 @@ class StepRecorder(AbstractCapability[Any]):
 
     # -- deferred calls ----------------------------------------------------------------------------------------
 
-    async def resolve(self, requests: DeferredToolRequests, handlers: Callable[[], Awaitable[Any]]) -> Any:
+    async def resolve(
+        self, requests: DeferredToolRequests, handle: Callable[[], Awaitable[Any]], *, has_handlers: bool
+    ) -> Any:
         """Record what the agent's own handlers decide. A run that can't end with the other requests asks for them."""
-
-        async def decide() -> Any:
-            results = await handlers()
-            if results is None:
-                self.turn.decline()
-            return results
-
-        key = [call.tool_call_id for call in (*requests.approvals, *requests.calls)]
-        results = await self.turn.step("deferred calls", decide, dump=pack, load=unpack, key=key)
+        if has_handlers:
+            key = [call.tool_call_id for call in (*requests.approvals, *requests.calls)]
+            results = await self.turn.step("deferred calls", handle, dump=pack, load=unpack, key=key)
+        else:
+            results = await handle()
         return results if can_defer(self.output_type) else await ask_for(self.turn, requests, results)
 
 
@@ -280,9 +278,11 @@ def _wrap_classes() -> None:
 
     @wraps(resolve)
     async def resolve_recorded(self: ToolManager[Any], requests: DeferredToolRequests) -> Any:
-        for capability in capabilities_of(self.root_capability):
+        capabilities = capabilities_of(self.root_capability)
+        for capability in capabilities:
             if isinstance(capability, StepRecorder):
-                return await capability.resolve(requests, lambda: resolve(self, requests))
+                has_handlers = any(map(handles_deferred_calls, capabilities))
+                return await capability.resolve(requests, lambda: resolve(self, requests), has_handlers=has_handlers)
         return await resolve(self, requests)
 
     effects.wrap_context_methods()

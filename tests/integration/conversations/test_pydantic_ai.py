@@ -1,20 +1,34 @@
 """What is particular to Pydantic AI. conformance/ has what all frameworks share."""
 
+import asyncio
 import json
+import subprocess
+import sys
+from dataclasses import dataclass, field
 
 import pytest
 from pydantic import BaseModel
-from pydantic_ai import Agent, BinaryContent, CallDeferred, DeferredToolRequests, ModelRetry, RunContext, ToolReturn
+from pydantic_ai import (
+    Agent,
+    BinaryContent,
+    CallDeferred,
+    DeferredToolRequests,
+    ModelRetry,
+    RunContext,
+    Tool,
+    ToolReturn,
+)
 from pydantic_ai.capabilities import Hooks, ProcessEventStream, ProcessHistory
-from pydantic_ai.exceptions import ToolFailed
+from pydantic_ai.exceptions import ModelAPIError, ToolFailed, UnexpectedModelBehavior
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel as AutomaticModel
+from pydantic_ai.usage import RequestUsage
 
-from tests.integration.clusters import within
+from tests.integration.clusters import eventually, within
 from zmqagents import Retry
-from zmqagents.conversations import Conversation, File, TextDelta, ToolResult, host
+from zmqagents.conversations import Conversation, File, TextDelta, ToolResult, Usage, host
 from zmqagents.pydantic_ai import PydanticAIAdapter
 
 pytestmark = pytest.mark.integration
@@ -45,7 +59,10 @@ def scripted(*responses):
         response = responses[len(requests) - 1]
         if isinstance(response, Exception):
             raise response
-        return ModelResponse([TextPart(response) if isinstance(response, str) else response])
+        parts = (
+            response if isinstance(response, list) else [TextPart(response) if isinstance(response, str) else response]
+        )
+        return ModelResponse(parts, usage=RequestUsage(input_tokens=10, output_tokens=1))
 
     return FunctionModel(respond), requests
 
@@ -203,3 +220,243 @@ async def test_subclass_passes_deps(hosted):
 
     chat = await hosted(Agent(AutomaticModel(), deps_type=str, tools=[user]), adapter=WithUser)
     assert [part.result async for part in chat.stream("Hi") if isinstance(part, ToolResult)] == ["ann"]
+
+
+def results_in(messages):
+    parts = (part for message in messages for part in message.parts if part.part_kind == "tool-return")
+    return {part.tool_name: part.content if part.outcome == "success" else part.outcome for part in parts}
+
+
+@pytest.mark.parametrize(
+    ("method", "options", "is_streamed"),
+    [("send", {}, False), ("submit", {}, True), ("submit", {"stream": False}, False)],
+)
+async def test_model_streams_only_for_a_reader(hosted, method, options, is_streamed):
+    async def stream(messages, info):
+        yield "streamed"
+
+    chat = await hosted(Agent(FunctionModel(scripted("whole")[0].function, stream_function=stream)), **options)
+    response = await chat.send("Hi") if method == "send" else await (await chat.submit("Hi")).result()
+    assert response.text == ("streamed" if is_streamed else "whole")
+
+
+async def test_agents_own_event_handler_gets_text_while_the_model_streams(hosted):
+    seen = asyncio.Event()
+
+    async def stream(messages, info):
+        yield "a"
+        await seen.wait()
+        yield "b"
+
+    async def watch(ctx, events):
+        async for event in events:
+            if event.event_kind == "part_start":
+                seen.set()
+
+    chat = await hosted(Agent(FunctionModel(stream_function=stream), capabilities=[ProcessEventStream(watch)]))
+    assert (await within(chat.send("Hi"))).text == "ab"
+
+
+async def test_union_output_names_its_class(hosted):
+    class Refund(BaseModel):
+        number: int
+
+    model, _ = scripted(ToolCallPart("final_result_Refund", {"number": 7}))
+    response = await (await hosted(Agent(model, output_type=[Order, Refund]))).send("Hi")
+    assert (response.output, response.output_type) == ({"number": 7}, "Refund")
+
+
+async def test_usage_counts_each_call_once_through_delegates_and_retries(hosted):
+    clerk = Agent(scripted(ToolCallPart("pay"), ConnectionError(), "Paid")[0], tools=[Tool(lambda: "ok", name="pay")])
+
+    async def delegate(ctx: RunContext):
+        return (await clerk.run("Pay", usage=ctx.usage)).output
+
+    model, _ = scripted(ToolCallPart("delegate"), "Done")
+    assert (await retried(await hosted(Agent(model, tools=[delegate])))).usage == Usage(40, 4)
+
+
+async def test_usage_includes_a_response_that_a_fallback_has_rejected(hosted):
+    def is_rude(response: ModelResponse) -> bool:
+        return response.text == "No"
+
+    chat = await hosted(Agent(FallbackModel(scripted("No")[0], scripted("Yes")[0], fallback_on=is_rude)))
+    assert (await chat.send("Hi")).usage == Usage(20, 2)
+
+
+@pytest.mark.parametrize("name", ["final_result", "check", "book"], ids=["output", "tool", "output function"])
+async def test_invalid_answer_is_asked_for_again_and_finished_tools_are_not_repeated(hosted, name):
+    def book(number: int):
+        if number < 0:
+            raise ModelRetry("a positive number, please")
+        return Order(number=number)
+
+    paid, invalid = [], {"number": "none" if name == "final_result" else -1}
+    valid = ToolCallPart("final_result", {"number": 7})
+    wrong = ToolCallPart("check" if name == "check" else "final_result", invalid)
+    model, _ = scripted(ToolCallPart("pay"), wrong, valid)
+    tools = [Tool(lambda: paid.append(1), name="pay"), Tool(book, name="check")]
+    chat = await hosted(Agent(model, tools=tools, output_type=book if name == "book" else Order, retries=0))
+
+    turn = await chat.submit("Hi", retry=Retry(attempts=2, on=UnexpectedModelBehavior, backoff_s=0.01))
+    response = await within(turn.result())
+
+    assert (response.output, response.usage, paid) == ({"number": 7}, Usage(30, 3), [1])
+
+
+async def test_retry_matches_the_providers_error_behind_the_frameworks(hosted):
+    wrapper = ModelAPIError("stub", "slow down")
+    wrapper.__cause__ = BlockingIOError()
+    chat = await hosted(Agent(scripted(wrapper, "Hello")[0]))
+    turn = await chat.submit("Hi", retry=Retry(attempts=2, on=BlockingIOError, backoff_s=0.01))
+    assert (await within(turn.result())).text == "Hello"
+
+
+async def test_tool_that_was_cancelled_because_its_sibling_failed_runs_in_the_retry(hosted):
+    calls = []
+
+    async def slow():
+        calls.append("slow")
+        if "failed" not in calls:
+            await asyncio.Event().wait()
+
+    async def fail():
+        if "failed" not in calls:
+            await eventually(lambda: calls)
+            calls.append("failed")
+            raise ConnectionError
+
+    model, _ = scripted([ToolCallPart("fail"), ToolCallPart("slow")], "Done")
+    assert (await retried(await hosted(Agent(model, tools=[slow, fail])))).text == "Done"
+    assert calls == ["slow", "failed", "slow"]
+
+
+@pytest.mark.parametrize("is_delegated", [True, False], ids=["of a delegate", "with an output validator"])
+async def test_approval_that_a_run_cannot_return_pauses_the_turn(hosted, is_delegated):
+    paid = []
+
+    def pay(amount: int):
+        paid.append(amount)
+
+    model, requests = scripted(ToolCallPart("pay", {"amount": 900}), "Paid")
+    agent = clerk = Agent(model, tools=[Tool(pay, requires_approval=True)])
+
+    async def delegate():
+        return (await clerk.run("Pay")).output
+
+    if is_delegated:
+        agent = Agent(scripted(ToolCallPart("delegate"), "Paid")[0], tools=[delegate])
+    else:
+        agent.output_validator(lambda output: output)
+    chat = await hosted(agent)
+    (request,) = (await chat.send("Pay")).requests
+    response = await chat.send(answers={request.id: {"approved": True, "arguments": {"amount": 9}}})
+
+    assert (request.kind, request.tool, request.arguments) == ("approval", "pay", {"amount": 900})
+    assert (response.text, paid, len(requests)) == ("Paid", [9], 2)
+
+
+@dataclass
+class Mailer:
+    outbox: list = field(default_factory=list)
+
+
+async def test_replay_does_not_change_deps_again_that_have_outlived_the_attempt(hosted):
+    shared, sent = Mailer(), []
+
+    async def mail(ctx: RunContext):
+        ctx.deps.outbox.append("receipt")
+
+    def deliver():
+        while shared.outbox:
+            sent.append(shared.outbox.pop())
+        return "Be brief."
+
+    model, _ = scripted(ToolCallPart("mail"), ConnectionError(), "Done")
+    await retried(await hosted(Agent(model, tools=[mail], instructions=deliver), options=lambda turn: {"deps": shared}))
+    assert sent == ["receipt"]
+
+
+async def test_delegate_that_outlives_its_turn_finishes(hosted):
+    has_ended, tasks = asyncio.Event(), []
+    clerk = Agent(scripted(ToolCallPart("wait"), "Filed")[0])
+
+    @clerk.tool_plain
+    async def wait():
+        await has_ended.wait()
+
+    async def start():
+        tasks.append(asyncio.create_task(clerk.run("File it")))
+
+    chat = await hosted(Agent(scripted(ToolCallPart("start"), "Started")[0], tools=[start]))
+    await within((await chat.submit("Hi")).result())
+    has_ended.set()
+    assert (await within(tasks[0])).output == "Filed"
+
+
+@pytest.mark.parametrize("is_queued", [False, True], ids=["running", "queued for a retry"])
+async def test_stopped_turn_keeps_the_tool_that_had_finished(hosted, is_queued):
+    calls = []
+
+    async def refund():
+        calls.append("refund")
+        return "refunded"
+
+    async def notify():
+        await eventually(lambda: len(parts) == 3)
+        calls.append("notify")
+        if is_queued:
+            raise ConnectionError
+        await asyncio.Event().wait()
+
+    async def read():
+        async for part in turn.parts():
+            parts.append(part)
+
+    model, requests = scripted([ToolCallPart("refund"), ToolCallPart("notify")], "It is refunded")
+    chat, parts = await hosted(Agent(model, tools=[refund, notify], system_prompt="Be brief.")), []
+    turn = await chat.submit("Refund", retry=Retry(backoff_s=600))
+    reader = asyncio.create_task(read())
+    await eventually(lambda: len(calls) == 2)
+    reader.cancel()
+    while is_queued and (await turn.status()).state != "queued":
+        await asyncio.sleep(0.01)
+    await turn.cancel(keep=True)
+    await chat.send("Refund, I said")
+
+    assert results_in(requests[1]) == {"refund": "refunded", "notify": "interrupted"}
+    assert [part.content for part in requests[1][0].parts] == ["Be brief.", "Refund"]
+    assert calls == ["refund", "notify"]
+
+
+async def test_turn_that_is_stopped_before_it_began_keeps_its_message(hosted):
+    model, requests = scripted("Hello")
+
+    async def options(turn):
+        if turn.input.text == "First":
+            began.set()
+            await asyncio.Event().wait()
+        return {}
+
+    chat, began = await hosted(Agent(model, system_prompt="Be brief."), options=options), asyncio.Event()
+    turn = await chat.submit("First")
+    await within(began.wait())
+    await turn.cancel(keep=True)
+    await chat.send("Second")
+    assert [part.content for message in requests[0] for part in message.parts] == ["Be brief.", "First", "Second"]
+
+
+async def test_dismissed_request_keeps_the_tools_beside_it(hosted):
+    model, requests = scripted([ToolCallPart("look"), ToolCallPart("pay")], "Hello")
+    tools = [Tool(lambda: "seen", name="look"), Tool(lambda: "paid", name="pay", requires_approval=True)]
+    chat = await hosted(Agent(model, tools=tools))
+    await chat.send("Pay")
+    await chat.dismiss(keep=True)
+    await chat.send("Never mind")
+    assert results_in(requests[1]) == {"look": "seen", "pay": "interrupted"}
+
+
+def test_missing_private_name_fails_the_import():
+    program = "from pydantic_ai import RunContext; del RunContext._emit_event; import zmqagents.pydantic_ai"
+    stderr = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False).stderr
+    assert "ImportError: zmqagents can't host agents of pydantic-ai-slim" in stderr
