@@ -1,7 +1,7 @@
 """Finds what tools have changed in a run's ``deps`` and ``metadata``, and makes those changes again in a replay.
 
-Only data is watched: the attributes or items of the object itself, and below that what ``values`` can pack. A client
-or a connection is opaque, so its internal state doesn't count as a change.
+Only data is watched: the public attributes or the items of the object itself, and below that what ``values`` can pack.
+A client or a connection is opaque, so its internal state doesn't count as a change.
 
 A change belongs to the first tool that finishes after it. Parallel tools can't be told apart, but a replay ends them in
 their original order, so the changes add up all the same.
@@ -14,6 +14,7 @@ import uuid
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 from zmqagents.conversations.turn import digest_of
@@ -87,11 +88,15 @@ class DepsWatcher:
 def _members_of(value: Any, level: int) -> dict[str, Any] | None:
     if isinstance(value, dict):
         return dict(value) if level <= 1 and all(type(key) is str for key in list(value)) else None
-    if is_record(value):
-        return fields_of(value) if level <= MAX_LEVELS else None
-    if level == 1 and hasattr(value, "__dict__") and not callable(value):
-        return {name: member for name, member in fields_of(value).items() if not name.startswith("_")}
-    return None
+    is_root_object = level == 1 and hasattr(value, "__dict__") and not callable(value)
+    if not is_root_object and not (is_record(value) and level <= MAX_LEVELS):
+        return None
+    return {name: member for name, member in fields_of(value).items() if not _is_cache(type(value), name)}
+
+
+def _is_cache(cls: type, name: str) -> bool:
+    """A tool that is first to use a lazily created client has not changed the data."""
+    return name.startswith("_") or isinstance(getattr(cls, name, None), cached_property)
 
 
 def _changes(before: _Snapshot, after: _Snapshot, path: list[str]) -> Iterator[dict[str, Any]]:

@@ -2,8 +2,7 @@
 
 import asyncio
 import json
-import subprocess
-import sys
+import runpy
 from dataclasses import dataclass, field
 
 import pytest
@@ -29,7 +28,7 @@ from pydantic_ai.usage import RequestUsage
 from tests.integration.clusters import eventually, within
 from zmqagents import Retry
 from zmqagents.conversations import Conversation, File, TextDelta, ToolResult, Usage, host
-from zmqagents.pydantic_ai import PydanticAIAdapter
+from zmqagents.pydantic_ai import PydanticAIAdapter, compat
 
 pytestmark = pytest.mark.integration
 
@@ -411,7 +410,7 @@ async def test_stopped_turn_keeps_the_tool_that_had_finished(hosted, is_queued):
 
     async def read():
         async for part in turn.parts():
-            parts.append(part)
+            parts.append(part)  # noqa: PERF401 - each at once
 
     model, requests = scripted([ToolCallPart("refund"), ToolCallPart("notify")], "It is refunded")
     chat, parts = await hosted(Agent(model, tools=[refund, notify], system_prompt="Be brief.")), []
@@ -419,7 +418,7 @@ async def test_stopped_turn_keeps_the_tool_that_had_finished(hosted, is_queued):
     reader = asyncio.create_task(read())
     await eventually(lambda: len(calls) == 2)
     reader.cancel()
-    while is_queued and (await turn.status()).state != "queued":
+    while is_queued and (await turn.status()).state != "queued":  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     await turn.cancel(keep=True)
     await chat.send("Refund, I said")
@@ -456,7 +455,7 @@ async def test_dismissed_request_keeps_the_tools_beside_it(hosted):
     assert results_in(requests[1]) == {"look": "seen", "pay": "interrupted"}
 
 
-def test_missing_private_name_fails_the_import():
-    program = "from pydantic_ai import RunContext; del RunContext._emit_event; import zmqagents.pydantic_ai"
-    stderr = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False).stderr
-    assert "ImportError: zmqagents can't host agents of pydantic-ai-slim" in stderr
+def test_missing_private_name_fails_the_import(monkeypatch):
+    monkeypatch.setattr("pydantic_ai.capabilities.Hooks", type("Hooks", (), {}))
+    with pytest.raises(ImportError, match=r"pydantic-ai-slim .* has no Hooks\._registry"):
+        runpy.run_path(compat.__file__)

@@ -1,7 +1,6 @@
 """How the steps of a turn are recorded and replayed, for every framework."""
 
 import asyncio
-import itertools
 
 import pytest
 
@@ -82,8 +81,7 @@ async def test_caught_failure_is_raised_again_with_its_class(script):
         try:
             result = await script.step(turn, "card", DeclinedError(51) if script.attempts == 1 else "card")
         except DeclinedError as error:
-            result = await script.step(turn, "invoice", f"invoice after {error.code}")
-            assert error.code == 51
+            result = f"{await script.step(turn, 'invoice', 'invoice')} after {error.code}"
         await script.interrupt()
         return result
 
@@ -261,7 +259,7 @@ async def test_retry_matches_the_cause_of_a_frameworks_error_but_not_of_a_tools(
 
 async def test_broken_stream_is_raised_again_and_later_steps_are_recorded(script):
     async def respond(turn):
-        for number in itertools.count():
+        for number in range(2):
             try:
                 async with turn.open_step("model") as step:
                     if not step.is_replayed:
@@ -269,9 +267,9 @@ async def test_broken_stream_is_raised_again_and_later_steps_are_recorded(script
                         step.result = str(1 / number)
             except ZeroDivisionError:
                 continue
-            await script.step(turn, "pay")
-            await script.interrupt()
-            return step.result
+        await script.step(turn, "pay")
+        await script.interrupt()
+        return step.result
 
     assert await script.run(respond) == "1.0"
     assert script.calls == ["model", "model", "pay"]
