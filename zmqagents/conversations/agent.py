@@ -25,7 +25,7 @@ from zmqagents.conversations.admission import TurnRequest, TurnStart
 from zmqagents.conversations.context import PausedError, TurnContext
 from zmqagents.conversations.differences import difference
 from zmqagents.conversations.history import StateFiles
-from zmqagents.conversations.journal import StepStore
+from zmqagents.conversations.journal import TurnJournal
 from zmqagents.conversations.messages import (
     ConversationDismissal,
     ConversationPart,
@@ -338,7 +338,9 @@ class ConversationAgent(HostedAgent):
             self._recent.add(request.id, request.native.digest, native)
         return Outcome(written, native)
 
-    def _context(self, request: TurnRequest, turn_id: str, start: TurnStart, journal: StepStore | None) -> TurnContext:
+    def _context(
+        self, request: TurnRequest, turn_id: str, start: TurnStart, journal: TurnJournal | None
+    ) -> TurnContext:
         origin = "" if start.given.answers is None else start.waiting["key"]
         resumed, notes = start.resumed()
         return TurnContext(

@@ -20,7 +20,7 @@ from typing import Any, Literal, TypeVar
 from autogen_core import CancellationToken
 
 from zmqagents._tasks import create_task
-from zmqagents.conversations.journal import StepStore, StoreStep
+from zmqagents.conversations.journal import FunctionJournal, StoreStep, TurnJournal
 from zmqagents.conversations.ledger import Ledger
 from zmqagents.conversations.messages import (
     CustomEvent,
@@ -80,7 +80,7 @@ class TurnContext:
         *,
         send: Callable[[TurnPart], Awaitable[None]] | None = None,
         store_step: StoreStep | None = None,
-        journal: StepStore | None = None,
+        journal: TurnJournal | None = None,
         notes: TurnNotes | None = None,
         is_streaming: bool = True,
         options: Mapping[str, Any] | None = None,
@@ -103,7 +103,7 @@ class TurnContext:
         self.requests: dict[str, InputRequest] = {}
         self.has_ended = False
         self._send = send
-        self._journal = journal if store_step is None else StepStore(store_step)
+        self._journal = journal if store_step is None else FunctionJournal(store_step)
         self._reported = set() if reported is None else reported
         self._ledger = Ledger(self._journal, on_usage)
         self._recording = Recording(self._journal, self.notes, self._ledger, token)
@@ -170,6 +170,7 @@ class TurnContext:
         key: object = None,
         is_tool: bool = True,
         is_failure: Callable[[T], bool] | None = None,
+        is_ordered: bool = True,
     ) -> T:
         """Run a model call or a tool call, unless an earlier attempt at this turn has finished it.
 
@@ -188,13 +189,14 @@ class TurnContext:
             is_tool: False for a step that only groups calls, such as a graph's node.
             is_failure: Whether a result is an error that the model gets to see. If the turn fails before another step
                 has finished, the retry runs this one again.
+            is_ordered: False for a step that a replay may skip, so that no other waits for it.
 
         Returns:
             The function's result, or the recorded one.
         """
         if self._is_outlived():
             return await function()
-        call = Call(name, function, dump, load, usage, key, is_tool, is_failure)
+        call = Call(name, function, dump, load, usage, key, is_tool, is_failure, is_ordered)
         if self._is_on_loop():
             result, why_unrecorded = await self._recording.step(call)
         else:
@@ -278,7 +280,7 @@ class TurnContext:
         if self._journal is not None and not self.has_ended:
             _, name = self._recording.number(f"not recorded: {what}")
             self._ledger.begin()
-            await self._journal.step(name, lambda: asyncio.sleep(0, why), is_tool=False)
+            await self._journal.step(name, lambda: asyncio.sleep(0, why), is_tool=False, is_ordered=False)
         return None
 
     def add_usage(self, usage: Usage) -> None:

@@ -7,9 +7,55 @@ from contextvars import ContextVar
 from typing import Any
 
 from zmqagents.conversations.turn import digest_of
-from zmqagents.runtime.durable.jobs.steps import MAX_NAME_CHARS, step
+from zmqagents.runtime.durable.jobs import steps
 
 StoreStep = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
+
+
+class TurnJournal:
+    """The journal of the running job.
+
+    Args:
+        revision: That of the conversation. It is part of each step's name: if a call has overtaken a retry, the stored
+            steps were made for another history.
+    """
+
+    def __init__(self, revision: int) -> None:
+        self.revision = revision
+
+    def stored_name(self, name: str) -> str:
+        """The name of a turn's step in the journal."""
+        if len(name) > steps.MAX_NAME_CHARS // 2 or not name.isprintable():
+            name = f"{name[:32]!a:.80} {digest_of(name)}"
+        return f"{name} @{self.revision}"
+
+    async def step(self, name: str, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
+        """Run or replay a step. The options are ``is_tool`` and ``is_ordered``, as for ``TurnContext.step``."""
+        run: Any = steps.step if options["is_ordered"] else steps.unordered_step
+        return await run(self.stored_name(name), function)
+
+    def discard(self) -> None:
+        """Store nothing of the running step, except the steps inside it."""
+        steps.discard_step()
+
+    async def release(self, paths: Iterable[tuple[str, ...]]) -> None:
+        """Make these steps run again in the next attempt. Each path begins with the runtime's ``step_prefix``."""
+        steps.release_steps(
+            [(prefix + self.stored_name(first), *map(self.stored_name, inner)) for prefix, first, *inner in paths]
+        )
+
+    def add_note(self, note: Any) -> None:
+        """Store JSON data with the journal's next write."""
+        steps.add_note(note)
+
+    async def notes(self) -> list[Any]:
+        """The notes of earlier attempts."""
+        return steps.notes()
+
+    async def may_be_legacy(self) -> bool:
+        """Whether a host of release 0.3.0 may continue the job, or may have stored its steps."""
+        return not steps.all_hosts_read_notes() or (steps.has_stored_steps() and not steps.notes())
+
 
 _discards: ContextVar[list[bool]] = ContextVar("zmqagents_discards")
 
@@ -18,17 +64,16 @@ class _DiscardedError(Exception):
     """Keeps a ``store_step`` function from storing the step."""
 
 
-class StepStore:
-    """A journal of results alone, for the argument ``store_step`` of ``TurnContext``."""
+class FunctionJournal(TurnJournal):
+    """Stores steps through a function: the argument ``store_step`` that ``TurnContext`` had in release 0.3.0."""
 
-    revision = 0
+    # ruff: noqa: ARG002, D102
 
     def __init__(self, store_step: StoreStep) -> None:
+        super().__init__(0)
         self._store_step = store_step
 
-    async def step(self, name: str, function: Callable[[], Awaitable[Any]], *, is_tool: bool) -> Any:  # noqa: ARG002
-        """Run or replay a step."""
-
+    async def step(self, name: str, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
         async def run() -> Any:
             discards: list[bool] = []
             previous = _discards.set(discards)
@@ -46,38 +91,7 @@ class StepStore:
             return None
 
     def discard(self) -> None:
-        """Store nothing of the running step, except the steps inside it."""
         _discards.get().append(True)
 
-    async def release(self, paths: Iterable[tuple[str, ...]]) -> None:
-        """Make these finished steps run again in the next attempt."""
-
-    def add_note(self, note: Any) -> None:
-        """Store JSON data with the journal's next write."""
-
-    async def notes(self) -> list[Any]:
-        """The notes of earlier attempts."""
-        return []
-
     async def may_be_legacy(self) -> bool:
-        """Whether notes can't be stored, or steps are stored already, which release 0.3.0 may have done."""
         return True
-
-
-class TurnJournal(StepStore):
-    """The journal of the running job.
-
-    Args:
-        revision: That of the conversation. It is part of each step's name: if a call has overtaken a retry, the stored
-            steps were made for another history.
-    """
-
-    def __init__(self, revision: int) -> None:
-        super().__init__(lambda name, function: step(self.stored_name(name), function))
-        self.revision = revision
-
-    def stored_name(self, name: str) -> str:
-        """The name of a turn's step in the journal."""
-        if len(name) > MAX_NAME_CHARS // 2 or not name.isprintable():
-            name = f"{name[:32]!a:.80} {digest_of(name)}"
-        return f"{name} @{self.revision}"

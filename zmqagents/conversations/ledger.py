@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
-from zmqagents.conversations.journal import StepStore
+from zmqagents.conversations.journal import TurnJournal
 from zmqagents.conversations.messages import Usage
 from zmqagents.errors import PeerLost, StoreError
 from zmqagents.runtime.serialization.exceptions import match_as
@@ -33,7 +33,7 @@ _OUTAGES = (OSError, asyncio.TimeoutError, StoreError, PeerLost)
 class Ledger:
     """That of one attempt. Without a journal it only adds up usage."""
 
-    def __init__(self, journal: StepStore | None, on_usage: Callable[[Usage], None] | None) -> None:
+    def __init__(self, journal: TurnJournal | None, on_usage: Callable[[Usage], None] | None) -> None:
         self._journal = journal
         self._on_usage = on_usage
         self.usage = Usage()

@@ -71,13 +71,14 @@ class TurnNotes:
 
     # -- recording ---------------------------------------------------------------------------------------------
 
-    def add_result(self, path: str, record: Any) -> None:
+    def add_result(self, path: str, record: Any, *, is_ordered: bool) -> None:
         """The result replaces the notes of the steps inside."""
         for notes in (self.steps, self.failures, self.cancelled, self._unhandled):
             for inner in [known for known in notes if known.startswith(path)]:
                 del notes[inner]
         self.steps[path] = record
-        self._add_to_order(path)
+        if is_ordered:
+            self._add_to_order(path)
 
     def add_failure(self, path: str, failure: Exception | float) -> None:
         """A step has raised, or was cancelled after so many seconds. It runs again unless the turn ``moves_on``."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Generic, TypeVar
 
-from zmqagents.conversations.journal import StepStore
+from zmqagents.conversations.journal import TurnJournal
 from zmqagents.conversations.ledger import Kind, Ledger, Path, Unsettled
 from zmqagents.conversations.messages import Usage
 from zmqagents.conversations.notes import TurnNotes
@@ -79,6 +79,7 @@ class Call(Generic[T]):
     key: object
     is_tool: bool
     is_failure: Callable[[T], bool] | None
+    is_ordered: bool
     results: list[T] = field(default_factory=list)
     """Empty unless the function has run and returned."""
 
@@ -93,7 +94,7 @@ class Call(Generic[T]):
 class Recording:
     """The steps of one attempt. All its methods belong in the turn's event loop."""
 
-    def __init__(self, journal: StepStore | None, notes: TurnNotes, ledger: Ledger, token: TurnToken) -> None:
+    def __init__(self, journal: TurnJournal | None, notes: TurnNotes, ledger: Ledger, token: TurnToken) -> None:
         self._journal = journal
         self._notes = notes
         self._ledger = ledger
@@ -180,17 +181,18 @@ class Recording:
             record = await (self._notes.replay(scope.path) if is_noted else self._store(scope, call))
         except Exception as error:
             self._ledger.add_failure(scope.names, scope.kind, error)
-            if not is_noted and not scope.is_declined:
+            if not is_noted and not scope.is_declined and call.is_ordered:
                 self._notes.add_failure(scope.path, error)
             raise
         except asyncio.CancelledError:
-            if not is_noted and not scope.is_declined and not self._token.is_cancelled():  # as by a timeout
+            is_by_agent = not self._token.is_cancelled()  # as by a timeout
+            if is_by_agent and not is_noted and not scope.is_declined and call.is_ordered:
                 self._notes.add_failure(scope.path, loop.time() - started_s)
             raise
         finally:
             self.running.remove(scope)
         if not is_noted and not scope.is_declined:
-            self._notes.add_result(scope.path, record)
+            self._notes.add_result(scope.path, record, is_ordered=call.is_ordered)
         return record
 
     def _account_for(self, scope: StepScope, call: Call[T], result: T, earlier: Unsettled, *, is_noted: bool) -> None:
@@ -218,7 +220,10 @@ class Recording:
         self._ledger.begin()
         try:
             return await self._journal.step(
-                scope.names[-1], lambda: self._perform(scope, call), is_tool=scope.kind == "tool"
+                scope.names[-1],
+                lambda: self._perform(scope, call),
+                is_tool=scope.kind == "tool",
+                is_ordered=call.is_ordered,
             )
         except (SerializationError, MessageTooLargeError) as error:
             if not call.results:  # the function has raised it

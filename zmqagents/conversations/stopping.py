@@ -75,7 +75,7 @@ class WatchedJournal(TurnJournal):
     has_run_step = False
 
     async def step(self, name: str, function: Callable[[], Awaitable[Any]], **options: Any) -> Any:
-        """See StepStore."""
+        """See TurnJournal."""
 
         def run() -> Awaitable[Any]:
             self.has_run_step = True
@@ -149,15 +149,15 @@ class StoredSteps(TurnJournal):
         """Whether the job has recorded nothing."""
         return not self._results
 
-    async def step(self, name: str, function: Callable[[], Awaitable[Any]], *, is_tool: bool) -> Any:
-        """See StepStore."""
+    async def step(self, name: str, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
+        """See TurnJournal."""
         names = (*_names.get(), name)
         stored_path = "/".join(map(self.stored_name, names))
         self._changed.set()
         if stored_path in self._results:
             return self._results[stored_path]
         # A step that only groups calls is entered for the sake of its finished ones. An unfinished tool never is.
-        if not is_tool and self._has_results_in(names):
+        if not options["is_tool"] and self._has_results_in(names):
             previous = _names.set(names)
             try:
                 return await function()
@@ -181,7 +181,7 @@ class StoredSteps(TurnJournal):
         """Nothing is stored."""
 
     async def notes(self) -> list[Any]:
-        """See StepStore."""
+        """See TurnJournal."""
         return []
 
     async def replay(self, adapter: Adapter[Any], turn: TurnContext, caller: CancellationToken) -> StoppedTurn:
