@@ -137,3 +137,14 @@ def test_value_that_has_changed_meanwhile_is_left_alone_with_a_warning(caplog):
     DepsWatcher({"deps": deps}).apply(changes_by(lambda deps: deps.cart.append("book"), Deps()))
     assert deps.cart == ["newer"]
     assert "change of deps.cart is not made again" in caplog.text
+
+
+def test_tool_that_may_repeat_a_change_of_its_sibling_gets_a_warning(caplog):
+    first = DepsWatcher({"deps": (deps := Deps())})
+    first.begin()
+    first.begin()
+    deps.cart.append("book")
+    second = DepsWatcher({"deps": Deps()})
+    second.apply(first.take_changes())
+    second.begin()
+    assert "may change deps.cart twice" in caplog.text

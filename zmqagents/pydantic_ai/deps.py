@@ -4,7 +4,7 @@ Only data is watched: the public attributes or the items of the object itself, a
 A client or a connection is opaque, so its internal state doesn't count as a change.
 
 A change belongs to the first tool that finishes after it. Parallel tools can't be told apart, but a replay ends them in
-their original order, so the changes add up all the same.
+their original order, so the changes add up all the same, unless one that was cut off had made its change already.
 """
 
 from __future__ import annotations
@@ -58,9 +58,16 @@ class DepsWatcher:
         self._roots = roots
         self._running = 0
         self._last = _Snapshot(None, {}, None)
+        self.uncertain: list[str] = []
+        """The replayed changes that any tool of the current response may have made."""
 
     def begin(self) -> None:
         """A tool begins. What has changed while none ran was changed by code that a replay runs again."""
+        if self.uncertain:
+            logger.warning(
+                "a tool that runs again may change %s twice: make tools that change it sequential=True",
+                ", ".join(self.uncertain),
+            )
         if not self._running:
             self._last = _Snapshot.of(self._roots)
         self._running += 1
@@ -72,11 +79,13 @@ class DepsWatcher:
     def take_changes(self) -> list[dict[str, Any]]:
         """Those since the last call, as JSON data. Raises TypeError if one can't be stored."""
         before, self._last = self._last, _Snapshot.of(self._roots)
-        return list(_changes(before, self._last, []))
+        return [{**change, "is_uncertain": self._running > 1} for change in _changes(before, self._last, [])]
 
     def apply(self, changes: list[dict[str, Any]]) -> None:
         """Make the changes of a replayed tool."""
         for change in changes:
+            if change["is_uncertain"]:
+                self.uncertain.append(".".join(change["path"]))
             try:
                 _apply(self._roots, change)
             except LookupError as error:

@@ -12,6 +12,7 @@ of its classes are wrapped, and do nothing different outside a turn.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -35,6 +36,8 @@ from zmqagents.pydantic_ai.outputs import can_defer, capabilities_of, handles_de
 from zmqagents.pydantic_ai.records import SIGNALS, Outcome, dump_outcome, load_outcome
 from zmqagents.pydantic_ai.values import fields_of, pack, unpack
 
+MAX_REPLAY_S = 2.0  # a call that was cancelled in an earlier attempt never ends in a replay
+
 _HAS_WRAPPER_HOOK = hasattr(AbstractCapability, "get_wrapper_model")
 
 _hosted: ContextVar[TurnContext | None] = ContextVar("zmqagents_pydantic_ai_turn", default=None)
@@ -54,6 +57,8 @@ class StepRecorder(AbstractCapability[Any]):
     """Whether text waits until the run has accepted it."""
     _watcher: DepsWatcher | None = field(default=None, init=False)
     _has_requested: bool = field(default=False, init=False)
+    _undecided: set[asyncio.Future[None]] = field(default_factory=set, init=False)
+    """One for each tool call that has neither begun to run nor been replayed."""
 
     def capabilities(self) -> list[AbstractCapability[Any]]:
         """What to add to the run."""
@@ -66,6 +71,8 @@ class StepRecorder(AbstractCapability[Any]):
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         """Text that accompanies tool calls is no output, so it waits only for the hooks of its request."""
         self.ctx = ctx
+        if self._watcher is not None:
+            self._watcher.uncertain.clear()
         is_new_response = self._has_requested and Agent.is_call_tools_node(node)
         if is_new_response and self.holds_text and not self.is_delegate:
             response = node.model_response
@@ -113,6 +120,7 @@ class StepRecorder(AbstractCapability[Any]):
         """Record the tool call."""
 
         async def execute() -> Outcome:
+            await self._after_replays(decided)
             if not self.is_delegate:
                 await self.turn.emit(ToolCall(call.tool_call_id, call.tool_name, call.args_as_dict()))
             outcome = await self._observe(ctx, f"tool {call.tool_name}", lambda: handler(args))
@@ -121,10 +129,26 @@ class StepRecorder(AbstractCapability[Any]):
             return outcome
 
         name = f"tool {call.tool_name} {call.tool_call_id}{' of a delegate' if self.is_delegate else ''}"
-        outcome = await self.turn.step(name, execute, dump=dump_outcome, load=load_outcome, key=call.args_as_dict())
-        if outcome.is_replayed and isinstance(outcome.raised, ToolRetryError) and ctx.tool_manager is not None:
-            ctx.tool_manager.failed_tools.add(call.tool_name)  # this counts the tool's retries
-        return await self._end(ctx, outcome)
+        decided: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._undecided.add(decided)
+        try:
+            outcome = await self.turn.step(name, execute, dump=dump_outcome, load=load_outcome, key=call.args_as_dict())
+            if outcome.is_replayed and isinstance(outcome.raised, ToolRetryError) and ctx.tool_manager is not None:
+                ctx.tool_manager.failed_tools.add(call.tool_name)  # this counts the tool's retries
+            return await self._end(ctx, outcome)
+        finally:
+            self._decide(decided)
+
+    async def _after_replays(self, own: asyncio.Future[None]) -> None:
+        """A tool that runs must find the effects of the replayed ones beside it, which had finished before it."""
+        self._decide(own)
+        await asyncio.sleep(0)  # the calls of one response begin together
+        if self._undecided:
+            await asyncio.wait(self._undecided, timeout=MAX_REPLAY_S)
+
+    def _decide(self, call: asyncio.Future[None]) -> None:
+        self._undecided.discard(call)
+        call.cancel()
 
     async def wrap_output_process(
         self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Callable[[Any], Awaitable[Any]]

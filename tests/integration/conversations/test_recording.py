@@ -201,7 +201,7 @@ async def test_declined_step_runs_again_but_not_its_inner_steps(script, caplog):
     assert await script.run(respond) == "paid"
     assert script.calls == ["tool report call-7", "pay", "tool report call-7"]
     assert caplog.text.count("repeats tool report: it holds a cursor") == 1
-    assert any(step.name.startswith("not recorded: tool report") for step in await script.turn.job.steps())
+    assert any(step.name.startswith("not recorded: tool report") for step in await (await script.turn.job()).steps())
 
 
 @pytest.mark.parametrize("nesting", ["none", "in a failing tool", "in a finished node"])
