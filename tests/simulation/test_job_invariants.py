@@ -30,8 +30,14 @@ def test_steps_and_signals_are_replayed_under_all_faults(seed):
 
 
 @pytest.mark.parametrize("seed", [0, 9, *soak(*range(1, 9), *range(10, 40))])
-def test_conversation_takes_each_turn_once_under_all_faults(seed):
-    assert simulate(seed, make_run=ConversationRun).violations == []
+def test_conversation_takes_each_turn_once_and_in_order(seed):
+    faults = ("kill", "stop", "store_down", "lost_response")  # a partition may reorder jobs
+    assert simulate(seed, faults, ConversationRun).violations == []
+
+
+@pytest.mark.parametrize("seed", [10, 14, *soak(*range(15, 60))])
+def test_backlog_runs_in_order_although_the_store_loses_responses(seed):
+    assert simulate(seed, ("kill", "stop", "lost_response"), BacklogRun).violations == []
 
 
 def test_step_that_is_not_stored_is_noticed(monkeypatch):

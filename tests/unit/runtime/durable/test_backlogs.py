@@ -196,6 +196,26 @@ async def test_job_that_is_submitted_again_after_a_store_error_is_not_overtaken(
     assert started[-3:] == ["a", "b", "c"]
 
 
+@pytest.mark.parametrize("name", ["get", "swap"])
+async def test_job_is_not_overtaken_when_a_response_of_the_store_is_lost(data, start_host, monkeypatch, name):
+    await store_jobs(data, NAMES[:12], in_backlog=lambda _: False, per_ms=1)
+    request = getattr(storage.MessageStore, name)
+    failed = []
+
+    async def fail_once(self, subject, *arguments):
+        result = await request(self, subject, *arguments)
+        if not failed and getattr(subject, "key", subject).endswith("998"):
+            failed.append(subject)
+            raise StoreError("the response was lost")
+        return result
+
+    monkeypatch.setattr(storage.MessageStore, name, fail_once)
+    await start_host()
+    await eventually(lambda: len(started) == 12)
+    assert failed
+    assert started == NAMES[:12]
+
+
 async def test_jobs_stored_without_a_host_are_moved_to_a_backlog(wired, data, start_host):
     caller = await wired.host(state=MemoryRecordStore(data))
     jobs = await submit_all(caller)

@@ -432,14 +432,19 @@ class Attempt:
 
     async def _record_start(self, queued: DurableMessage) -> Swap:
         """An attempt that has its agent's turn waits out an outage of the store, so that the next can't overtake it."""
+        has_failed = False
         while True:
             try:
                 own = self._services.view.node.record
                 started = queued.started(own.node_id, own.instance_id, self._now_ms())
-                return await self._storage.swap(self._message, started)
+                applied, latest = await self._storage.swap(self._message, started)
+                # The write that seemed to fail may have been applied, and then refuses its repetition.
+                is_running_here = latest is not None and latest.state == "running" and latest.runner == own.node_id
+                return Swap(applied or (has_failed and is_running_here), latest)
             except StoreError:
                 if not self._handler.is_exclusive:
                     raise
+                has_failed = True
                 await asyncio.sleep(STORE_RETRY_S)
                 if self._interruption is not None:
                     raise

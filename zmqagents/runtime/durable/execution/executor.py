@@ -258,7 +258,7 @@ class Executor:
         try:
             async with AsyncExitStack() as reservation:
                 with self._order.enter(asked.agent) as is_first:  # no message overtakes one that waits for the store
-                    message = await storage.get(attempt.key) if asked.body is None else asked
+                    message = asked if asked.body is not None else await self._read(attempt, storage)
                     if message is None or not _has_same_place(message, asked):
                         return message
                     await is_first.wait()
@@ -277,6 +277,12 @@ class Executor:
             del self._attempts[attempt.key], self._asked[attempt.key]
             if holds_agent:
                 self._client.left(asked.agent)
+
+    async def _read(self, attempt: Attempt, storage: MessageStore) -> DurableMessage | None:
+        """If a failed read ended the attempt, the agent's next message would overtake this one."""
+        return await storage.get_despite_outage(
+            attempt.key, lambda: not (attempt.is_interrupted() or attempt.is_withdrawn)
+        )
 
     async def _admit(
         self, attempt: Attempt, storage: MessageStore, message: DurableMessage, reservation: AsyncExitStack
@@ -367,10 +373,14 @@ class Executor:
         """Repeat the release, since a new home sends a message here again until it learns that the agent has left."""
         agents: set[AgentKey] = set()
         for pause_s in RELEASE_PAUSES_S:
+            returned: set[AgentKey] = set()
             for attempt, _ in list(self._attempts.values()):
-                if attempt.interruptible and not attempt.has_started and self._is_misplaced(attempt.agent):
+                # One that is still reading its record goes back too, if it would otherwise overtake a returned one.
+                may_return = attempt.agent in returned or (attempt.interruptible and self._is_misplaced(attempt.agent))
+                if may_return and not attempt.has_started:
                     self._return(attempt)
-                    agents.add(attempt.agent)
+                    returned.add(attempt.agent)
+            agents |= returned
             if not agents:
                 return
             await asyncio.sleep(pause_s)

@@ -22,11 +22,13 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass, field
+from functools import partial
 from heapq import heappop, heappush
 from typing import NamedTuple, Protocol, TypeAlias
 
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.dispatch.ordering import Lanes
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, DueBatch, QueueReader, SchedulerLimits
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import MESSAGE
@@ -151,6 +153,7 @@ class DueQueue:
         self._idle_groups: OrderedDict[_Group, None] = OrderedDict()
         self._busy_groups: OrderedDict[_Group, None] = OrderedDict()
         """The groups that have a message to start, by whether they have any in flight."""
+        self._failed_reads = Lanes()
         self._is_ramping_up = False
         self._lookups: dict[AgentKey, _Rank | None] = {}
         """By agent: the rank up to which its next lookup reads; None if the one under way is the last."""
@@ -561,8 +564,7 @@ class DueQueue:
     ) -> None:
         try:
             if message is None:
-                with suppress(StoreError):  # ``deliver`` retries
-                    message = await storage.get(key)
+                message = await self._read_in_order(agent.key, key)
                 agent.reading -= 1
             message = await self._owner.deliver(storage, key, message)
             while self._in_flight[key]:  # it was written meanwhile, so the outcome may be outdated
@@ -576,6 +578,20 @@ class DueQueue:
         self._ramp_up()
         if message is not None and message.is_pending:
             self.changed(key, message)
+
+    async def _read_in_order(self, agent: AgentKey, key: str) -> DurableMessage | None:
+        """Reads end in the order of their start, unless one fails. The agent's later ones then wait for its retry."""
+        message = None
+        try:
+            message = await self.storage.get(key)
+            if agent not in self._failed_reads.busy:
+                return message
+        except StoreError:
+            pass
+        with self._failed_reads.enter(agent) as is_first, suppress(StoreError):  # ``deliver`` reports it, and retries
+            await is_first.wait()
+            message = message or await self.storage.get_despite_outage(key, partial(self._owner.is_home, agent))
+        return message
 
     def _weight_of(self, message: DurableMessage) -> int:
         return min(1 + message.size_bytes // WEIGHT_BYTES, self._limits.max_in_flight_per_agent)

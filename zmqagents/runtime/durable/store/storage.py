@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
@@ -13,7 +14,7 @@ import msgspec
 from autogen_core import UnknownPayload
 from msgspec.structs import replace
 
-from zmqagents.errors import MessageTooLargeError, SerializationError
+from zmqagents.errors import MessageTooLargeError, SerializationError, StoreError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.durable.store.message import DurableMessage, Payload, decode_header, encode, encode_header
@@ -33,6 +34,8 @@ logger = logging.getLogger("zmqagents")
 
 
 PAGE = 256  # records read at a time: about a millisecond of decoding
+FIRST_PAUSE_S = 0.05  # before a failed read is repeated; it doubles
+MAX_PAUSE_S = 2.0
 MAX_TIED = 10_000  # records of one due time on one page, about 5 MiB; beyond that, their order is that of their keys
 
 
@@ -135,6 +138,18 @@ class MessageStore:
         """The message with its body."""
         [record] = await self.store.get_records([key])
         return None if record is None else message_of(record)
+
+    async def get_despite_outage(self, key: str, is_needed: Callable[[], bool]) -> DurableMessage | None:
+        """As ``get``, for a message that holds up later ones. It is retried for as long as it ``is_needed``."""
+        pause_s = FIRST_PAUSE_S
+        while True:
+            try:
+                return await self.get(key)
+            except StoreError as error:
+                if error.is_permanent or not is_needed():
+                    raise
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, MAX_PAUSE_S)
 
     async def insert(self, message: DurableMessage, queue: str | None = None) -> Swap:
         """Store a message unless its key is taken; with ``queue``, there instead of in its own."""
