@@ -63,7 +63,7 @@ from zmqagents.errors import (
 from zmqagents.runtime.activations.persistence import state_version_of
 from zmqagents.runtime.calls.streaming import send_part
 from zmqagents.runtime.context import running_handler
-from zmqagents.runtime.durable.jobs.steps import is_recording
+from zmqagents.runtime.durable.jobs.steps import forgo_cleanup, is_recording
 from zmqagents.runtime.limits.concurrency import concurrency, interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.serialization.state import FrozenState, encode_state
@@ -226,6 +226,7 @@ class ConversationAgent(HostedAgent):
 
     async def _converse(self, request: TurnRequest, ctx: MessageContext) -> Outcome:
         """Deduplicate a request, wait for earlier turns, check the open requests, and run the turn."""
+        forgo_cleanup()  # Stop must not wait for a replay, nor cause one
         if (repeated := self._outcome_of_repeat(request)) is not None:
             return repeated
         if self._is_in_turn:  # the runtime lets a call chain re-enter its own agent
@@ -288,7 +289,7 @@ class ConversationAgent(HostedAgent):
             raise admission.not_the_last(turn_id)
         if turns and status.updated is not None and datetime.fromisoformat(turns[-1]["finished"]) > status.updated:
             raise admission.not_the_last(turn_id)
-        if not force and await stopping.has_finished_tools(job):
+        if not force and (await stopping.StoredSteps.of(self._cluster, job)).has_finished_tools:
             raise admission.needs_force(turn_id)
         return False
 
@@ -453,7 +454,7 @@ class ConversationAgent(HostedAgent):
         transcript = self._transcript
         start = TurnStart(TurnInput(answers={}), transcript, self._state, (transcript.waiting or {}).get("context", {}))
         turn_id = transcript.turns[-1]["id"]
-        stopped = await self._replay(TurnRequest({}), turn_id, start, stopping.StoredSteps([]), ctx)
+        stopped = await self._replay(TurnRequest({}), turn_id, start, stopping.StoredSteps(None), ctx)
         undo = self._undo(start, stopped.state, start.waiting["turns"])
         is_paused = "paused" in start.waiting
         may_share = is_paused and self._all_hosts_are_current()
@@ -472,7 +473,7 @@ class ConversationAgent(HostedAgent):
         identity = Turn(self._name, self.id.key, turn_id)
         stopped = self.hosting.stopped.take(identity, self._transcript.revision)
         if stopped is None or stopped.may_lag:
-            steps = await stopping.StoredSteps.of(job)
+            steps = await stopping.StoredSteps.of(self._cluster, job)
             if stopped is None or not steps.is_empty or "paused" in start.waiting:
                 stopped = await self._replay(request, turn_id, start, steps, ctx)
         result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))

@@ -51,6 +51,7 @@ class Ledger:
         self._error_results: list[Path] = []
         """Those that no step has acted on."""
         self._has_begun = False
+        self._has_tools = False
         self._failures: list[tuple[BaseException, Path, Kind]] = []
         """Inner steps come first."""
 
@@ -110,6 +111,14 @@ class Ledger:
         self._kinds[path] = kind
         if kind != "tool":
             self._note(step=list(path), kind=kind)
+        else:
+            self._note_tool()
+
+    def _note_tool(self) -> None:
+        """A turn that has failed or was cancelled can be replaced without ``force`` only if it lacks this note."""
+        if not self._has_tools:
+            self._has_tools = True
+            self._note(has_tools=True)
 
     def kind_of(self, path: Path) -> Kind:
         """That of a replayed step. One without a note may have had any effect."""
@@ -136,6 +145,7 @@ class Ledger:
         self._error_results = remaining(self._error_results)
         if kind == "tool":
             self._answers = remaining(self._answers)
+            self._note_tool()
 
     def add_failure(self, path: Path, kind: Kind, error: BaseException) -> None:
         """A step has raised."""

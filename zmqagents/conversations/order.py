@@ -1,7 +1,7 @@
 """Keeps the turns of a conversation in order across retries.
 
 The runtime starts an agent's jobs in order, but a job that waits for a retry doesn't hold back later ones. So a turn
-first looks for an earlier one that has started and is unfinished. If there is one, a job suspends itself until that one
+first looks for an earlier one that has started and is unfinished. If there is one, a job stands back until that one
 signals, and a call returns its id to the caller, which waits for it.
 
 An attempt that doesn't succeed ends its agent's activation. So once an activation has seen no such turn, there is none
@@ -20,14 +20,14 @@ from autogen_core import AgentId
 
 from zmqagents.errors import JobError
 from zmqagents.runtime.durable.jobs.handle import Job, JobStatus
-from zmqagents.runtime.durable.jobs.steps import wait_for_signal
+from zmqagents.runtime.durable.jobs.steps import stand_back
+from zmqagents.runtime.durable.store.journal_records import GO_AHEAD
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 UNFINISHED = ("queued", "running", "waiting")
 
 _STOP_PREFIX = "keep the turn of "
 _STOP_ID = re.compile(_STOP_PREFIX + r"(\d{4}-\d\d-\d\dT[\d:.]{15}\+00:00) [0-9a-f]{8}")
-_SIGNAL = "earlier turn"
 _MIN_WAIT_S, _MAX_WAIT_S = 0.5, 30.0  # between checks without a signal, as after the earlier turn became a dead letter
 
 
@@ -60,8 +60,9 @@ def _status(job: Job) -> JobStatus:
 async def wake(jobs: list[Job]) -> None:
     """Let the first of these check whether it is next. If a turn is running, it does so after that."""
     for job in jobs[:1]:
-        with suppress(JobError):  # it has just been cancelled
-            await job.signal(_SIGNAL)
+        if _status(job).started is not None:  # else it is a stop that is due anyway
+            with suppress(JobError):  # it has just been cancelled
+                await job.signal(GO_AHEAD)
 
 
 class TurnOrder:
@@ -79,14 +80,14 @@ class TurnOrder:
         return jobs[-1].id if jobs else ""
 
     async def wait_as_job(self, runtime: ZmqAgentRuntime, agent: AgentId, job_id: str) -> None:
-        """Return when no earlier turn is unfinished. The job is suspended meanwhile."""
-        while not self._is_clear:
-            jobs = await jobs_in_line(runtime, agent)
-            own = next((job.listed_status for job in jobs[1:] if job.id == job_id), None)
-            if own is None:  # this job is the first; the next one starts once it has ended
-                self._is_clear = len(jobs) <= 1
-                await wake(jobs[1:])
-                return
-            age_s = (datetime.now(timezone.utc) - own.submitted).total_seconds()
-            with suppress(TimeoutError):
-                await wait_for_signal(_SIGNAL, min(max(age_s / 2, _MIN_WAIT_S), _MAX_WAIT_S))
+        """Return when no earlier turn is unfinished. Otherwise the job stands back, and runs again later."""
+        if self._is_clear:
+            return
+        jobs = await jobs_in_line(runtime, agent)
+        own = next((job.listed_status for job in jobs[1:] if job.id == job_id), None)
+        if own is None:  # this job is the first; the next one starts once it has ended
+            self._is_clear = len(jobs) <= 1
+            await wake(jobs[1:])
+            return
+        age_s = (datetime.now(timezone.utc) - own.submitted).total_seconds()
+        await stand_back(min(max(age_s / 2, _MIN_WAIT_S), _MAX_WAIT_S))

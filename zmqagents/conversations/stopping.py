@@ -15,10 +15,10 @@ import asyncio
 import logging
 import re
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from autogen_core import AgentId, CancellationToken
@@ -32,7 +32,9 @@ from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.order import UNFINISHED
 from zmqagents.conversations.turn import Turn
 from zmqagents.errors import JobNotFoundError, StateError, UnsupportedError
-from zmqagents.runtime.durable.jobs.handle import Job, JobStep
+from zmqagents.runtime.durable.execution.outcomes import StoredJournal
+from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.events.storage import step_prefix
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 logger = logging.getLogger("zmqagents")
@@ -48,11 +50,6 @@ _names: ContextVar[tuple[str, ...]] = ContextVar("zmqagents_replayed_steps", def
 def cannot_keep(name: str) -> UnsupportedError:
     """The error for an adapter without ``stopped``."""
     return UnsupportedError(f"{name!r} can't keep a stopped turn: keep=True works for Pydantic AI and LangGraph")
-
-
-async def has_finished_tools(job: Job) -> bool:
-    """Whether a tool may have finished in a turn that did not succeed."""
-    return bool(await job.steps())
 
 
 async def answering_job(runtime: ZmqAgentRuntime, agent: AgentId, view: ConversationView) -> Job | None:
@@ -128,48 +125,60 @@ class StoppedTurns:
 
 
 class StoredSteps(TurnJournal):
-    """Stands in for the journal in a replay: a stored step returns its result, and any other never returns."""
+    """Stands in for a cancelled job's journal in a replay: a stored step ends as it did, and any other never does."""
 
-    def __init__(self, steps: Sequence[JobStep]) -> None:
-        # If a call has overtaken a retry, there are steps for several revisions, and the latest attempt's count.
-        revisions = [int(found[1]) for one in steps if (found := _REVISION.search(one.name))]
-        super().__init__(max(revisions, default=0))
-        self._results = {one.name: one.result for one in steps}
+    def __init__(self, stored: StoredJournal | None) -> None:
+        self._stored = stored
+        self._notes = [] if stored is None else [note for note in stored.notes if isinstance(note, dict)]
+        steps = {tuple(name for name, _ in step.path): step for step in ([] if stored is None else stored.steps)}
+        # If a call has overtaken a retry, there are records for several revisions, and the latest attempt's count.
+        revisions = [int(found[1]) for path in steps if (found := _REVISION.search(path[0]))]
+        super().__init__(max([*revisions, *(note.get("revision", 0) for note in self._notes)], default=0))
+        self._steps = {path: step for path, step in steps.items() if path[0].endswith(f" @{self.revision}")}
+        ended = {path for path, step in self._steps.items() if step.outcome != "abandoned"}
+        self._unasked = {path for path in ended if not any(path[:depth] in ended for depth in range(1, len(path)))}
         self._paused = TurnNotes()
         self._changed = asyncio.Event()
         self._is_blocked = False
 
     @classmethod
-    async def of(cls, job: Job) -> StoredSteps:
+    async def of(cls, runtime: ZmqAgentRuntime, job: Job) -> StoredSteps:
         """Those of a turn's job."""
-        return cls(await job.steps())
+        return cls(await runtime._journal_of(job))  # noqa: SLF001
 
     @property
     def is_empty(self) -> bool:
-        """Whether the job has recorded nothing."""
-        return not self._results
+        """Whether the job has recorded no progress."""
+        return not self._steps and not any("entry" in note for note in self._notes)
+
+    @property
+    def has_finished_tools(self) -> bool:
+        """Whether a tool has finished. Release 0.3.0 doesn't note that, so any step of its may be one."""
+        is_noted = any(note.get("is_legacy") is False for note in self._notes)
+        return any("has_tools" in note for note in self._notes) if is_noted else bool(self._steps)
 
     async def step(self, name: str, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
         """See TurnJournal."""
-        names = (*_names.get(), name)
-        stored_path = "/".join(map(self.stored_name, names))
+        prefix, *outer = _names.get() or (step_prefix.get()(),)
+        first, *inner = map(self.stored_name, (*outer, name))
+        path = (prefix + first, *inner)
         self._changed.set()
-        if stored_path in self._results:
-            return self._results[stored_path]
+        step = self._steps.get(path)
+        if self._stored is not None and step is not None and step.outcome != "abandoned":
+            self._unasked.discard(path)
+            return self._stored.replay(step)
         # A step that only groups calls is entered for the sake of its finished ones. An unfinished tool never is.
-        if not options["is_tool"] and self._has_results_in(names):
-            previous = _names.set(names)
+        has_stored = any(other[: len(path)] == path for other in self._unasked)
+        has_noted = self._paused.has_steps_in(prefix + "/".join((*outer, name, "")))
+        if not options["is_tool"] and (has_stored or has_noted):
+            previous = _names.set((prefix, *outer, name))
             try:
                 return await function()
             finally:
                 _names.reset(previous)
+        self._unasked = {other for other in self._unasked if other[: len(path)] != path}
         self._is_blocked = True
         return await asyncio.get_running_loop().create_future()
-
-    def _has_results_in(self, names: tuple[str, ...]) -> bool:
-        prefix = "/".join(map(self.stored_name, names)) + "/"
-        is_stored = any(path.startswith(prefix) for path in self._results)
-        return is_stored or self._paused.has_steps_in("/".join(names) + "/")
 
     def discard(self) -> None:
         """Nothing is stored anyway."""
@@ -182,26 +191,47 @@ class StoredSteps(TurnJournal):
 
     async def notes(self) -> list[Any]:
         """See TurnJournal."""
-        return []
+        return self._notes
+
+    async def may_be_legacy(self) -> bool:
+        """See TurnJournal."""
+        return bool(self._steps) and not self._notes
 
     async def replay(self, adapter: Adapter[Any], turn: TurnContext, caller: CancellationToken) -> StoppedTurn:
         """Run the turn as far as its records go."""
         self._paused = turn.notes
-        if not self.is_empty or turn.notes.steps:  # else an agent without steps would run for real
-            watcher = create_task(self._abort_when_idle(turn))
-            try:
-                with suppress(Exception):  # a stored failure is raised again
-                    await turn.run(lambda: adapter.replay(turn), caller)
-            except asyncio.CancelledError:
-                if not watcher.done():
-                    raise
-            finally:
-                watcher.cancel()
-        return await StoppedTurn.of(adapter, turn)
+        has_records = not self.is_empty or bool(turn.notes.steps or turn.notes.log)
+
+        async def work() -> None:
+            if has_records:  # else an agent without steps would run for real
+                await adapter.replay(turn)
+
+        watcher = create_task(self._abort_when_idle(turn))
+        try:
+            with suppress(Exception):  # a stored failure is raised again
+                await turn.run(work, caller)
+        except asyncio.CancelledError:
+            if not watcher.done():
+                raise
+        finally:
+            watcher.cancel()
+        stopped = await StoppedTurn.of(adapter, turn)
+        return replace(stopped, has_finished_tools=stopped.has_finished_tools or self.has_finished_tools)
 
     async def _abort_when_idle(self, turn: TurnContext) -> None:
+        # The agent may have cancelled a step after a timeout, which takes as long again.
+        abandoned = [step for step in self._steps.values() if step.outcome == "abandoned"]
+        patience_s = MAX_IDLE_S + max((step.ended_ms - step.started_ms for step in abandoned), default=0) / 1_000
         with suppress(asyncio.TimeoutError):
             while True:
                 self._changed.clear()
-                await asyncio.wait_for(self._changed.wait(), SETTLE_S if self._is_blocked else MAX_IDLE_S)
+                is_at_end = self._is_blocked and not self._unasked
+                await asyncio.wait_for(self._changed.wait(), SETTLE_S if is_at_end else patience_s)
+        if self._unasked:
+            logger.warning(
+                "the stopped turn %r of %r is kept without %d of its steps, which follow a call that is not recorded",
+                turn.identity.id,
+                turn.identity.agent,
+                len(self._unasked),
+            )
         turn.token.abort()

@@ -34,6 +34,7 @@ from typing_extensions import Self, Unpack
 from zmqagents._platform.signals import EXIT_SIGNALS
 from zmqagents._text import check_text
 from zmqagents.config import RuntimeConfig, Settings, make_config
+from zmqagents.errors import StateError, StateStoreError, StoreError
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime import validation
@@ -44,6 +45,7 @@ from zmqagents.runtime.calls.client import WARN_AFTER_S
 from zmqagents.runtime.calls.streaming import Stream
 from zmqagents.runtime.cluster.membership import PeerInfo
 from zmqagents.runtime.context import check_timeout, running_handler
+from zmqagents.runtime.durable.execution.outcomes import StoredJournal
 from zmqagents.runtime.durable.jobs.client import JobClient, JobOptions, Retry
 from zmqagents.runtime.durable.jobs.handle import Job, list_jobs
 from zmqagents.runtime.durable.jobs.steps import warn_if_repeated
@@ -595,6 +597,15 @@ class ZmqAgentRuntime(AgentRuntime):
     async def _may_exist(self, agent: AgentId) -> bool:
         running = self._lifecycle.joined
         return running is None or await running.agent_operations.may_exist(agent_key(agent))
+
+    async def _journal_of(self, job: Job) -> StoredJournal:
+        records = (await self._durable()).records
+        if records is None:
+            raise StateError("this process has no store for jobs: set `state` (ZMQAGENTS_STATE)")
+        try:
+            return await records.job_server.journal_of(agent_key(job.agent), job.id)
+        except StoreError as error:
+            raise StateStoreError(f"could not read the steps of {job!r}: {error}") from error
 
     def _count_tokens(self, agent_type: str, input_tokens: int, output_tokens: int) -> None:
         self._registry.counts.input_tokens[agent_type] += input_tokens

@@ -302,7 +302,7 @@ async def test_cancelling_a_retried_turn_lets_the_next_one_run(hosted):
 
     ann = await hosted(respond)
     first, second = await ann.submit("fail", retry=Retry(backoff_s=3_600)), await ann.submit("b")
-    assert (await within(anext(second.parts(with_status=True)))).state == "waiting"
+    assert (await within(anext(second.parts(with_status=True)))).state == "queued"
     await first.cancel()
 
     assert (await within(second.result())).text == "b"

@@ -85,6 +85,7 @@ async def test_turn_that_waits_for_a_retry_is_kept_before_the_next_one_runs(ann,
     assert await turn.cancel(keep=True)
     assert (await within(behind.result())).text == "think refund fail, <refund>"
     assert clerk.calls == ["think", "refund", "fail"]
+    assert (await ann.history())[1].usage == Usage(3, 1)
 
 
 async def test_retry_that_is_stopped_before_it_has_caught_up_keeps_what_the_first_attempt_did(hosted, clerk):
@@ -228,7 +229,7 @@ async def test_turn_is_replaced_together_with_its_answers(ann):
 
 async def test_turn_that_has_failed_is_replaced_without_a_rollback(ann):
     await ann.send("a")
-    for turn_id, text in (("m1", "fail"), ("m2", "refund fail")):
+    for turn_id, text in (("m1", "think fail"), ("m2", "refund fail")):
         with pytest.raises(ConnectionError):
             await (await ann.submit(text, turn_id=turn_id, replaces="m1" if turn_id == "m2" else None)).result()
 

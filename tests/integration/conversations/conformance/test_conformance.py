@@ -13,7 +13,7 @@ import pytest_asyncio
 from tests.integration.clusters import eventually, new_cluster, within
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.processes import programs
-from zmqagents import JobCancelledError, Retry
+from zmqagents import JobCancelledError, ReplaceRefusedError, Retry
 from zmqagents.conversations import Conversation, InputRequiredError, TextDelta, ToolCall, ToolResult
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
@@ -241,6 +241,25 @@ async def test_dismissed_approval_leaves_no_trace_in_the_models_history(deployme
     assert (await within(chat.send(plan("two", [call("refund", order=7)])))).requests
     assert await chat.dismiss()
     assert await said(chat, plan("three")) == "Heard one three"
+
+
+async def test_last_turn_is_replaced_after_and_through_a_kill(deployment):
+    chat = deployment.chat()
+    log = deployment.log(chat)
+    await said(chat, plan("one"))
+    await response_to(chat.submit(plan("two", [work("a")]), turn_id="m2"))
+    await deployment.restart_host()
+    with pytest.raises(ReplaceRefusedError, match="force=True"):
+        await chat.submit(plan("three"), replaces="m2")
+
+    turn = await chat.submit(plan("three", [work("b")], hold=1), replaces="m2", force=True)
+    await eventually(lambda: "model three 1" in log.lines())
+    await deployment.restart_host()
+    log.add("go")
+
+    assert (await within(turn.result())).text == "Heard one three <b>"
+    assert log.lines().count("start b") == 1
+    assert (await within(chat.send(plan("four"), replaces=turn.id, force=True))).text == "Heard one four"
 
 
 CALLS = ["model one 0", "start a", "model one 1", "broken", "model one 2", "start b", "start c", "model one 3"]

@@ -128,6 +128,9 @@ class Attempt:
         """Its earlier wait for a host, which the start of this attempt erases from the record."""
         self.steps: StepRunner | None = None
         """Created when a job first needs it."""
+        self._standing_back_ms: int | None = None
+        self.cleans_up = True
+        """If False, a cancellation ends the handler at once, also while it replays its journal."""
         self.interruptible = False
         self.key, self.agent = message.key, message.agent
         self.has_started = False
@@ -153,7 +156,8 @@ class Attempt:
             return
         if reason is Interruption.CANCEL and self._message.cleanup is not None:  # a late notice of the same
             return
-        if reason is Interruption.CANCEL and self.steps is not None and self.interruptible and not self._interruption:
+        may_clean_up = self.cleans_up and self.interruptible and not self._interruption
+        if reason is Interruption.CANCEL and self.steps is not None and may_clean_up:
             self._begin_cleanup(self.steps, is_replay=False)
             return
         self._interruption = self._interruption or reason
@@ -185,6 +189,12 @@ class Attempt:
         if can_suspend := self._can_roll_back_alone():
             self.interrupt(Interruption.SUSPEND)
         return can_suspend
+
+    def stand_back(self, delay_ms: int) -> None:
+        """See ``stand_back``."""
+        self._standing_back_ms = delay_ms
+        self._create_steps()
+        self.interrupt(Interruption.SUSPEND)
 
     def should_hand_over(self) -> bool:
         """See ``Suspendable``."""
@@ -377,6 +387,9 @@ class Attempt:
             states.touch(activation)
         if self._interruption is Interruption.HAND_OVER:
             return await self._write(self._message.released(self._now_ms()))
+        if self._standing_back_ms is not None:
+            now_ms = self._now_ms()
+            return await self._write(self._message.stood_back(now_ms + self._standing_back_ms, now_ms))
         return await steps.journal.suspend(steps.control.suspended_on)
 
     def _delivery_of(self, queued: DurableMessage, body: Body) -> Delivery:

@@ -112,6 +112,24 @@ class OutcomeCodec:
         return json_text.decode(body)
 
 
+class StoredJournal:
+    """The steps and notes of a job, as another job or a call reads them."""
+
+    def __init__(self, entries: list[tuple[Entry, bytes]], codec: OutcomeCodec) -> None:
+        self._bodies = {entry.index: body for entry, body in entries}
+        self._codec = codec
+        self.steps = [entry for entry, _ in entries if entry.kind == "step" and entry.has_ended]
+        """Those whose outcomes stand."""
+        self.notes = [codec.decode_note(body) for entry, body in entries if entry.kind == "note"]
+
+    def replay(self, step: Entry) -> Any:
+        """Return the step's result, or raise its exception."""
+        result, error, _ = self._codec.decode(step, self._bodies[step.index])
+        if error is not None:
+            raise error
+        return result
+
+
 def raised_from(error: BaseException) -> Iterator[BaseException]:
     """The exception, those that it was explicitly raised from, and the members of groups."""
     pending, seen = [error], set[int]()

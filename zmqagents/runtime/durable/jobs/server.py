@@ -15,6 +15,7 @@ from zmqagents.errors import JobConflictError, SerializationError, StateError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.durable.execution.executor import CANCEL_S, CHECK_SIGNALS, INTERRUPT_JOB
+from zmqagents.runtime.durable.execution.outcomes import OutcomeCodec, StoredJournal
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
 from zmqagents.runtime.durable.scheduler.scheduler import DUE_MESSAGES, MESSAGE_STORED, Scheduler
 from zmqagents.runtime.durable.store.journal_records import (
@@ -23,6 +24,7 @@ from zmqagents.runtime.durable.store.journal_records import (
     not_found,
     read_children,
     read_history,
+    read_journal,
     store_signal,
 )
 from zmqagents.runtime.durable.store.message import (
@@ -137,7 +139,7 @@ class JobQueries:
         if job.state == "running":
             # A wait also polls, in case this is lost.
             await self._operations.try_ask(job.runner, CHECK_SIGNALS, job.key, timeout_s=NOTIFY_S)
-        elif job.status == "queued" and job.has_steps:
+        elif job.status == "queued" and (job.has_steps or job.was_suspended):
             await self._scheduler.announce(job)
 
     async def _get(self, request: DetailsRequest) -> DurableMessage:
@@ -393,6 +395,11 @@ class JobServer:
         if latest is not None:
             await self._scheduler.announce(latest)
         return applied
+
+    async def journal_of(self, agent: AgentKey, job_id: str) -> StoredJournal:
+        """What a job has stored, for a replay outside that job. Raises JobNotFoundError or StoreError."""
+        entries, _ = await read_journal(self._records.store, await self._get(JobRequest(agent, job_id)))
+        return StoredJournal(entries, OutcomeCodec(self._codec))
 
     async def interrupt_all(self, messages: list[DurableMessage]) -> None:
         """Stop the handlers of those that are running."""

@@ -205,10 +205,25 @@ def all_hosts_read_notes() -> bool:
     return attempt is not None and attempt.runs_this_code() and attempt.all_hosts_replay()
 
 
-def is_cancelled() -> bool:
-    """Whether the job is cancelled, and runs only to clean up."""
-    steps = current_steps()
-    return steps is not None and steps.control.phase is not Phase.RUNNING
+def forgo_cleanup() -> None:
+    """The job takes no steps after a cancellation. Raises CancelledError if it runs only to clean up."""
+    attempt = current_attempt.get()
+    if attempt is not None and attempt.runs_this_code():
+        attempt.cleans_up = False
+        if attempt.steps is not None and attempt.steps.control.phase is not Phase.RUNNING:
+            raise asyncio.CancelledError
+
+
+async def stand_back(delay_s: float) -> None:
+    """End the attempt without a failure or a journal entry. The job stays queued, and runs from the top.
+
+    It is due after the delay, or once it gets the signal ``GO_AHEAD``. Its handler must have its agent to itself.
+    """
+    attempt = current_attempt.get()
+    if attempt is None or not attempt.runs_this_code():
+        raise RuntimeError("stand_back was called outside the handler of a job")
+    attempt.stand_back(validation.as_milliseconds("delay_s", delay_s))
+    await asyncio.get_running_loop().create_future()  # until the handler is cancelled
 
 
 async def unordered_step(name: str, function: Callable[[], Any]) -> Any:

@@ -35,6 +35,7 @@ from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transacti
 FAILURE = "@failure"
 CLOSING_POLL_S = 0.005
 MAX_CLOSING_S = 2.0  # for a job to commit after its last look at the mailbox; then a signal makes that commit fail
+GO_AHEAD = "earlier turn"  # the signal that makes a job due which stands back; release 0.3.0's turns wait for it
 MAX_SIGNALS = 1_000  # of one job
 MAX_SIGNAL_BYTES = 16 << 20  # of all of them together: each signal rewrites the mailbox
 
@@ -316,7 +317,12 @@ async def store_signal(records: MessageStore, key: str, signal: Signal) -> Durab
         now_ms = records.clock.now_ms()
         body = encode((job.created_us, job.planned_ms, [*signals, replace(signal, sent_ms=now_ms)]))
         writes, after = [owned_write(mailbox_key, job, now_ms, version, body)], None
-        if job.is_closing or job.is_waiting_for("signal", signal.name):
+        is_standing_back = job.status == "queued" and job.was_suspended and not job.is_blocked
+        if (
+            job.is_closing
+            or job.is_waiting_for("signal", signal.name)
+            or (is_standing_back and signal.name == GO_AHEAD)
+        ):
             write, after = replacement(job, job.woken(now_ms))
             writes.append(write)
         if all(await records.store.transact([Transaction(writes)])):

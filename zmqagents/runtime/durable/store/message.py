@@ -379,6 +379,10 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
             due_ms = min(due_ms, now_ms + MIN_RECHECK_MS)
         return replace(self.released(now_ms, _SUSPENDED), waits=listed, due_ms=due_ms)
 
+    def stood_back(self, due_ms: int, now_ms: int) -> DurableMessage:
+        """The job lets others go first. It is queued rather than waiting, until ``due_ms`` or until it is ``woken``."""
+        return replace(self.released(now_ms, _SUSPENDED), due_ms=due_ms)
+
     def rechecked(self, now_ms: int, *, is_parent: bool) -> DurableMessage:
         """The jobs that it waits for are unfinished. Children wake their parent, unless a crash loses that notice."""
         waited_ms = now_ms - self.changed_ms
