@@ -641,6 +641,15 @@ def retry_after_a_broken_stream(probe):
     return Agent(scripted(probe, breaks_once, "Done."), tools=[tool(probe, "pay")], capabilities=[retrying])
 
 
+@patterns.add("Pay")
+def fallback_after_a_request_timeout(probe):
+    async def hang(messages, info):
+        await asyncio.Event().wait()
+
+    model = FallbackModel(FunctionModel(hang, settings={"request_timeout": 0.01}), backup_of(probe))
+    return Agent(model, tools=[tool(probe, "pay")])
+
+
 @patterns.add("Hello", check_parts=streams("HELLO."))
 def wrapper_that_only_overrides_request(probe):
     class Shouting(WrapperModel):

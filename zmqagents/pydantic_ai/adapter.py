@@ -50,6 +50,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
 
     _recorder: StepRecorder | None = None
     """Of the turn that runs, or was cancelled."""
+    _replayed: TurnContext | None = None
     _state: Any = None
     _messages: list[ModelMessage]
     """``_state``, parsed."""
@@ -71,7 +72,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         output_type = options.get("output_type") or self.agent.output_type
         if _takes_output_type(self.agent):
             output_type = options["output_type"] = [output_type, DeferredToolRequests]
-        recorder = self._recorder = StepRecorder(turn, output_type)
+        recorder = self._recorder = StepRecorder(turn, output_type, may_run=turn is not self._replayed)
         options["capabilities"] = [*(options.get("capabilities") or ()), *recorder.capabilities()]
         if turn.input.answers is None:
             options["user_prompt"] = _prompt_of(turn.input)
@@ -89,6 +90,14 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
             state["deferred_metadata"] = _packed_metadata(result.output.metadata)
         self._state, self._messages = state, result.all_messages()
         return TurnResult(state, response)
+
+    async def replay(self, turn: TurnContext) -> None:
+        """As ``run``, but no output function or handler of deferred calls begins."""
+        self._replayed = turn
+        try:
+            await self.run(turn)
+        finally:
+            self._replayed = None
 
     async def stopped(self, turn: TurnContext) -> Any:
         """Return the history so far, in which each tool call without a result is marked as interrupted."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache, wraps
+from functools import cache, lru_cache, wraps
 from typing import Any
 
 from pydantic import ConfigDict, TypeAdapter
@@ -46,7 +46,7 @@ class Effects:
     outer: Effects | None
     """Of the tool that has started this call's run."""
     calls: list[list[Any]] = field(default_factory=list)
-    """Of the context's methods: the name, the arguments and the keyword arguments."""
+    """Of the context's methods: the name, the arguments, and the keyword arguments or an event's class."""
     usage: dict[str, Any] = field(default_factory=dict)
     details: Counter[str] = field(default_factory=Counter)
     changes: list[dict[str, Any]] = field(default_factory=list)
@@ -62,6 +62,11 @@ class Effects:
 
 _running: ContextVar[Effects | None] = ContextVar("zmqagents_pydantic_ai_effects", default=None)
 _usage_observers: Counter[int] = Counter()
+
+
+def is_in_call() -> bool:
+    """Whether the caller runs in a tool or an output function."""
+    return _running.get() is not None
 
 
 @contextmanager
@@ -95,7 +100,7 @@ async def replay(stored: dict[str, Any], ctx: RunContext[Any], watcher: DepsWatc
             for pending in _pending_messages().validate_json(arguments):
                 queue.append(pending)
         elif name == "emit":
-            await publish(ctx, _events().validate_json(arguments))
+            await publish(ctx, _events(options).validate_json(arguments))
         elif name == "submit_output":
             with suppress(ToolRetryError):  # the tool's own outcome is replayed afterwards
                 await ctx.submit_output(*unpack(arguments), **unpack(options))
@@ -131,7 +136,8 @@ def _note(ctx: RunContext[Any], name: str, arguments: tuple[Any, ...], options: 
             queued = [pending for pending in list(ctx.pending_messages or ()) if pending.enqueue_id == result]
             effects.calls.append([name, _pending_messages().dump_json(queued, warnings="error").decode(), None])
         elif name == "emit":
-            effects.calls.append([name, _events().dump_json(result, warnings="error").decode(), None])
+            class_name = f"{type(result).__module__}.{type(result).__qualname__}"
+            effects.calls.append([name, _events(class_name).dump_json(result, warnings="error").decode(), class_name])
         elif name == "load_capability":
             (capability,) = (*arguments, *options.values())
             ids = [one_id for one_id, one in ctx.capabilities.items() if one is capability]
@@ -178,8 +184,9 @@ def _pending_messages() -> TypeAdapter[Any]:
     return TypeAdapter(list[PendingMessage], config=_CONFIG)
 
 
-def _events() -> TypeAdapter[Any]:
-    """Not cached: the schema includes the classes of custom events that are defined so far."""
+@lru_cache(maxsize=256)
+def _events(class_name: str) -> TypeAdapter[Any]:  # noqa: ARG001
+    """One for each class of events, since a schema includes only those that were defined before it."""
     return TypeAdapter(AgentStreamEvent, config=_CONFIG)
 
 

@@ -218,10 +218,10 @@ def _can_request(model: Model) -> bool:
 
 @contextmanager
 def _counting_failure(turn: TurnContext, stream: StreamedResponse) -> Iterator[None]:
-    """The tokens of a stream that breaks are paid for, too."""
+    """The tokens of a stream that breaks or is stopped are paid for, too."""
     try:
         yield
-    except Exception:
+    except BaseException:
         turn.add_usage(_usage_of(stream.get()))
         raise
 

@@ -40,6 +40,10 @@ class Outcome:
     raised: Exception | None = None
     effects: dict[str, Any] = field(default_factory=dict)
     is_replayed: bool = False
+    obstacle: str | None = None
+    """Why it can't be replayed."""
+    is_refused: bool = False
+    """Whether it has refused the model's arguments, and has no retry left."""
 
 
 def dump_message(message: ModelMessage) -> str:

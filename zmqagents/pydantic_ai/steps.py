@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, wraps
-from typing import Any
+from typing import Any, TypeVar
 
 from pydantic_ai import Agent, ApprovalRequired, CallDeferred, DeferredToolRequests, ModelRetry, RunContext
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
@@ -35,6 +35,9 @@ from zmqagents.pydantic_ai.models import ModelCalls, RecordedModel
 from zmqagents.pydantic_ai.outputs import can_defer, capabilities_of, handles_deferred_calls, may_reject_text
 from zmqagents.pydantic_ai.records import SIGNALS, Outcome, dump_outcome, load_outcome
 from zmqagents.pydantic_ai.values import fields_of, pack, unpack
+from zmqagents.pydantic_ai.waiting import WaitableCall
+
+T = TypeVar("T")
 
 MAX_REPLAY_S = 2.0  # a call that was cancelled in an earlier attempt never ends in a replay
 
@@ -51,6 +54,8 @@ class StepRecorder(AbstractCapability[Any]):
     turn: TurnContext
     output_type: Any
     is_delegate: bool = False
+    may_run: bool = True
+    """See ``WaitableCall``."""
     ctx: RunContext[Any] | None = field(default=None, init=False)
     """The latest."""
     holds_text: bool = field(default=False, init=False)
@@ -123,7 +128,7 @@ class StepRecorder(AbstractCapability[Any]):
             await self._after_replays(decided)
             if not self.is_delegate:
                 await self.turn.emit(ToolCall(call.tool_call_id, call.tool_name, call.args_as_dict()))
-            outcome = await self._observe(ctx, f"tool {call.tool_name}", lambda: handler(args))
+            outcome = self._conclude(await self._observe(ctx, lambda: handler(args)))
             if not self.is_delegate and not isinstance(outcome.raised, ApprovalRequired | CallDeferred):
                 await self.turn.emit(_result_of(call, outcome))
             return outcome
@@ -165,18 +170,29 @@ class StepRecorder(AbstractCapability[Any]):
             pack(outcome.result)  # the run's caller needs the object, not only its JSON
             return dump_outcome(outcome)
 
-        key = output_context.tool_call and output_context.tool_call.tool_call_id
-        outcome = await self.turn.step(
-            name,
-            lambda: self._observe(ctx, name, lambda: handler(output)),
+        call_id = output_context.tool_call.tool_call_id if output_context.tool_call else ""
+        outcome = await self._step_that_may_wait(
+            f"{name} {ctx.run_step} {call_id}".rstrip(),
+            lambda: self._observe(ctx, lambda: handler(output)),
+            self._conclude,
             dump=dump,
             load=load_outcome,
-            key=key or repr(output),
         )
         return await self._end(ctx, outcome)
 
-    async def _observe(self, ctx: RunContext[Any], what: str, function: Callable[[], Awaitable[Any]]) -> Outcome:
-        """Call a tool or an output function within its step."""
+    async def _step_that_may_wait(
+        self, name: str, function: Callable[[], Awaitable[T]], conclude: Callable[[T], T], **options: Any
+    ) -> T:
+        if not self.is_delegate and not effects.is_in_call():
+            return await WaitableCall(self.turn, name, self.may_run).result(function, conclude, **options)
+
+        async def run() -> T:  # within a tool's step, where nothing can wait anyway
+            return conclude(await function())
+
+        return await self.turn.step(f"{name} of a delegate", run, **options)
+
+    async def _observe(self, ctx: RunContext[Any], function: Callable[[], Awaitable[Any]]) -> Outcome:
+        """Call a tool or an output function."""
         outcome = Outcome()
         with effects.observing(ctx, self._watcher_for(ctx)) as observed:
             try:
@@ -184,19 +200,22 @@ class StepRecorder(AbstractCapability[Any]):
             except SIGNALS as signal:
                 outcome.raised = signal
             except Exception as error:
-                if _has_used_up_retries(ctx, error):
-                    outcome.raised = error
-                    self.turn.decline()
-                    return outcome
-                if observed.calls or observed.obstacle:  # a hook may recover, and a failure is stored without effects
-                    self.turn.decline()
-                    await self.turn.unrecorded(what, "it has steered its run, and then raised")
-                raise
+                if not (observed.calls or observed.obstacle or _has_used_up_retries(ctx, error)):
+                    raise
+                # A stored failure would lose these effects if a hook recovers from it.
+                outcome.raised = error
+                observed.obstacle = "it has steered its run, and then raised"
         outcome.effects = observed.stored()
-        if outcome.raised is not None and _has_used_up_retries(ctx, outcome.raised):
+        outcome.obstacle = observed.obstacle
+        outcome.is_refused = outcome.raised is not None and _has_used_up_retries(ctx, outcome.raised)
+        return outcome
+
+    def _conclude(self, outcome: Outcome) -> Outcome:
+        """Within its step."""
+        if outcome.is_refused:  # the call has not finished, so the retry asks the model again
             self.turn.decline()
-        elif observed.obstacle is not None:
-            self.turn.decline(observed.obstacle)
+        elif outcome.obstacle is not None:
+            self.turn.decline(outcome.obstacle)
         return outcome
 
     async def _end(self, ctx: RunContext[Any], outcome: Outcome) -> Any:
@@ -222,8 +241,9 @@ class StepRecorder(AbstractCapability[Any]):
     ) -> Any:
         """Record what the agent's own handlers decide. A run that can't end with the other requests asks for them."""
         if has_handlers:
-            key = [call.tool_call_id for call in (*requests.approvals, *requests.calls)]
-            results = await self.turn.step("deferred calls", handle, dump=pack, load=unpack, key=key)
+            ids = [call.tool_call_id for call in (*requests.approvals, *requests.calls)]
+            name = f"deferred calls {self.ctx and self.ctx.run_step} {' '.join(ids)}"
+            results = await self._step_that_may_wait(name, handle, lambda results: results, dump=pack, load=unpack)
         else:
             results = await handle()
         return results if can_defer(self.output_type) else await ask_for(self.turn, requests, results)
@@ -255,7 +275,7 @@ def _result_of(call: ToolCallPart, outcome: Outcome) -> ToolResult:
 
 
 def _has_used_up_retries(ctx: RunContext[Any], error: Exception) -> bool:
-    """Whether the model's arguments were refused once too often, so that the call can never finish."""
+    """Whether the model's arguments were refused once too often."""
     refusal = error.__cause__ if isinstance(error, UnexpectedModelBehavior) else error
     return isinstance(refusal, ModelRetry | ToolRetryError) and ctx.retry >= ctx.max_retries
 

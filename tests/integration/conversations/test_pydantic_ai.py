@@ -12,12 +12,13 @@ from pydantic_ai import (
     BinaryContent,
     CallDeferred,
     DeferredToolRequests,
+    DeferredToolResults,
     ModelRetry,
     RunContext,
     Tool,
     ToolReturn,
 )
-from pydantic_ai.capabilities import Hooks, ProcessEventStream, ProcessHistory
+from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks, ProcessEventStream, ProcessHistory
 from pydantic_ai.exceptions import ModelAPIError, ToolFailed, UnexpectedModelBehavior
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.fallback import FallbackModel
@@ -26,9 +27,10 @@ from pydantic_ai.models.test import TestModel as AutomaticModel
 from pydantic_ai.usage import RequestUsage
 
 from tests.integration.clusters import eventually, within
-from zmqagents import Retry
+from zmqagents import Retry, step, wait_for_signal
 from zmqagents.conversations import Conversation, File, TextDelta, ToolResult, Usage, host
 from zmqagents.pydantic_ai import PydanticAIAdapter, compat
+from zmqagents.pydantic_ai.records import dump_message
 
 pytestmark = pytest.mark.integration
 
@@ -64,6 +66,11 @@ def scripted(*responses):
         return ModelResponse(parts, usage=RequestUsage(input_tokens=10, output_tokens=1))
 
     return FunctionModel(respond), requests
+
+
+async def in_state(turn, state):
+    while (await turn.status()).state != state:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
 
 
 async def retried(chat):
@@ -418,8 +425,8 @@ async def test_stopped_turn_keeps_the_tool_that_had_finished(hosted, is_queued):
     reader = asyncio.create_task(read())
     await eventually(lambda: len(calls) == 2)
     reader.cancel()
-    while is_queued and (await turn.status()).state != "queued":  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
+    if is_queued:
+        await in_state(turn, "queued")
     await turn.cancel(keep=True)
     await chat.send("Refund, I said")
 
@@ -453,6 +460,59 @@ async def test_dismissed_request_keeps_the_tools_beside_it(hosted):
     await chat.dismiss(keep=True)
     await chat.send("Never mind")
     assert results_in(requests[1]) == {"look": "seen", "pay": "interrupted"}
+
+
+async def test_handler_of_deferred_calls_can_wait_for_signals(hosted):
+    paid, notified = [], []
+
+    async def handle(ctx, requests):
+        (call,) = requests.approvals
+        await step("notify", notified.append, call.args["amount"])
+        return DeferredToolResults(approvals={call.tool_call_id: await wait_for_signal("approval")})
+
+    def pay(amount: int):
+        paid.append(amount)
+
+    model, _ = scripted(ToolCallPart("pay", {"amount": 1}), ToolCallPart("pay", {"amount": 2}), "Done")
+    tools = [Tool(pay, requires_approval=True)]
+    turn = await (await hosted(Agent(model, tools=tools, capabilities=[HandleDeferredToolCalls(handle)]))).submit("Pay")
+    job = await turn.job()
+    for count, decision in enumerate([True, False], 1):
+        await eventually(lambda count=count: len(notified) == count)
+        await in_state(turn, "waiting")
+        await job.signal("approval", decision)
+
+    assert ((await within(turn.result())).text, paid, notified) == ("Done", [1], [1, 2])
+
+
+async def test_output_function_does_not_begin_when_its_turn_is_stopped(hosted):
+    calls = []
+
+    async def book(number: int):
+        calls.append(number)
+        raise ConnectionError
+
+    model, _ = scripted(ToolCallPart("final_result", {"number": 7}))
+    turn = await (await hosted(Agent(model, output_type=book))).submit("Book", retry=Retry(backoff_s=600))
+    await eventually(lambda: calls)
+    await in_state(turn, "queued")
+    await turn.cancel(keep=True)
+    assert calls == [7]
+
+
+async def test_failed_request_that_release_0_3_0_recorded_is_skipped(hosted):
+    attempts = []
+
+    class BeginsAsOldRelease(PydanticAIAdapter):
+        async def run(self, turn):
+            attempts.append(turn)
+            if len(attempts) > 1:
+                return await super().run(turn)
+            for record in (None, dump_message(ModelResponse([TextPart("Recorded")]))):
+                await step("model @0" if record is None else "model #2 @0", lambda record=record: record)
+            raise ConnectionError
+
+    assert (await retried(await hosted(Agent(scripted()[0]), adapter=BeginsAsOldRelease))).text == "Recorded"
 
 
 def test_missing_private_name_fails_the_import(monkeypatch):

@@ -1,0 +1,66 @@
+"""Records a function that may wait for a signal, which no step can: an output function or a handler of deferred calls.
+
+It first runs outside any step. If it has taken no step and no wait, its result is stored afterwards, and a replay skips
+it. Otherwise it must run again, or later steps and waits of the same names would take the records of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from zmqagents.conversations import TurnContext
+from zmqagents.runtime.events.storage import step_prefix
+
+T = TypeVar("T")
+
+
+@dataclass
+class WaitableCall:
+    """One call of such a function."""
+
+    turn: TurnContext
+    name: str
+    """Of its step. It is unique in the turn."""
+    may_run: bool
+    """False while a stopped turn is replayed, in which nothing new begins."""
+
+    async def result(self, function: Callable[[], Awaitable[T]], conclude: Callable[[T], T], **options: Any) -> T:
+        """``conclude`` gets the function's result within the step. The options are those of ``TurnContext.step``."""
+        entry = {"without_waits": self.name}
+        if entry in (await self.turn.read_log() or ()):
+            return await self.turn.step(self.name, lambda: _concluded(function, conclude), **options)
+        if not self.may_run:
+            return await self.turn.step(self.name, asyncio.get_running_loop().create_future, **options)
+        result, has_steps = await _watched(function)
+
+        async def store() -> T:
+            if has_steps:
+                self.turn.decline("it has steps or waits of its own, which are replayed")
+            return conclude(result)
+
+        if not has_steps:
+            self.turn.log(entry)
+        return await self.turn.step(self.name, store, **options)
+
+
+async def _concluded(function: Callable[[], Awaitable[T]], conclude: Callable[[T], T]) -> T:
+    return conclude(await function())
+
+
+async def _watched(function: Callable[[], Awaitable[T]]) -> tuple[T, bool]:
+    """Also returns whether it has taken a step, a wait or an ``ask``, each of which reads the prefix."""
+    prefix, has_steps = step_prefix.get(), False
+
+    def read_prefix() -> str:
+        nonlocal has_steps
+        has_steps = True
+        return prefix()
+
+    previous = step_prefix.set(read_prefix)
+    try:
+        return await function(), has_steps
+    finally:
+        step_prefix.reset(previous)
