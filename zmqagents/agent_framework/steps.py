@@ -217,7 +217,8 @@ def _recorded_tool_call(original: Callable[..., Any]) -> Callable[..., Any]:
             return await invoke(**options)
         result, is_last = await _ToolCall(turn, call, invoke, options).take_step()
         if result.type == "function_result":
-            is_error, source = bool(result.exception), executors.source.get()
+            is_error = result.exception is not None  # it is the text of the exception, which may be empty
+            source = executors.source.get()
             await turn.emit(ToolResult(call.call_id or "", call.name or "", result.result, is_error, source))
         if is_last:
             raise MiddlewareTermination(result=result)
@@ -254,7 +255,9 @@ class _ToolCall:
     async def take_step(self) -> tuple[Content, bool]:
         """Returns the result, and whether middleware has ended the loop of tool calls with it."""
         name = f"tool {self._call.name}{executors.path.get()}:{self._call.call_id}"
-        record = await self._turn.step(name, self._run, is_failure=lambda one: bool(one["result"].get("exception")))
+        record = await self._turn.step(
+            name, self._run, is_failure=lambda one: one["result"].get("exception") is not None
+        )
         if self._result is not None:
             return self._result, self._is_last
         self._effects.replay(record)

@@ -2,6 +2,7 @@ from agent_framework import (
     Agent,
     BaseChatClient,
     ChatMiddlewareLayer,
+    ChatResponse,
     ChatResponseUpdate,
     Content,
     FunctionInvocationLayer,
@@ -16,9 +17,11 @@ ADAPTER = None
 
 class Client(FunctionInvocationLayer, ChatMiddlewareLayer, BaseChatClient):
     def _inner_get_response(self, *, messages, stream, options, **others):
-        assert stream, "a hosted agent streams its model"
         wanted = options.get("response_format")
-        return self._build_response_stream(self._updates(messages, wanted is not None), response_format=wanted)
+        updates = self._updates(messages, wanted is not None)
+        if stream:
+            return self._build_response_stream(updates, response_format=wanted)
+        return ChatResponse.from_update_generator(updates, output_format_type=wanted)
 
     async def _updates(self, messages, is_structured):
         said, results = [], []
