@@ -10,7 +10,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from benchmarks.serving import Command
 from zmqagents import ZmqAgentRuntime
-from zmqagents.runtime.durable.scheduler.reader import Backlogs
+from zmqagents.runtime.durable.scheduler.reader import Backlogs, SchedulerLimits
 from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, encode
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore
@@ -109,10 +109,8 @@ class BacklogCaller(ZmqCaller):
         """Store one agent's backlog as submitting it would, which would take many minutes."""
         store, agent = open_store(url), f"{TYPE}/crowded"
         records, now_us = MessageStore(store), store.now_us()
-        backlogs, body = (
-            Backlogs(records),
-            encode(Body(("Ask", "application/json", b'{"text":"%s"}' % BLOCKS.encode()))),
-        )
+        backlogs = Backlogs(records, SchedulerLimits())
+        body = encode(Body(("Ask", "application/json", b'{"text":"%s"}' % BLOCKS.encode())))
         for first in range(0, count, BATCH):
             await backlogs.add(agent, [])
             queue, times_us = backlogs.queue_for(agent), range(now_us + first, now_us + min(first + BATCH, count))
