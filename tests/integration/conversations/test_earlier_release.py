@@ -1,12 +1,15 @@
 """Hosted agents and their callers can be upgraded one at a time."""
 
+import json
 import shutil
 
 import pytest
 
 pytest.importorskip("agent_framework_orchestrations", reason="needs Python 3.11 and the extra agent-framework")
 
+from tests.compatibility.releases import run_python
 from tests.integration.clusters import within
+from tests.integration.processes import ROOT
 from tests.integration.programs import hosted_peer
 from zmqagents import SerializationError
 from zmqagents.agentchat import RemoteAgent
@@ -35,3 +38,12 @@ async def test_releases_talk_to_each_other_and_conversations_survive_the_upgrade
     await old.stop()
     await hosted_peer.serve(there, "old")
     assert (await within(ann.run(task="go"))).messages[-1].content == "old 2"
+
+
+def test_questions_that_0_3_0_asked_outside_a_step_are_answered(store, source_of):
+    program = str(ROOT / "tests/integration/programs/asking_agents.py")
+    asked = json.loads(run_python(source_of("0.3.0"), program, store))
+    assert asked.pop("calls") == ["selector", "first", "selector", "second", "selector"]
+    assert asked == {"team": ["", "Well?"], "workflow": ["", "Book it?"]}
+
+    assert json.loads(run_python(ROOT, program, store)) == {"calls": [], "team": ["Yes"], "workflow": ["Yes"]}
