@@ -470,7 +470,7 @@ def _equal_count(use: _Name, stored: dict[int, Entry], digest: bytes) -> int | N
 
 
 def digest_of(call: Callable[[], Any]) -> bytes:
-    """A hash of the plain data among a call's arguments, including those that a closure holds."""
+    """A hash of the plain data among a call's arguments, or else in its function's closure."""
     digest = hashlib.blake2b(digest_size=8)
     pending: list[Any] = [call]
     for _ in range(MAX_DIGESTED):
@@ -492,7 +492,8 @@ def digest_of(call: Callable[[], Any]) -> bytes:
 def _members_of(value: Any) -> Iterator[Any]:
     """Nothing for an object that is not plain data, such as a client or an agent."""
     if isinstance(value, partial):
-        yield from (value.func, value.args, value.keywords)
+        # A closure often holds what changes during the job, so it counts only where there is nothing else to go by.
+        yield from (value.args, value.keywords) if value.args or value.keywords else (value.func,)
     elif isinstance(value, (list, tuple)):
         yield from value
     elif isinstance(value, (set, frozenset)):

@@ -1,0 +1,510 @@
+"""What a replay reproduces: failures, the order of outcomes, the identity of steps, and values."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import types
+from collections import namedtuple
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone
+from decimal import Decimal
+from typing import NamedTuple
+
+import pytest
+
+from tests.integration.clusters import eventually
+from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, calls, paid, reach, script
+from tests.unit.runtime.durable.workers import gates
+from zmqagents import JobError, Retry, durable_sleep, sleep_until, step, wait_for_signal
+from zmqagents.runtime.durable.execution import replay, steps
+
+AGAIN = Retry(attempts=3, backoff_s=0.001)
+
+
+@pytest.fixture(autouse=True)
+def _pause_briefly(monkeypatch):
+    monkeypatch.setattr(replay, "PAUSE_S", 0.2)
+    monkeypatch.setattr(replay, "CLAIM_S", 0.05)
+
+
+async def flaky(name, failures=1):
+    calls[name] += 1
+    if calls[name] <= failures:
+        raise ConnectionError(f"{name} {calls[name]}")
+    return f"{name} {calls[name]}"
+
+
+async def caught(work):
+    try:
+        return await work
+    except (OSError, asyncio.TimeoutError) as error:
+        return repr(error)
+
+
+async def after_a_wait(host, function, agent=ACTOR, **options):
+    """The results of the function in the job's first attempt, and in its replay."""
+    results = []
+
+    async def twice(agent):
+        results.append(await function(agent))
+        await wait_for_signal("go")
+
+    job = await host.submit(script(twice), agent, **options)
+    await eventually(lambda: results)
+    await reach(job, "waiting")
+    await job.signal("go")
+    await job.result()
+    return results[0], results[-1]
+
+
+# -- failures
+
+
+async def test_retry_loop_does_not_charge_again_after_a_wait(host):
+    async def charge(_):
+        return [await caught(step("charge", flaky, "charge")) for _ in range(2)]
+
+    first, replayed = await after_a_wait(host, charge)
+    assert first == replayed == ["ConnectionError('charge 1')", "charge 2"]
+
+
+class DeclinedError(ValueError):
+    def __init__(self, amount, *, response):
+        super().__init__(amount, ("card", 1))
+        self.amount, self.response = amount, response
+
+
+async def test_replayed_exception_has_its_class_attributes_and_cause(host):
+    def decline():
+        response = types.SimpleNamespace(status_code=402, socket=object())
+        raise DeclinedError(Decimal("9.90"), response=response) from TimeoutError("slow")
+
+    async def pay(_):
+        try:
+            await step("pay", decline)
+        except DeclinedError as error:
+            return type(error), error.args, error.amount, error.response.status_code, repr(error.__cause__)
+
+    first, replayed = await after_a_wait(host, pay)
+    assert first == replayed
+
+
+async def test_exception_class_inside_the_handler_is_caught_in_a_replay(host):
+    async def local(_):
+        class SoldOutError(Exception):
+            pass
+
+        def order():
+            raise SoldOutError
+
+        with suppress(SoldOutError):
+            return await step("order", order)
+        return "sold out"
+
+    assert await after_a_wait(host, local) == ("sold out", "sold out")
+
+
+async def test_failed_attempt_releases_what_it_raised_and_what_nothing_followed(host):
+    async def mixed(_):
+        seen = [await caught(step("acted on", flaky, "a")), await step("fallback", paid, "fallback")]
+        seen.append(await caught(step("ignored", flaky, "b")))
+        return [*seen, await step("raised", flaky, "c")]
+
+    result = await (await host.submit(script(mixed), ACTOR, retry=AGAIN)).result()
+    assert result == repr(["ConnectionError('a 1')", "fallback 1", "b 2", "c 2"])
+
+
+@pytest.mark.parametrize(("chains", "result"), [(True, "ship 2"), (False, None)])
+async def test_failure_that_a_step_followed_is_released_only_if_it_is_raised_from(host, chains, result):
+    async def saga(_):
+        try:
+            return await step("ship", flaky, "ship")
+        except ConnectionError as error:
+            await step("log", paid, "log")
+            raise ValueError("not shipped") from error if chains else None
+
+    job = await host.submit(script(saga), ACTOR, retry=AGAIN)
+    assert (await asyncio.gather(job.result(), return_exceptions=True) == [repr(result)]) is chains
+    assert (calls["ship"], calls["log"]) == (2 if chains else 1, 1)
+
+
+async def test_failures_of_a_fan_out_are_released_although_their_siblings_have_finished(host):
+    async def fan_out(_):
+        work = (step(name, flaky, name, failures) for name, failures in {"a": 1, "b": 0, "c": 1}.items())
+        results = await asyncio.gather(*work, return_exceptions=True)
+        if any(isinstance(one, Exception) for one in results):
+            raise ValueError("incomplete")
+        return results
+
+    assert await (await host.submit(script(fan_out), ACTOR, retry=AGAIN)).result() == repr(["a 2", "b 1", "c 2"])
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs TaskGroup")
+async def test_step_that_a_task_group_cancelled_runs_in_the_retry(host, monkeypatch):
+    async def slow():
+        if calls["group"] == 1:
+            await gates["never"].wait()
+        return "done"
+
+    async def group(_):
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                results = tasks.create_task(step("slow", slow)), tasks.create_task(step("bad", flaky, "bad"))
+        finally:
+            await step("log", paid, "log")
+        return [one.result() for one in results]
+
+    monkeypatch.setattr(replay, "PAUSE_S", 3_600)
+    job = await host.submit(script(group), ACTOR, retry=AGAIN)
+    assert await job.result(timeout_s=30) == repr(["done", "bad 2"])
+
+
+async def test_outer_step_that_fails_runs_its_failed_inner_step_again(host):
+    async def outer():
+        return await step("first", paid, "first"), await step("second", flaky, "second")
+
+    async def nested(_):
+        return await step("outer", outer)
+
+    assert await (await host.submit(script(nested), ACTOR, retry=AGAIN)).result() == repr(("first 1", "second 2"))
+
+
+async def test_manual_retry_keeps_the_failure_that_the_job_has_acted_on(host):
+    async def loop(_):
+        seen = [await caught(step("charge", flaky, "charge")) for _ in range(2)]
+        return seen, await step("ship", flaky, "ship")
+
+    job = await host.submit(script(loop), ACTOR)
+    await reach(job, "failed")
+    assert await job.retry()
+    assert await job.result() == repr((["ConnectionError('charge 1')", "charge 2"], "ship 2"))
+
+
+async def test_wait_inside_a_step_is_refused(host):
+    async def waiting(_):
+        await step("a", wait_for_signal, "go")
+
+    with pytest.raises(RuntimeError, match="inside step 'a'"):
+        await (await host.submit(script(waiting), ACTOR)).result()
+
+
+# -- resuming
+
+
+async def approved_payment(_):
+    approval = await wait_for_signal("approval")
+    return approval, await step("quote", paid, "quote"), await step("pay", flaky, "pay")
+
+
+async def test_resume_keeps_signals_and_steps_and_runs_the_failed_step(caller):
+    job = await caller.submit(script(approved_payment), ACTOR)
+    await job.signal("approval", "yes")
+    assert not await job.resume()
+    await reach(job, "failed")
+    assert await job.resume()
+    assert (await job.result(), await job.resume()) == (repr(("yes", "quote 1", "pay 2")), False)
+
+
+async def test_resume_refuses_a_failure_that_was_compensated(caller):
+    async def saga(_):
+        try:
+            await step("ship", flaky, "ship")
+        except ConnectionError:
+            await step("refund", paid, "refund")
+            raise
+
+    job = await caller.submit(script(saga), ACTOR)
+    await reach(job, "failed")
+    with pytest.raises(JobError, match="step 'ship' would run again, but step 'refund' acted on its failure"):
+        await job.resume()
+    assert ((await job.status()).state, calls["ship"]) == ("failed", 1)
+
+
+# -- order
+
+
+async def race(_):
+    asked = [asyncio.ensure_future(step(name, asyncio.sleep, s, name)) for name, s in (("slow", 0.1), ("quick", 0))]
+    return [await one for one in asyncio.as_completed(asked)]
+
+
+async def test_race_has_the_same_winner_in_a_replay(host):
+    assert await after_a_wait(host, race) == (["quick", "slow"], ["quick", "slow"])
+
+
+async def test_race_keeps_its_winner_when_a_deploy_adds_and_removes_steps_before_it(host):
+    async def deployed(agent):
+        await asyncio.ensure_future(step("old" if calls["twice"] == 1 else "new", paid, "other"))
+        return await race(agent)
+
+    assert await after_a_wait(host, deployed) == (["quick", "slow"], ["quick", "slow"])
+
+
+async def test_replay_waits_for_a_task_that_is_slow_outside_steps(host):
+    async def late():
+        await asyncio.sleep(0.4)
+        return await step("late", paid, "late")
+
+    async def both(_):
+        tasks = [asyncio.ensure_future(one) for one in (late(), step("long", asyncio.sleep, 0.6, "long"))]
+        return [await one for one in asyncio.as_completed(tasks)]
+
+    assert await after_a_wait(host, both) == (["late 1", "long"], ["late 1", "long"])
+
+
+async def test_step_that_timed_out_in_the_handler_neither_runs_nor_ends_in_a_replay(host):
+    async def hang_once():
+        if await paid("slow") == "slow 1":
+            await gates["never"].wait()
+
+    async def impatient(_):
+        outcome = await caught(asyncio.wait_for(step("slow", hang_once), 0.3))
+        return outcome, await step("fallback", paid, "fallback")
+
+    first, replayed = await after_a_wait(host, impatient)
+    assert (first, replayed, calls["slow"]) == (("TimeoutError()", "fallback 1"), first, 1)
+
+
+async def test_abandoned_step_runs_once_changed_code_no_longer_cancels_it(host):
+    async def changed(_):
+        if calls["twice"] == 1:
+            return await caught(asyncio.wait_for(step("slow", gates["never"].wait), 0.01))
+        return await step("slow", paid, "slow")
+
+    assert await after_a_wait(host, changed) == ("TimeoutError()", "slow 1")
+
+
+@pytest.mark.parametrize(("delay_s", "winner"), [(0, "signal"), (1.1, "sleep")])
+async def test_race_across_an_outage_is_won_by_what_came_first(host, start_host, delay_s, winner):
+    async def racing(_):
+        tasks = {asyncio.ensure_future(durable_sleep("limit", 1)): "sleep"}
+        tasks[asyncio.ensure_future(wait_for_signal("answer"))] = "signal"
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return [tasks[one] for one in done]
+
+    client = await start_host(type("Other", (Actor,), {}))
+    job = await client.submit(script(racing), ACTOR)
+    deadline = (await reach(job, "waiting")).due
+    await host.stop()
+    await asyncio.sleep(delay_s)
+    await job.signal("answer")
+    in_time = datetime.now(timezone.utc) < deadline
+    await eventually(lambda: datetime.now(timezone.utc) > deadline)
+    await start_host(Actor)
+    assert await job.result() == repr([winner]) or (winner == "signal" and not in_time)
+
+
+# -- identity
+
+
+def letters(delays_s, text=lambda customer: f"Dear {customer}"):
+    """The look-ups are no steps, and end in another order in each attempt."""
+
+    async def letter_for(customer, delay_s):
+        await asyncio.sleep(delay_s)
+        letter = text(customer)
+        return await step("write", lambda: paid(letter))
+
+    async def write(_):
+        delays = delays_s if calls["twice"] == 1 else delays_s[::-1]
+        return await asyncio.gather(*map(letter_for, ["ann", "bob", "eve"], delays))
+
+    return write
+
+
+@pytest.mark.parametrize("delays_s", [(0, 0.03, 0.06), (0.06, 0.03, 0), (0, 0, 0)])
+async def test_concurrent_steps_of_one_name_are_matched_by_their_arguments(host, caplog, delays_s):
+    first, replayed = await after_a_wait(host, letters(delays_s))
+    assert first == replayed == ["Dear ann 1", "Dear bob 1", "Dear eve 1"]
+    assert "may be swapped" not in caplog.text
+
+
+async def test_concurrent_steps_with_varying_arguments_are_matched_by_order_with_a_warning(host, caplog):
+    first, replayed = await after_a_wait(host, letters((0, 0, 0), lambda customer: f"{customer} {calls['twice']}"))
+    assert (first, caplog.text.count("may be swapped")) == (replayed, 1)
+
+
+async def test_step_that_was_cut_off_does_not_take_the_result_of_its_namesake(start_host, kill):
+    async def write(customer):
+        if customer == "ann" and calls["both"] == 1:
+            await gates["never"].wait()
+        return await paid(customer)
+
+    async def both(_):
+        customers = ["ann", "bob"] if calls["both"] == 1 else ["bob", "ann"]
+        return sorted(await asyncio.gather(*(step("write", write, one) for one in customers)))
+
+    host = await start_host(Actor, drain_timeout_s=0)
+    job = await host.submit(script(both), ACTOR)
+    while not await job.steps():  # noqa: ASYNC110 - as a user would
+        await asyncio.sleep(0.005)
+    kill(host)
+    assert await (await start_host(Actor)).job(ACTOR, job.id).result() == repr(["ann 1", "bob 1"])
+
+
+async def test_consecutive_tasks_with_varying_arguments_get_no_warning(host, caplog):
+    async def consecutive(_):
+        return [await asyncio.ensure_future(step("ask", paid, f"{n} {calls['twice']}")) for n in range(2)]
+
+    first, replayed = await after_a_wait(host, consecutive)
+    assert (first, "may be swapped" in caplog.text) == (replayed, False)
+
+
+async def test_replay_that_repeats_a_call_or_a_submit_is_logged_once(host, caplog):
+    async def noop(_):
+        pass
+
+    async def careless(agent):
+        await step("careful", agent.send_message, script(noop), SOLOIST)
+        await agent.runtime.submit("noop", SOLOIST, job_id="fixed")
+        if calls["twice"] == 1:
+            assert "outside a step" not in caplog.text
+        for _ in range(2):
+            await agent.send_message("noop", SOLOIST)
+            await agent.runtime.submit("noop", SOLOIST)
+
+    await after_a_wait(host, careless)
+    assert [caplog.text.count(f"makes {what}") for what in ("a call outside", "a submit without")] == [1, 1]
+
+
+# -- values
+
+
+class Point(NamedTuple):
+    x: int
+    y: object
+
+
+@dataclass
+class Quote:
+    cents: int
+
+
+class Priced(NamedTuple):
+    quote: Quote
+
+
+@pytest.mark.parametrize("value", [Point(1, 2), {"at": Point(1, (2,))}, [Point(1, 2)], {Point(1, 2)}, Priced(Quote(2))])
+async def test_named_tuple_comes_back_as_it_was(host, value):
+    async def varying(_):
+        return repr(await step("value", paid, "value", value))
+
+    assert (*await after_a_wait(host, varying), calls["value"]) == (repr(value), repr(value), 1)
+
+
+async def test_results_and_exceptions_survive_a_renamed_module(host, start_host, monkeypatch):
+    def install(name):
+        module = types.ModuleType(name)
+        module.Offer = dataclass(type("Offer", (), {"__annotations__": {"cents": int}, "__module__": "builtins"}))
+        module.Pair = namedtuple("Pair", "left right")  # noqa: PYI024
+        module.NoStockError = type("NoStockError", (Exception,), {})
+        for cls in (module.Offer, module.Pair, module.NoStockError):
+            cls.__module__ = name
+        monkeypatch.setitem(sys.modules, name, module)
+        return module
+
+    async def shop(_):
+        def order():
+            raise models.NoStockError
+
+        with suppress(models.NoStockError):
+            await step("order", order)
+        values = await step("offer", models.Offer, calls["shop"]), await step("pair", models.Pair, 1, calls["shop"])
+        await wait_for_signal("go")
+        return values, [type(one).__module__ for one in values]
+
+    models = install("shop_models")
+    job = await host.submit(script(shop), ACTOR)
+    await reach(job, "waiting")
+    await host.stop()
+    for cls in (models.Offer, models.Pair, models.NoStockError):  # as if this were another process
+        cls.__name__ = cls.__qualname__ = "Gone"
+    monkeypatch.delitem(sys.modules, "shop_models")
+    models = install("shop_domain")
+    job = (await start_host(Actor)).job(ACTOR, job.id)
+    await job.signal("go")
+    assert await job.result() == "((Offer(cents=1), Pair(left=1, right=1)), ['shop_domain', 'shop_domain'])"
+
+
+# -- deadlines
+
+
+async def test_time_that_has_passed_means_now(host):
+    async def late(_):
+        await sleep_until("past", datetime(1950, 1, 1, tzinfo=timezone.utc))
+        await durable_sleep("negative", -5)
+        return await caught(wait_for_signal("never", timeout_s=-0.001))
+
+    assert "TimeoutError" in await (await host.submit(script(late), ACTOR)).result()
+
+
+async def test_stored_wait_is_looked_up_before_its_arguments_are_checked(host):
+    async def sleeper(_):
+        await sleep_until("alarm", when if calls["sleeper"] == 1 else None)
+
+    when = datetime.now(timezone(timedelta(hours=9))) + timedelta(seconds=0.3)
+    job = await host.submit(script(sleeper), ACTOR)
+    await job.result()
+    assert (await job.status()).finished >= when
+
+
+@pytest.mark.parametrize("when", [datetime(2030, 1, 1), "tomorrow", 5])  # noqa: DTZ001
+async def test_sleep_until_refuses_anything_but_an_aware_datetime(host, data, when):
+    async def sleeper(_):
+        await sleep_until("alarm", when)
+
+    with pytest.raises((TypeError, ValueError), match="when="):
+        await (await host.submit(script(sleeper), ACTOR)).result()
+    assert not [key for key in data.records if key.startswith("journal/")]
+
+
+# -- options of steps
+
+
+async def test_step_is_retried_as_its_options_say_also_outside_a_job(host):
+    async def retried(_):
+        retrying = step.options(retry=Retry(3, ConnectionError, 0.001))
+        return await retrying("a", flaky, "a", 2), await caught(retrying("b", flaky, "b", 9))
+
+    assert await retried(None) == ("a 3", "ConnectionError('b 3')")
+    calls.clear()
+    first, replayed = await after_a_wait(host, retried)
+    assert (first, replayed, calls["b"]) == (("a 3", "ConnectionError('b 3')"), first, 3)
+
+
+async def test_exception_that_the_policy_does_not_cover_is_not_retried(host):
+    async def retried(_):
+        return await caught(step.options(retry=Retry(3, KeyError, 0.001))("a", flaky, "a"))
+
+    assert await (await host.submit(script(retried), ACTOR)).result() == repr("ConnectionError('a 1')")
+
+
+async def test_long_pause_suspends_the_job_and_its_tries_stay_counted(host, monkeypatch):
+    async def retried(_):
+        return await caught(step.options(retry=Retry(3, backoff_s=0.3))("a", flaky, "a", 9))
+
+    monkeypatch.setattr(steps, "MIN_SUSPENDING_PAUSE_MS", 50)
+    job = await host.submit(script(retried), ACTOR)
+    assert [(one.kind, one.name) for one in (await reach(job, "waiting")).waiting_for] == [("sleep", "a")]
+    assert (await job.result(), calls["a"]) == (repr("ConnectionError('a 3')"), 3)
+
+
+async def test_timeout_ends_a_try_and_finished_inner_steps_are_not_repeated(host):
+    async def slow():
+        quote = await step("quote", paid, "quote")
+        if await paid("try") == "try 1":
+            await gates["never"].wait()
+        return quote
+
+    async def timed(_):
+        return await step.options(retry=Retry(2, TimeoutError, 0.001), timeout_s=0.3)("slow", slow)
+
+    assert (await (await host.submit(script(timed), ACTOR)).result(), calls["try"]) == (repr("quote 1"), 2)
+
+
+@pytest.mark.parametrize("options", [{"retry": 3}, {"timeout_s": 0}, {"timeout_s": -1}, {"timeout_s": "3"}])
+def test_bad_option_of_a_step_is_refused(options):
+    with pytest.raises((TypeError, ValueError), match="write"):
+        step.options(**options)
