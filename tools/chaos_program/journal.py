@@ -32,5 +32,6 @@ class Journal:
 def read(folder: Path) -> Iterator[Entry]:
     """All entries of all processes, in the order in which they were written; ``by`` names the process's life."""
     texts = {path.stem: path.read_text(encoding="ascii") for path in folder.glob("*.jsonl")}
-    entries = [{"by": name, **json.loads(line)} for name, text in texts.items() for line in text.splitlines()]
+    # A process that is still running may be in the middle of its last line.
+    entries = [{"by": name, **json.loads(line)} for name, text in texts.items() for line in text.split("\n")[:-1]]
     yield from sorted(entries, key=lambda entry: entry["at"])

@@ -38,6 +38,7 @@ modes of the pipeline:
   partial   workers cut off from the store or their peers, blocked loops, clock skew, a full or stopped store
   deploy    to a release with other classes and states, back from halfway, and forward again
   backlog   one agent's thousands of jobs must run in order through kills and rolling restarts
+  sagas     as crashes, but with orders that must be either shipped or refunded, once, also if they are cancelled
 
 exit status: 0 if every guarantee held, 1 if one did not, 2 for wrong arguments, 130 after Ctrl-C
 """
@@ -71,7 +72,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--keep", action="store_true", help="keep the journals also if all is well")
     engines = "sqlite", "redis", "postgresql"
     parser.add_argument("--pipeline", choices=engines, help="run the pipeline on this store, instead of the bank")
-    modes = "crashes", "partial", "deploy", "backlog"
+    modes = "crashes", "partial", "deploy", "backlog", "sagas"
     parser.add_argument("--mode", choices=modes, default=modes[0], help="of the pipeline (default: crashes)")
     return parser
 
@@ -131,20 +132,22 @@ def _cancel_on_signals() -> None:
 async def conduct_pipeline(options: argparse.Namespace, lab: Lab | None, folder: Path) -> int:
     """As ``conduct``, for the pipeline."""
     from tools.chaos_program.pipeline import conductor, modes, stores, worker  # noqa: PLC0415 - needs database drivers
+    from tools.chaos_program.sagas.conductor import SagaConductor, Sagas  # noqa: PLC0415 - likewise
 
     _cancel_on_signals()
     worker.log_to(folder / "client.log")
     status = 0
     async with stores.new_store(options.pipeline, folder, may_fill=options.mode == "partial") as store:
-        run = conductor.Conductor(folder, store, lab)
+        run = (SagaConductor if options.mode == "sagas" else conductor.Conductor)(folder, store, lab)
+        mode = {**modes.MODES, "sagas": Sagas}[options.mode]
         try:
             async with run.running():
-                await modes.MODES[options.mode](run, options.seed, options.seconds).run()
+                await mode(run, options.seed, options.seconds).run()
         except ChaosError as error:
             print(f"BROKEN: {error}")
             status = 1
     faults = ", ".join(f"{count} {name}" for name, count in sorted(run.faults.items()))
-    print(f"{len(run.items):,} items; {faults}; work finished within {run.slowest_recovery_s:.0f} s of the last fault")
+    print(f"{run.summary()}; {faults}; work finished within {run.slowest_recovery_s:.0f} s of the last fault")
     if status or options.keep:
         print(f"logs are in {folder}")
     else:

@@ -13,7 +13,7 @@ from tests.timeouts import DEADLINE_S
 
 ROOT = Path(__file__).resolve().parents[3]
 COMMAND = [sys.executable, "-m", "tools.chaos_program.main"]
-ENGINES, MODES = ("sqlite", "redis", "postgresql"), ("crashes", "partial", "deploy", "backlog")
+ENGINES, MODES = ("sqlite", "redis", "postgresql"), ("crashes", "partial", "deploy", "backlog", "sagas")
 BRIEF = [f"--pipeline sqlite --mode {mode} --seconds 2" for mode in MODES if mode != "backlog"]
 LONG = [f"--pipeline {engine} --mode {mode} --seconds 25" for engine in ENGINES for mode in MODES]
 

@@ -9,7 +9,7 @@ import secrets
 import signal
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -37,12 +37,14 @@ SHOWN = 12
 class Conductor:
     """The client is this process, and has no store. Every coroutine raises ChaosError for a violated guarantee."""
 
+    runs_sagas = False
+
     def __init__(self, folder: Path, store: ServerStore | FileStore, lab: Lab | None) -> None:
-        self._folder = folder
+        self.folder = folder
         self.store, self.lab = store, lab
         self._cluster = f"chaos-{secrets.token_hex(6)}"
-        self._client = ZmqAgentRuntime(cluster=self._cluster, instance_id=CLIENT, **host_in(lab, CLIENT).settings)
-        self._auditor = open_store(store.url)
+        self.client = ZmqAgentRuntime(cluster=self._cluster, instance_id=CLIENT, **host_in(lab, CLIENT).settings)
+        self.auditor = open_store(store.url)
         self._started = 0
         self.workers: list[Worker] = []
         self.items: list[tuple[Work, asyncio.Task[None]]] = []
@@ -55,16 +57,16 @@ class Conductor:
         """Start the workers and the client, and end them afterwards."""
         try:
             await asyncio.gather(*(self.start_worker() for _ in range(WORKERS)))
-            async with self._client:
+            async with self.client:
                 try:
-                    await self._client.wait_for_agents(INTAKE, WORKERS)
+                    await self.client.wait_for_agents(INTAKE, WORKERS)
                     yield
                 finally:
                     for _, accepted in self.items:
                         accepted.cancel()
         finally:
             await asyncio.gather(*(worker.end(signal.SIGKILL) for worker in self.workers), return_exceptions=True)
-            await self._auditor.close()
+            await self.auditor.close()
 
     def record(self, fault: str, detail: object = "") -> None:
         """Count and log a fault."""
@@ -75,8 +77,9 @@ class Conductor:
         """Start one on a free host, and wait until it serves."""
         self._started += 1
         host = min(set(WORKER_HOSTS) - {worker.setup.host.name for worker in self.workers})
-        log = self._folder / f"worker-{self._started}.log"
-        worker = Worker(Setup(self._cluster, self.store.url_for(host), host_in(self.lab, host), release, log))
+        log = self.folder / f"worker-{self._started}.log"
+        setup = Setup(self._cluster, self.store.url_for(host), host_in(self.lab, host), release, log, self.runs_sagas)
+        worker = Worker(setup)
         self.workers.append(worker)
         await worker.started()
 
@@ -88,8 +91,24 @@ class Conductor:
 
     def send(self, work: Work) -> asyncio.Task[None]:
         """Enter an item in the background."""
-        self.items.append((work, asyncio.create_task(enter(self._client, work))))
+        self.items.append((work, asyncio.create_task(self.enter(work))))
         return self.items[-1][1]
+
+    async def enter(self, work: Work) -> None:
+        """Return once the item is accepted."""
+        await enter(self.client, work)
+
+    async def problems_of(self, items: Sequence[Work]) -> list[str]:
+        """What is wrong with the effects of these items, or still missing."""
+        return list(wrong_effects(await self.states(), items))
+
+    def has_ended_well(self, message: DurableMessage) -> bool:
+        """Whether it may remain in the store."""
+        return message.state == "succeeded"
+
+    def summary(self) -> str:
+        """The work of the run."""
+        return f"{len(self.items):,} items"
 
     @asynccontextmanager
     async def under_load(self, create: Callable[[int], Work], items_per_s: float) -> AsyncIterator[None]:
@@ -113,7 +132,7 @@ class Conductor:
         logger.info("waiting for the first %d items", len(items))
         while True:
             problems = [f"item {work.number} was not accepted" for work, accepted in items if not accepted.done()]
-            problems += wrong_effects(await self.states(), [work for work, _ in items])
+            problems += await self.problems_of([work for work, _ in items])
             waited_s = time.monotonic() - started_s
             if not problems or waited_s > FINISH_S:
                 problems += [_describe(one) for one in await self._unfinished() if is_final or not one.is_pending]
@@ -127,12 +146,12 @@ class Conductor:
 
     async def states(self) -> dict[str, list[int]]:
         """By agent: the numbers in its stored state."""
-        rows = [row for stage in STAGES for row in await self._auditor.rows(f"{stage}/", "", MAX_AGENTS)]
+        rows = [row for stage in STAGES for row in await self.auditor.rows(f"{stage}/", "", MAX_AGENTS)]
         return {row.key: list(_numbers_in(row.value)) for row in rows if row.value}
 
     async def _unfinished(self) -> list[DurableMessage]:
-        pages = MessageStore(self._auditor).with_prefix(MESSAGE.prefix)
-        return [one async for page in pages for one in page if one.state != "succeeded"]
+        pages = MessageStore(self.auditor).with_prefix(MESSAGE.prefix)
+        return [one async for page in pages for one in page if not self.has_ended_well(one)]
 
 
 def _numbers_in(stored: bytes) -> Iterator[int]:

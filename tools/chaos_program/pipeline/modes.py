@@ -36,7 +36,7 @@ class Mode:
 
     def __init__(self, conductor: Conductor, seed: int, seconds: float) -> None:
         self.conductor = conductor
-        self.random, self._items = random.Random(f"faults {seed}"), random.Random(f"items {seed}")
+        self.random, self.item_random = random.Random(f"faults {seed}"), random.Random(f"items {seed}")
         self.seconds = seconds
         self.max_pause_s = min(1.5, seconds / 5)
         """Between two restarts."""
@@ -53,8 +53,8 @@ class Mode:
 
     def create_item(self, number: int) -> Work:
         """The next of the load."""
-        cls = self._items.choice(self.message_classes)
-        return random_work(cls, self._items, number, self.keys, min(self.max_handler_s, self.seconds / 3))
+        cls = self.item_random.choice(self.message_classes)
+        return random_work(cls, self.item_random, number, self.keys, min(self.max_handler_s, self.seconds / 3))
 
     def rounds(self) -> Iterator[int]:
         """Their numbers; there is at least one."""

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from tools.chaos_program.pipeline.network import Host
 from tools.chaos_program.pipeline.stages import register
+from tools.chaos_program.sagas import shop
 from tools.chaos_program.site import LEAVE_S, START_S, ChaosError
 from zmqagents import ZmqAgentRuntime
 from zmqagents.errors import StoreError
@@ -37,6 +38,7 @@ class Setup:
     host: Host
     release: int
     log: Path
+    runs_sagas: bool
 
 
 class Worker:
@@ -120,6 +122,8 @@ async def _serve(setup: Setup, conductor: Connection) -> None:
         **setup.host.settings,
     )
     await register(runtime, importlib.import_module(f"{__package__}.release_{setup.release}").Stage)
+    if setup.runs_sagas:
+        await shop.register(runtime, setup.log.parent, setup.log.stem)
     while True:
         try:
             await runtime.start()
