@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
+from zmqagents.errors import JobError
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.retention import delete_agent
+from zmqagents.runtime.durable.store.journal_records import check_resumable, read_children, read_jobs, wake_parent
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import (
     BACKLOG,
@@ -30,6 +33,10 @@ from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Trans
 from zmqagents.state.store import Store
 
 PAGE = 100  # records read at a time; each may have megabytes
+SUBMISSION_S = 0.5  # for a running job's ``submit`` to reach the store
+
+Transition: TypeAlias = Callable[[RecordStore, DurableMessage, int], Awaitable[DurableMessage | None]]
+"""What a message becomes at this time; None deletes it. Raises JobError to refuse."""
 
 
 class _Exported(msgspec.Struct):
@@ -109,15 +116,75 @@ async def change(
     records: MessageStore,
     message: DurableMessage,
     is_eligible: Callable[[DurableMessage], bool],
-    transition: Callable[[DurableMessage], DurableMessage | None],
+    transition: Transition,
+    now_ms: int,
 ) -> bool:
     """Replace or delete a message that hosts may be changing too. Returns False once it is not eligible."""
     latest: DurableMessage | None = message
     while latest is not None and is_eligible(latest):
-        if await records.swap_with_notice(latest, transition(latest)):
+        if await records.swap_with_notice(latest, await transition(records.store, latest, now_ms)):
             return True
         latest = await records.get(message.key)
     return False
+
+
+async def cancelled(_store: RecordStore, job: DurableMessage, now_ms: int) -> DurableMessage:
+    """A ``Transition``. A job with steps stays queued until a host has run its clean-up."""
+    return job.cancel_requested(now_ms)
+
+
+async def retried(_store: RecordStore, message: DurableMessage, now_ms: int) -> DurableMessage:
+    """A ``Transition``. It doesn't wait for a clean-up, since there may be no host to run that."""
+    if message.cleanup is not None:
+        raise JobError(f"{message.label} can't be retried yet: its clean-up is still {message.state}")
+    return message.requeued(now_ms)
+
+
+async def resumed(store: RecordStore, message: DurableMessage, now_ms: int) -> DurableMessage:
+    """A ``Transition``. Reminders and events have no journal, and are retried."""
+    if message.kind is not Kind.JOB:
+        return message.requeued(now_ms)
+    await check_resumable(store, message)
+    return message.resumed(now_ms)
+
+
+async def deleted(_store: RecordStore, _message: DurableMessage, _now_ms: int) -> None:
+    """A ``Transition``."""
+
+
+async def cancel_descendants(records: MessageStore, jobs: list[DurableMessage]) -> list[DurableMessage]:
+    """Cancel all that these finished or cancelled jobs have submitted, and theirs. Returns those that were unfinished.
+
+    ``jobs`` are as they were before their cancellation.
+    """
+    done: list[DurableMessage] = []
+    seen = {job.key for job in jobs}
+    while jobs:
+        if any(job.state == "running" for job in jobs):  # a child is in its parent's journal before it is stored
+            await asyncio.sleep(SUBMISSION_S)
+        keys: list[str] = []
+        for parent in filter(None, await read_jobs(records.store, [job.key for job in jobs])):
+            keys += (key for key in await read_children(records.store, parent) if key not in seen)
+        seen.update(keys)
+        jobs = [child.header() for child in await read_jobs(records.store, keys) if child is not None]
+        for child in jobs:
+            now_ms = records.clock.now_ms()
+            if await change(records, child, lambda one: not one.has_outcome, cancelled, now_ms):
+                done.append(child)
+    return done
+
+
+async def wake_parents(records: MessageStore, children: Iterable[DurableMessage]) -> None:
+    """These jobs have been cancelled. A suspended parent would find out only when it next checks on them."""
+    for child in children:
+        if (parent := await wake_parent(records, child)) is not None:
+            await announce_woken(records, parent)
+
+
+async def announce_woken(records: MessageStore, job: DurableMessage) -> None:
+    """If a signal or a child has made the job due, have its host look at it with the next sweep."""
+    if job.status == "queued" and job.has_steps:
+        await records.swap_with_notice(job, job)  # fails only if a host has got ahead of us
 
 
 async def messages_of(store: RecordStore, prefix: str) -> AsyncIterator[DurableMessage]:

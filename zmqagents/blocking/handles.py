@@ -107,13 +107,16 @@ class BlockingJob:
         """
         return self._run(lambda job: job.result(timeout_s))
 
-    def cancel(self) -> bool:
-        """Cancel the job, and interrupt its handler if it is running.
+    def cancel(self, *, children: bool = False) -> bool:
+        """Cancel the job. Its handler gets ``CancelledError``, and may run steps to clean up.
+
+        Args:
+            children: Also cancel the jobs that it has submitted, and theirs.
 
         Returns:
             False if the job has already succeeded or failed.
         """
-        return self._run(Job.cancel)
+        return self._run(lambda job: job.cancel(children=children))
 
     def retry(self) -> bool:
         """Queue a failed or cancelled job again.
@@ -122,6 +125,17 @@ class BlockingJob:
             False if the job is in any other state.
         """
         return self._run(Job.retry)
+
+    def resume(self) -> bool:
+        """Continue a failed job or a dead letter where it failed, with its steps, signals and waits.
+
+        Returns:
+            False if the job is in any other state.
+
+        Raises:
+            JobError: Later steps have acted on the failure. The message names them.
+        """
+        return self._run(Job.resume)
 
     @overload
     def parts(self, after: int = 0, *, with_status: Literal[False] = False) -> Generator[JobPart, None, None]: ...

@@ -91,6 +91,8 @@ def _row(one: MessageSummary) -> tuple[str, ...]:
 
 def _notes(one: MessageSummary) -> Iterable[str]:
     until = f" until {format_time(one.due)}" if one.due and one.state != "running" else ""
+    if one.cleaning_up:
+        yield "cleaning up"
     if one.waits_for:
         yield f"waits for {one.waits_for}{until}"
     elif one.state == "queued" and one.due and datetime.fromisoformat(one.due) > datetime.now(timezone.utc):

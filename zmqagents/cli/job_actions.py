@@ -6,7 +6,7 @@ import asyncio
 import heapq
 import json
 import textwrap
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from enum import Enum
 from functools import partial
 from typing import NamedTuple
@@ -20,8 +20,9 @@ from zmqagents.admin.durable import MessageFilter
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.messages import read_id
 from zmqagents.cli.output import format_duration, format_time, print_json, print_note, print_table, progress
-from zmqagents.cli.session import CommandError
+from zmqagents.cli.session import FAILED, CommandError
 from zmqagents.cli.store import StoreTarget
+from zmqagents.errors import JobError
 from zmqagents.runtime.durable.store.journal_records import Signal, store_signal
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import key_of
@@ -52,16 +53,16 @@ class Change(NamedTuple):
 
     done: str
     states: tuple[str, ...]
-    """Those to which it applies."""
-    apply: Callable[[int, DurableMessage], DurableMessage | None]
-    """Takes the time, too."""
+    """Those to which it applies, as applications see them."""
+    transition: durable.Transition
 
 
-CANCEL = Change("cancelled", ("queued", "running"), lambda now_ms, one: one.cancelled(now_ms))
+CANCEL = Change("cancelled", ("queued", "running", "waiting"), durable.cancelled)
 CHANGES = {
     "cancel": CANCEL,
-    "retry": Change("retried", ("failed", "cancelled"), lambda now_ms, one: one.requeued(now_ms)),
-    "delete": Change("deleted", ("failed",), lambda *_: None),
+    "retry": Change("retried", ("failed", "cancelled"), durable.retried),
+    "resume": Change("resumed", ("failed",), durable.resumed),
+    "delete": Change("deleted", ("failed",), durable.deleted),
 }
 
 
@@ -114,37 +115,69 @@ class Actions:
         submitted = format_time(iso_time(one.created_us // 1_000))
         status = one.kind.value if self._subject is Subject.DEAD_LETTERS else one.status
         error = textwrap.shorten(one.error or "-", MAX_DETAIL_CHARS, placeholder=" ...")
-        if one.is_blocked:  # the reason ends with the class or the version
+        if one.cleanup is not None:
+            status = "cancelled, cleaning up"
+        elif one.is_blocked:  # the reason ends with the class or the version
             status, error = "blocked", (one.error or "").removeprefix("blocked: ")
         return submitted, one.agent, one.id, one.type_name, status, str(one.attempts), error
 
-    async def change_all(self, change: Change, selection: MessageFilter) -> None:
-        """Change the selected messages to which that applies. They are retried in the order of their submission."""
-        count = page_ms = 0
+    async def change_all(self, change: Change, selection: MessageFilter, *, children: bool = False) -> None:
+        """Change the selected messages to which that applies. Raises typer.Exit at the end if it is refused for any."""
         async with self._target.opened() as (store, name):
 
             def is_eligible(one: DurableMessage) -> bool:
                 return self._applies(change, one) and selection.matches(one, start_ms)
 
-            candidates = [one async for one in self._select(store, selection, is_pending=change is CANCEL)]
+            is_pending = change is CANCEL and not children  # a finished job may have unfinished children
+            matches = [one async for one in self._select(store, selection, is_pending=is_pending)]
             records, start_ms = MessageStore(store), store.now_ms()
-            found = sorted(filter(is_eligible, candidates), key=lambda one: one.created_us)
-            with progress(change.done, shown=not self._as_json) as advance:
-                for start in range(0, len(found), durable.PAGE):
-                    # Hosts restore the order of submission only among a page of messages with one due time.
-                    page_ms = max(store.now_ms(), page_ms + 1)
-                    transition = partial(change.apply, page_ms)
-                    batch = found[start : start + durable.PAGE]
-                    count += sum(
-                        await asyncio.gather(*(durable.change(records, one, is_eligible, transition) for one in batch))
-                    )
-                    advance(len(batch))
+            found = sorted(filter(is_eligible, matches), key=lambda one: one.created_us)
+            changed, refused = await self._change_each(records, change, found, is_eligible)
+            ancestors = [*changed, *(one for one in matches if one.has_outcome)] if children else []
+            descendants = await durable.cancel_descendants(records, ancestors)
+            if change is CANCEL:  # only now, or a parent that is about to be cancelled could act on its child's end
+                await durable.wake_parents(records, changed)
+        skipped = len(found) - len(changed) - len(refused)
         if self._as_json:
-            print_json({"store": name, change.done: count, "skipped": len(found) - count})
-            return
-        typer.echo(f"{change.done} {counted(count, self._noun)}")
-        if count < len(found):
-            print_note(f"skipped {len(found) - count:,} that had changed meanwhile")
+            document = {"store": name, change.done: len(changed), "skipped": skipped, "refused": refused}
+            print_json(document | {"descendants": len(descendants)} if children else document)
+        else:
+            also = f" and {counted(len(descendants), 'descendant')}" if children else ""
+            typer.echo(f"{change.done} {counted(len(changed), self._noun)}{also}")
+            if skipped:
+                print_note(f"skipped {skipped:,} that had changed meanwhile")
+            for refusal in refused:
+                print_note(refusal["reason"])
+        if refused:
+            raise typer.Exit(FAILED)
+
+    async def _change_each(
+        self,
+        records: MessageStore,
+        change: Change,
+        messages: Sequence[DurableMessage],
+        is_eligible: Callable[[DurableMessage], bool],
+    ) -> tuple[Sequence[DurableMessage], Sequence[dict[str, str]]]:
+        """The messages that were changed, and the refusals. Those that are queued again keep their order."""
+        changed: list[DurableMessage] = []
+        refused: list[dict[str, str]] = []
+
+        async def change_or_refuse(one: DurableMessage, now_ms: int) -> None:
+            try:
+                if await durable.change(records, one, is_eligible, change.transition, now_ms):
+                    changed.append(one)
+            except JobError as refusal:
+                refused.append({"agent": one.agent, "id": one.id, "reason": str(refusal)})
+
+        page_ms = 0
+        with progress(change.done, shown=not self._as_json) as advance:
+            for start in range(0, len(messages), durable.PAGE):
+                # Hosts restore the order of submission only among a page of messages with one due time.
+                page_ms = max(records.clock.now_ms(), page_ms + 1)
+                batch = messages[start : start + durable.PAGE]
+                await asyncio.gather(*(change_or_refuse(one, page_ms) for one in batch))
+                advance(len(batch))
+        return changed, refused
 
     async def show(self, agent: str, message_id: str) -> None:
         """Print one message with its payloads, and a job's timeline."""
@@ -157,7 +190,8 @@ class Actions:
             print_json(document)
             return
         for field, value in document.items():
-            if value is not None and field not in ("timeline", "omitted") and (field, value) != ("dead", False):
+            is_unset_flag = field in ("dead", "cleaning_up") and not value
+            if value is not None and field not in ("timeline", "omitted") and not is_unset_flag:
                 shown = " ".join(value) if field == "parent" else value
                 text = shown if isinstance(shown, str) else json.dumps(shown, indent=2, ensure_ascii=False)
                 typer.echo(f"{field:<14}" + printable(text.rstrip(), lines=True).replace("\n", "\n" + " " * 14))
@@ -171,8 +205,7 @@ class Actions:
             await store.open()  # reads its clock
             records = MessageStore(store)
             job = await store_signal(records, (await self._find(records, name, agent, job_id)).key, signal)
-            if job.status == "queued" and job.has_steps:
-                await records.swap_with_notice(job, job)  # fails only if a host has got ahead of us
+            await durable.announce_woken(records, job)
         if self._as_json:
             print_json({"signalled": {"agent": job.agent, "id": job.id, "name": signal.name, "signal_id": signal.id}})
             return
@@ -180,22 +213,34 @@ class Actions:
         if job.status == "waiting" and not job.is_waiting_for("signal", signal.name):
             print_note(f"the signal is stored, but the job still waits for {summary_of(job).waits_for}")
 
-    async def change_one(self, change: Change, agent: str, message_id: str) -> None:
-        """Cancel, retry or delete a message."""
+    async def change_one(self, change: Change, agent: str, message_id: str, *, children: bool = False) -> None:
+        """Cancel, retry, resume or delete a message. With ``children``, a job that has finished is no error."""
         async with self._target.opened() as (store, name):
             await store.open()  # reads its clock
-            records, transition = MessageStore(store), partial(change.apply, store.now_ms())
+            records = MessageStore(store)
             message = await self._find(records, name, agent, message_id)
-            if not await durable.change(records, message, partial(self._applies, change), transition):
+            changed, refused = await self._change_each(records, change, [message], partial(self._applies, change))
+            if refused:
+                raise CommandError(refused[0]["reason"])
+            if not changed:
                 message = await self._find(records, name, agent, message_id)
-                raise CommandError(f"{message.label} can't be {change.done}: its state is {message.status}")
+                if not children:
+                    raise CommandError(f"{message.label} can't be {change.done}: its state is {message.status}")
+            descendants = await durable.cancel_descendants(records, [message] if children else [])
+            if change is CANCEL:
+                await durable.wake_parents(records, changed)
         if self._as_json:
-            print_json({change.done: {"agent": message.agent, "id": message.id}})
+            document: dict[str, object] = {change.done: {"agent": message.agent, "id": message.id} if changed else None}
+            print_json(document | {"descendants": len(descendants)} if children else document)
+        elif changed:
+            also = f" and {counted(len(descendants), 'descendant')}" if children else ""
+            typer.echo(f"{change.done} {message.label}{also}")
         else:
-            typer.echo(f"{change.done} {message.label}")
+            count = counted(len(descendants), "descendant")
+            typer.echo(f"cancelled {count} of {message.label}, whose state is {message.status}")
 
     def _applies(self, change: Change, message: DurableMessage) -> bool:
-        return message.state in change.states and self._subject.covers(message)
+        return message.status in change.states and self._subject.covers(message)
 
     async def _find(self, records: MessageStore, store_name: str, agent: str, message_id: str) -> DurableMessage:
         key = str(read_id(parse_agent, agent, "AGENT"))
@@ -209,7 +254,8 @@ class Actions:
 def _timeline_row(entry: TimelineEntry) -> tuple[str, ...]:
     duration = "" if entry.duration_s is None else format_duration(entry.duration_s)
     payload = "" if entry.payload is None else json.dumps(entry.payload, ensure_ascii=False)
-    deadline = entry.deadline and f"until {format_time(entry.deadline)}"
-    detail = abridged(" ".join(filter(None, (entry.detail, deadline, payload))), MAX_DETAIL_CHARS)
-    indent = "" if entry.kind in ("submitted", "attempt", "signal") else "  "
-    return format_time(entry.started), f"{indent}{entry.kind} {entry.name}", duration, entry.status, detail
+    detail = abridged(" ".join(filter(None, (entry.detail, payload))), MAX_DETAIL_CHARS)
+    if entry.deadline is not None:
+        detail += f"{'; next at' if entry.kind == 'step' else 'until'} {format_time(entry.deadline)}"
+    indent = "  " if entry.kind in ("step", "wait", "sleep", "child") else ""
+    return format_time(entry.started), f"{indent}{entry.kind} {entry.name}".rstrip(), duration, entry.status, detail

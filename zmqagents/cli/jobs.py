@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum
 from typing import TYPE_CHECKING, Annotated
@@ -26,8 +26,8 @@ def _group(text: str) -> typer.Typer:
     return typer.Typer(no_args_is_help=True, rich_markup_mode=None, help=text)
 
 
-jobs = _group("List, show, signal, cancel and retry the jobs in a store.")
-dead_letters = _group("List, show, retry and delete the messages that could not be handled.")
+jobs = _group("List, show, signal, cancel, retry and resume the jobs in a store.")
+dead_letters = _group("List, show, retry, resume and delete the messages that could not be handled.")
 events = _group("List and show the stored events that have not been handled yet.")
 
 _SUBJECTS = {jobs: "jobs", dead_letters: "dead-letters", events: "events"}
@@ -91,6 +91,15 @@ class JobFilters(Filters):
     """The options that select jobs."""
 
     status: Annotated[JobState | None, typer.Option("--status", help="Only jobs in this state.")] = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CancelOptions(JobFilters):
+    """The options of ``jobs cancel``. The one that it adds selects nothing by itself, so it is not compared."""
+
+    children: Annotated[
+        bool, typer.Option("--children", help="Also cancel the jobs that they have submitted, and theirs.")
+    ] = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -248,19 +257,22 @@ def _add_bulk_command(app: typer.Typer, name: str, text: str, narrowed: type[Fil
         if "" in (agent, filters.error):  # an unset shell variable must not select everything
             raise typer.BadParameter("TYPE/KEY and --error can't be empty")
         actions = _actions(app, url, cluster, as_json=as_json)
+        children = isinstance(filters, CancelOptions) and filters.children
         if agent is not None and message_id is not None:
-            work = actions.change_one(CHANGES[name], agent, message_id)
+            work = actions.change_one(CHANGES[name], agent, message_id, children=children)
         else:
             agent_type, _, key = (agent or "").partition("/")
             selection = filters.select(f"{agent_type}/" if agent else "", agent=agent if key else None)
-            work = actions.change_all(CHANGES[name], selection)
+            work = actions.change_all(CHANGES[name], selection, children=children)
         run(work, as_json=as_json, verbose=verbose)
 
 
 _add_command(jobs, "show", "Print a job with its message, its result or error, and its timeline.")
-_add_bulk_command(jobs, "cancel", "Cancel unfinished jobs. Their handlers are stopped within seconds.", JobFilters)
+_add_bulk_command(jobs, "cancel", "Cancel unfinished jobs. Those with steps clean up once a host runs.", CancelOptions)
 _add_bulk_command(jobs, "retry", "Queue failed or cancelled jobs again.", JobFilters)
+_add_bulk_command(jobs, "resume", "Continue failed jobs where they failed, with their steps and signals.", JobFilters)
 _add_command(dead_letters, "show", "Print a dead letter with its payload.")
 _add_bulk_command(dead_letters, "retry", "Queue dead letters again.", DeadLetterFilters)
+_add_bulk_command(dead_letters, "resume", "As `retry`, but jobs keep their waits and signals.", DeadLetterFilters)
 _add_bulk_command(dead_letters, "delete", "Delete dead letters.", DeadLetterFilters)
 _add_command(events, "show", "Print a waiting event with its payload.")

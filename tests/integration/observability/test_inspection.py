@@ -199,9 +199,9 @@ async def test_waiting_job_has_a_timeline_and_is_woken_by_the_signal_command(clu
         ("attempt", "on worker-1", "failed", "ConnectionError: 503"),
         ("step", "quote", "done", "TEA"),
         ("attempt", "on worker-1", "suspended", ""),
-        ("child", "analyst/ann child", "finished", ""),
+        ("child", "analyst/ann child", "finished", "VENDOR"),
         ("wait", "approval", "done", ""),
-        ("signal", "aproval", "received", ""),
+        ("signal", "aproval", "unread", ""),
         ("signal", "approval", "received", {"ok": True}),
         ("attempt", "on worker-1", "succeeded", ""),
     ]

@@ -6,7 +6,7 @@ import { ago, count, duration, plural } from "./format.js";
 const REFRESH_MS = 2_000;
 const SLOW_FACTOR = 10; // a view that takes long to load, such as a job with many large steps, is refreshed less often
 const KINDS = { job: "Jobs", reminder: "Reminders", event: "Stored events" };
-const STATE_CLASSES = { failed: "hot", "dead letter": "hot", "timed out": "warm", waiting: "warm", running: "good", cancelled: "calm", suspended: "calm", interrupted: "calm", abandoned: "calm" };
+const STATE_CLASSES = { failed: "hot", "dead letter": "hot", "timed out": "warm", waiting: "warm", running: "good", cancelled: "calm", suspended: "calm", interrupted: "calm", abandoned: "calm", "late signal": "calm", "cut off": "calm", retrying: "warm", unread: "warm" };
 
 export const linkTo = (agent, job) => `#${new URLSearchParams(job === undefined ? { agent } : { agent, job })}`;
 export const agentLink = (agent) => html`<a href=${linkTo(agent)} title=${agent}>${agent}</a>`;
@@ -19,7 +19,8 @@ export function linkOfSearch(text) {
 }
 
 const stateOf = (message) => (message.dead ? "dead letter" : message.state);
-const badge = (state) => html`<span class=${STATE_CLASSES[state] ?? ""}>${state}</span>`;
+const classOf = (state) => STATE_CLASSES[state.split(",", 1)[0]] ?? ""; // also of "failed, released"
+const badge = (state) => html`<span class=${classOf(state)}>${state}</span>`;
 const moment = (time) => html`<time datetime=${time} title=${new Date(time).toLocaleString()}>${ago(time)}</time>`;
 const clock = (time) => new Date(time).toLocaleString("sv").replace(new Date().toLocaleDateString("sv"), ""); // ISO order; no date for today
 const empty = (text) => html`<p class="empty">${text}</p>`;
@@ -30,6 +31,7 @@ const payload = (text) => (text === null ? empty(html`Hidden. <code>zmqagents da
 function notesOf(message) {
   const isDelayed = message.state === "queued" && Date.parse(message.due) > Date.now();
   return [
+    message.cleaning_up && "cleaning up",
     message.waits_for ? `waits for ${message.waits_for}${message.due && message.state !== "running" ? `, ends ${ago(message.due)}` : ""}` : isDelayed && `due ${ago(message.due)}`,
     message.every_s && `every ${duration(message.every_s)}`,
     !["succeeded", "waiting"].includes(message.state) && message.last_error,
@@ -80,8 +82,8 @@ function timeline(entries) {
   const span = Math.max(...entries.map((one) => Date.parse(one.started) + 1_000 * (one.duration_s ?? 0))) - from || 1;
   const row = (one) => html`<tr class=${one.kind}><td><time datetime=${one.started} title=${new Date(one.started).toLocaleString()}>${clock(one.started)}</time></td>
     <td class="id" title=${one.name}><small>${one.kind}</small> ${one.child ? html`<a href=${linkTo(...one.child)}>${one.name}</a>` : one.name}</td><td>${badge(one.status)}</td><td>${one.duration_s === null ? "" : duration(one.duration_s)}</td>
-    <td class="gantt"><div class="track"><i class=${STATE_CLASSES[one.status] ?? ""} style="left:min(${(100 * (Date.parse(one.started) - from)) / span}%, 100% - 3px);width:${(100_000 * (one.duration_s ?? 0)) / span}%"></i></div></td>
-    <td class="note" title=${[one.detail, one.payload].filter(Boolean).join("\n")}>${one.detail}${one.deadline ? `ends ${ago(one.deadline)}` : ""} ${one.payload === null ? "" : html`<code>${one.payload}</code>`}</td></tr>`;
+    <td class="gantt"><div class="track"><i class=${classOf(one.status)} style="left:min(${(100 * (Date.parse(one.started) - from)) / span}%, 100% - 3px);width:${(100_000 * (one.duration_s ?? 0)) / span}%"></i></div></td>
+    <td class="note" title=${[one.detail, one.payload].filter(Boolean).join("\n")}>${one.detail}${one.deadline ? `${one.kind === "step" ? "; next try" : "ends"} ${ago(one.deadline)}` : ""} ${one.payload === null ? "" : html`<code>${one.payload}</code>`}</td></tr>`;
   return table("history", ["Time", "event", "status", "duration", "", ""], entries.map(row));
 }
 
@@ -90,7 +92,7 @@ function jobView(view, id) {
   if (!job) return view.store_error ? "" : html`<section class="full">${empty(`${view.agent} has no job ${id}. Finished jobs are deleted after their retention time.`)}</section>`;
   const running = view.hosts.flatMap((host) => host.live?.handlers ?? []).filter((one) => one.message_id === job.id);
   const facts = [
-    ["State", badge(stateOf(job))], ["Message", job.message_type], ["Sender", job.sender && agentLink(job.sender)], ["Parent job", job.parent && html`<a href=${linkTo(...job.parent)}>${job.parent.join(" ")}</a>`], ["Submitted", moment(job.submitted)],
+    ["State", html`${badge(stateOf(job))}${job.cleaning_up ? ", cleaning up" : ""}`], ["Message", job.message_type], ["Sender", job.sender && agentLink(job.sender)], ["Parent job", job.parent && html`<a href=${linkTo(...job.parent)}>${job.parent.join(" ")}</a>`], ["Submitted", moment(job.submitted)],
     ["Waits for", job.waits_for], [job.waits_for ? "Wait ends" : "Due", job.due && job.state !== "running" && moment(job.due)], ["Repeats", job.every_s && `every ${duration(job.every_s)}`],
     ["Attempts", `${job.attempts}${job.crashes ? `, ${job.crashes} of them crashed` : ""}`], ["Last error", job.last_error], ["Deleted", job.expires && moment(job.expires)],
   ];

@@ -83,6 +83,8 @@ class MessageSummary(Struct, kw_only=True):
     due: str | None
     expires: str | None
     dead: bool = False
+    cleaning_up: bool = False
+    """Whether it is a cancelled job whose clean-up is queued or running."""
     every_s: float | None = None
     waits_for: str | None = None
 
@@ -105,7 +107,7 @@ class TimelineEntry(Struct, kw_only=True):
     """One line of a job's history."""
 
     kind: str
-    """``"submitted"``, ``"attempt"``, ``"step"``, ``"wait"``, ``"sleep"``, ``"signal"`` or ``"child"``."""
+    """One of submitted, attempt, step, wait, sleep, signal, child, cancelled and clean-up."""
     name: str = ""
     started: str
     duration_s: float | None = None
@@ -113,8 +115,9 @@ class TimelineEntry(Struct, kw_only=True):
     status: str = ""
     detail: str = ""
     deadline: str | None = None
+    """Of a wait; for a step that is retrying, the time of its next try."""
     child: tuple[str, str] | None = None
-    """The agent and the id of a child job."""
+    """The agent and the id of a child job, or of another job that it waits for."""
     payload: Any = None
 
 

@@ -19,7 +19,16 @@ from msgspec.structs import asdict
 
 from zmqagents._text import abridged, printable
 from zmqagents.runtime.durable.store.journal_records import Entry, JobHistory, read_history
-from zmqagents.runtime.durable.store.message import NEVER_MS, DurableMessage, Kind, Payload, Wait, decode_body
+from zmqagents.runtime.durable.store.message import (
+    CLEANUP_FAILED,
+    MAX_ERROR_CHARS,
+    NEVER_MS,
+    DurableMessage,
+    Kind,
+    Payload,
+    Wait,
+    decode_body,
+)
 from zmqagents.runtime.durable.store.schema import (
     blocked_queue_of,
     key_of,
@@ -38,6 +47,7 @@ from zmqagents.runtime.inspection.reports import (
     TimelineEntry,
 )
 from zmqagents.runtime.legacy import reminders
+from zmqagents.runtime.serialization import json_text
 from zmqagents.runtime.serialization.content_types import JSON, OCTETS
 from zmqagents.runtime.serialization.state import version_of
 from zmqagents.runtime.serialization.tagged.compiler import simplified
@@ -48,21 +58,37 @@ from zmqagents.state.records import RecordStore
 # Merges a job's attempts, journal and signals into one timeline.
 
 _EPOCH = datetime.fromtimestamp(0, timezone.utc)
-_NOT_FAILURES = ("suspended", "interrupted", "cancelled", "blocked")
+_NOT_FAILURES = ("suspended", "interrupted", "cancelled", "blocked", "late signal")
 _WAIT_STATUSES = {"done": "done", "timeout": "timed out", "abandoned": "abandoned"}
 
 TimelineEvent: TypeAlias = "tuple[TimelineEntry, Payload | None]"
+_Stored: TypeAlias = "tuple[Entry, Payload | None]"
 
 
 def timeline_of(job: DurableMessage, history: JobHistory, now_ms: int) -> list[TimelineEvent]:
-    """In the order of their start, each with a step's result or a signal's value."""
-    events: list[TimelineEvent] = [(_entry("submitted", job.type_name, job.created_us // 1_000), None)]
-    events += ((attempt, None) for attempt in _attempts(job, now_ms))
-    events += (
-        (_of_journal(job, entry, now_ms), value if entry.kind == "step" else None) for entry, value in history.entries
-    )
-    events += ((_entry("signal", one.name, one.sent_ms, status="received"), one.value) for one in history.signals)
-    return [events[0], *sorted(events[1:], key=lambda event: event[0].started)]
+    """In the order of their start, each with the result of a step or of another job, or a signal's value."""
+    cancelled_ms = next((entry.started_ms for entry, _ in history.entries if entry.kind == "cancel"), None)
+    until_ms = (cancelled_ms or job.changed_ms) if job.has_outcome else now_ms  # of what has no recorded end
+    events: list[TimelineEvent] = [(one, None) for one in _attempts(job, now_ms)]
+    if job.status == "cancelled" and job.changed_ms:  # release 0.2.0 records no times
+        events += ((one, None) for one in _cancellation(job, cancelled_ms, now_ms))
+    children = {entry.path[-1][0]: entry for entry, _ in history.entries if entry.kind == "job"}
+    # The job may look at another one many times. Only its latest look is shown.
+    looks = {entry.path[-1][0]: (entry, value) for entry, value in history.entries if entry.kind == "result"}
+    for entry, value in history.entries:
+        key = entry.path[-1][0]
+        if entry.kind == "step":
+            events.append(_of_step(job, entry, value, until_ms))
+        elif entry.is_wait:
+            events.append((_of_wait(job, entry, until_ms), None))
+        elif entry.kind == "job" or (entry.kind == "result" and key not in children and looks[key][0] is entry):
+            events.append(_of_other_job(job, entry, looks.get(key), until_ms))
+    consumed = {entry.signal for entry, _ in history.entries}
+    for position, signal in enumerate(history.signals):
+        status = "received" if position in consumed else "unread"
+        events.append((_entry("signal", signal.name, signal.sent_ms, status=status), signal.value))
+    events.sort(key=lambda event: event[0].started)
+    return [(_entry("submitted", job.type_name, job.created_us // 1_000), None), *events]
 
 
 def _attempts(job: DurableMessage, now_ms: int) -> Iterator[TimelineEntry]:
@@ -77,18 +103,84 @@ def _attempts(job: DurableMessage, now_ms: int) -> Iterator[TimelineEntry]:
         yield _entry("attempt", f"on {job.host}", job.started_ms, ended_ms, job.state)
 
 
-def _of_journal(job: DurableMessage, entry: Entry, now_ms: int) -> TimelineEntry:
-    ended_ms = entry.ended_ms or (now_ms if job.is_pending else job.changed_ms)
-    status = _WAIT_STATUSES.get(entry.outcome, "waiting" if job.is_pending else "abandoned")
-    if entry.kind == "job":
-        agent, _, job_id = split_key(entry.path[0][0])
-        if not entry.outcome:  # the job may never await it
-            return _entry("child", f"{agent} {job_id}", entry.started_ms, None, "submitted", (agent, job_id))
-        return _entry("child", f"{agent} {job_id}", entry.started_ms, ended_ms, "finished", (agent, job_id))
-    result = _entry("wait" if entry.kind == "signal" else entry.kind, entry.name, entry.started_ms, ended_ms, status)
-    if status == "waiting" and entry.deadline_ms != NEVER_MS:
-        result.deadline = iso_time(entry.deadline_ms)
-    return result
+def _cancellation(job: DurableMessage, cancelled_ms: int | None, now_ms: int) -> Iterator[TimelineEntry]:
+    """``cancelled_ms`` is when the handler has learnt of it, if it has."""
+    started_ms = cancelled_ms or job.changed_ms
+    yield _entry("cancelled", "", started_ms)
+    error = job.error or ""
+    if job.cleanup is not None:
+        yield _entry("clean-up", "", started_ms, now_ms, job.state)
+    elif error.startswith(CLEANUP_FAILED):
+        failed = _entry("clean-up", "", started_ms, job.changed_ms, "failed")
+        failed.detail = error.removeprefix(CLEANUP_FAILED)
+        yield failed
+    elif cancelled_ms is not None:
+        yield _entry("clean-up", "", started_ms, job.changed_ms, "done")
+
+
+def _of_step(job: DurableMessage, step: Entry, value: Payload | None, until_ms: int) -> TimelineEvent:
+    row = _entry("step", step.name, step.started_ms, step.ended_ms or None, step.outcome)
+    if step.outcome == "done":
+        row.detail = f"in try {step.tries + 1}:" if step.tries else ""
+    elif step.outcome == "failed":
+        row.detail = (f"in try {step.tries + 1}: " if step.tries else "") + _exception_in(value)
+    elif step.outcome == "retrying":
+        row.detail = f"try {step.tries} failed: {_exception_in(value)}"
+        if job.has_outcome and job.cleanup is None:
+            row.status = "cut off"
+        else:
+            row.deadline = iso_time(step.deadline_ms)
+    elif step.outcome == "abandoned":
+        row.status = "cancelled"
+        row.detail = "by the handler"
+    elif job.status == "running" and step.started_ms >= job.started_ms:  # a sibling has stored its start
+        row = _entry("step", step.name, step.started_ms, until_ms, "running")
+    else:
+        row.status = "cut off"
+    if step.released:
+        row.status += ", released"
+    return row, value if step.outcome == "done" else None
+
+
+def _of_wait(job: DurableMessage, wait: Entry, until_ms: int) -> TimelineEntry:
+    status = _WAIT_STATUSES.get(wait.outcome, "abandoned" if job.has_outcome else "waiting")
+    kind = "sleep" if wait.kind == "sleep" else "wait"
+    row = _entry(kind, wait.name, wait.started_ms, wait.ended_ms or until_ms, status)
+    if status == "waiting" and wait.deadline_ms != NEVER_MS:
+        row.deadline = iso_time(wait.deadline_ms)
+    return row
+
+
+def _of_other_job(job: DurableMessage, first: Entry, look: _Stored | None, until_ms: int) -> TimelineEvent:
+    """One row for a child's submission and the wait for it, or for the wait for a job that is no child."""
+    agent, _, job_id = split_key(first.path[-1][0])
+    is_child = first.kind == "job"
+    kind, name = ("child", f"{agent} {job_id}") if is_child else ("wait", f"for {agent} {job_id}")
+    has_finished = is_child and bool(first.outcome)
+    if look is None:  # the job may never await it
+        status = "finished" if has_finished else "submitted"
+        return _entry(kind, name, first.started_ms, first.ended_ms or None, status, (agent, job_id)), None
+    wait, value = look
+    waited = _of_wait(job, wait, until_ms)
+    row = _entry(kind, name, first.started_ms, wait.ended_ms or until_ms, waited.status, (agent, job_id))
+    row.deadline = None if wait.outcome else waited.deadline
+    if wait.outcome == "done":
+        row.status = "finished"
+        return row, value
+    if wait.outcome == "failed":
+        row.detail = _exception_in(value)
+        error_class = row.detail.partition(":")[0].rpartition(".")[2]
+        if error_class in ("TimeoutError", "CallTimeoutError") and not has_finished:  # else it is the child's own
+            row.status = "timed out"
+        else:
+            row.status = "cancelled" if error_class == "JobCancelledError" else "failed"
+    return row, None
+
+
+def _exception_in(failure: Payload | None) -> str:
+    """The class and the text of a stored exception."""
+    stored = {} if failure is None else json_text.decode(failure[2])
+    return abridged(": ".join(filter(None, (stored.get("name"), stored.get("text")))), MAX_ERROR_CHARS)
 
 
 def _entry(
@@ -193,8 +285,8 @@ async def _scan(report: StoredReport, pages: AsyncIterator[list[DurableMessage]]
 def _add(report: StoredReport, messages: list[DurableMessage]) -> None:
     def rank(one: DurableMessage) -> tuple[int, int]:
         if one.is_pending:
-            return ("running", "waiting", "queued").index(one.status), one.created_us
-        return (3 if one.dead else 4), -one.created_us
+            return ("running", "cancelled", "waiting", "queued").index(one.status), one.created_us
+        return (4 if one.dead else 5), -one.created_us
 
     for kind in Kind:
         if of_kind := sorted((one for one in messages if one.kind is kind), key=rank):
@@ -216,9 +308,10 @@ def summary_of(message: DurableMessage) -> MessageSummary:
         crashes=message.crashes,
         last_error=message.error,
         submitted=iso_time(message.created_us // 1_000),
-        due=due if message.is_pending else None,
+        due=None if message.has_outcome else due,
         expires=None if message.is_pending else due,
         dead=message.dead,
+        cleaning_up=message.cleanup is not None,
         every_s=message.every_ms / 1_000 or None,
         waits_for=", ".join(waits) or None,
     )

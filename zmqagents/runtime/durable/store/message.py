@@ -63,6 +63,7 @@ MAX_RECHECK_MS = 15_000
 MAX_PARENT_RECHECK_MS = 3_600_000
 MAX_OUTCOME_CHARS = 120
 MAX_ERROR_CHARS = 500  # in the header, which every scan reads; the body has the whole exception
+CLEANUP_FAILED = "its clean-up failed: "  # the start of such a job's error
 DAY_MS = 86_400_000
 DEAD_LETTER_RETENTION_MS = 30 * DAY_MS
 NEVER_MS = 253_370_764_800_000  # the year 9999, which a datetime can hold
@@ -485,7 +486,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         """It will not run again until an operator retries it."""
         after = self._ended(error, now_ms)
         if self.cleanup is not None:  # callers have seen it cancelled
-            return replace(after.cancelled(now_ms), error=abridged(f"its clean-up failed: {error}", MAX_ERROR_CHARS))
+            return replace(after.cancelled(now_ms), error=abridged(CLEANUP_FAILED + error, MAX_ERROR_CHARS))
         due_ms = now_ms + max(DEAD_LETTER_RETENTION_MS, self.retention_ms)
         return replace(after, state="failed", dead=True, error=abridged(error, MAX_ERROR_CHARS), due_ms=due_ms)
 
