@@ -632,6 +632,17 @@ def fallback_capability(probe):
     return Agent(first, tools=[tool(probe, "pay")], capabilities=[ModelFallback(backup_of(probe))])
 
 
+@patterns.add("Pay", check_parts=streams("Paid."))
+def fallback_capability_in_a_run_that_streams(probe):
+    async def watch(ctx, events):
+        async for _ in events:
+            pass
+
+    first = scripted(probe, ModelHTTPError(429, "model"), "Paid.")
+    capabilities = [ModelFallback(backup_of(probe)), ProcessEventStream(watch)]
+    return Agent(first, tools=[tool(probe, "pay")], capabilities=capabilities, model_settings={"request_timeout": 600})
+
+
 @patterns.add("Pay", is_stream_stable=False)
 def retry_after_a_broken_stream(probe):
     def breaks_once(prompt, repeats):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Any
 
 from zmqagents.runtime.serialization.failures import dump_failure, load_failure
@@ -66,7 +67,12 @@ class TurnNotes:
     def stored(self) -> dict[str, Any]:
         """What to persist of a paused turn."""
         stored = {name: getattr(self, name) for name in self.__dataclass_fields__}
-        stored["order"] = [path for path in self.order if path in self.steps or path in self.failures]
+        ended = (*self.failures, *self.cancelled)  # a replay never asks for the steps inside these
+        stored["order"] = [
+            path
+            for path in self.order
+            if self.has_outcome(path) and not any(path != outer and path.startswith(outer) for outer in ended)
+        ]
         return stored
 
     # -- recording ---------------------------------------------------------------------------------------------
@@ -111,14 +117,11 @@ class TurnNotes:
 
     async def replay(self, path: str) -> Any:
         """Return the step's record or raise its failure, after those of the steps that had ended before it."""
-        while path in self._due and (first := next(iter(self._due))) != path:
-            if path in self.failures and first.startswith(path):  # nobody asks for the steps inside a failed one
-                self._pass(first)
-                continue
+        while path in self._due and next(iter(self._due)) != path:
             try:
                 await asyncio.wait_for(self._advanced.wait(), ORDER_S)
             except asyncio.TimeoutError:
-                self._pass(first)
+                self._pass_all_before(path)
         self._pass(path)
         if path in self.failures:
             raise load_failure(self.failures[path])
@@ -128,6 +131,11 @@ class TurnNotes:
         self._due.pop(path, None)
         self._advanced.set()
         self._advanced = asyncio.Event()
+
+    def _pass_all_before(self, path: str) -> None:
+        if path in self._due:  # else a later step has passed it over meanwhile
+            for skipped in list(takewhile(lambda due: due != path, self._due)):
+                self._pass(skipped)
 
     def forget_failure(self, path: str) -> None:
         """The failure has ended an attempt, so its step runs again."""

@@ -112,7 +112,7 @@ class _ShownStream:
     """A model's stream whose text the turn's caller gets, too."""
 
     def __init__(self, stream: StreamedResponse, text: _Text) -> None:
-        vars(self).update(_stream=stream, _text=text)
+        vars(self).update(_stream=stream, _text=text, _events=None)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
@@ -121,10 +121,14 @@ class _ShownStream:
         setattr(self._stream, name, value)
 
     def __aiter__(self) -> AsyncIterator[Any]:
-        return self
+        if self._events is None:  # no earlier: a deadline must be set before a stream has its iterator
+            vars(self)["_events"] = aiter(self._stream)
+        # To peek at the first event, Pydantic AI gives the stream another iterator, which reads from this one.
+        current = aiter(self._stream)
+        return self if current is self._events else current
 
     async def __anext__(self) -> Any:
-        event = await anext(aiter(self._stream))  # a stream has only one iterator
+        event = await anext(self._events)
         await self._text.show_event(event)
         return event
 

@@ -102,6 +102,24 @@ async def test_step_that_timed_out_does_not_run_again(script):
     assert script.calls == ["slow", "quick"]
 
 
+async def test_steps_inside_a_failed_one_do_not_hold_up_the_replay(script, monkeypatch):
+    monkeypatch.setattr("zmqagents.conversations.notes.ORDER_S", 3_600)
+
+    async def respond(turn):
+        async def delegate():
+            await script.step(turn, "inner")
+            raise DeclinedError(51)
+
+        with pytest.raises(DeclinedError):
+            await turn.step("delegate", delegate)
+        await script.step(turn, "apologize")
+        await script.interrupt()
+        return ""
+
+    await script.run(respond)
+    assert script.calls == ["inner", "apologize"]
+
+
 async def test_steps_end_in_their_original_order(script):
     async def respond(turn):
         ended, second_has_ended = [], asyncio.Event()
