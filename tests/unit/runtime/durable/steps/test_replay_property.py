@@ -8,7 +8,7 @@ from itertools import combinations
 from uuid import uuid4
 
 from autogen_core import AgentId
-from hypothesis import HealthCheck, Phase, example, given, settings
+from hypothesis import HealthCheck, Phase, example, given, note, settings
 from hypothesis import strategies as st
 
 from tests import effort
@@ -107,6 +107,7 @@ def test_replay_takes_the_branches_that_were_acted_on_and_repeats_only_steps_tha
 ):
     monkeypatch.setattr(ordering, "PAUSE_S", 0)
     monkeypatch.setattr(ordering, "STAGGER_S", 0)
+    note(f"{workflow=}, {faults=}, {store_delay_s=}")
     world = asyncio.run(run(workflow, faults, store_delay_s))
     assert_consistent(world)
     assert world.state == {"started": 1}
