@@ -12,6 +12,8 @@ from uuid import uuid4
 
 import pytest
 from pydantic import BaseModel, field_validator
+from pydantic_ai import Agent
+from pydantic_ai.models.test import TestModel as AutomaticModel
 
 from zmqagents.pydantic_ai.deps import DepsWatcher
 from zmqagents.pydantic_ai.values import pack, unpack
@@ -125,6 +127,15 @@ def test_replaced_list_is_not_changed_in_place():
 
 def test_lazily_created_client_is_no_change():
     assert changes_by(lambda deps: deps.client, Deps()) == []
+
+
+async def test_running_an_agent_in_deps_is_no_change():
+    deps = Deps(session=Agent(AutomaticModel()), cart=[Agent(AutomaticModel())])
+    watcher = DepsWatcher({"deps": deps})
+    watcher.begin()
+    for clerk in (deps.session, *deps.cart):
+        await clerk.run("Hello")
+    assert watcher.take_changes() == []
 
 
 def test_opaque_value_is_refused_with_its_name():

@@ -23,6 +23,7 @@ from zmqagents.pydantic_ai.values import Packed, fields_of, is_record, pack, unp
 logger = logging.getLogger("zmqagents")
 
 MAX_LEVELS = 4  # of attributes that are compared one by one, so that their opaque siblings don't matter
+MAX_MEMBERS = 1_000  # of a dictionary that is compared item by item
 MAX_CHANGED = 1_000
 
 _changed: OrderedDict[str, object] = OrderedDict()
@@ -96,7 +97,8 @@ class DepsWatcher:
 
 def _members_of(value: Any, level: int) -> dict[str, Any] | None:
     if isinstance(value, dict):
-        return dict(value) if level <= 1 and all(type(key) is str for key in list(value)) else None
+        is_root_mapping = level <= 1 and len(value) <= MAX_MEMBERS
+        return dict(value) if is_root_mapping and all(type(key) is str for key in list(value)) else None
     is_root_object = level == 1 and hasattr(value, "__dict__") and not callable(value)
     if not is_root_object and not (is_record(value) and level <= MAX_LEVELS):
         return None

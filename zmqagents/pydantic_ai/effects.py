@@ -91,9 +91,9 @@ def observing(ctx: RunContext[Any], watcher: DepsWatcher) -> Iterator[Effects]:
 
 async def replay(stored: dict[str, Any], ctx: RunContext[Any], watcher: DepsWatcher) -> None:
     """Apply what ``Effects.stored`` has returned."""
-    watcher.apply(stored.get("changes", []))
     if "usage" in stored or "details" in stored:
         ctx.usage.incr(_usage_of(unpack(stored.get("usage")) or {}, stored.get("details", {})))
+    watcher.apply(stored.get("changes", []))  # afterwards, so that a usage that is also in `deps` counts once
     for name, arguments, options in stored.get("calls", ()):
         if name == "enqueue":
             queue: Any = ctx.pending_messages
